@@ -29,10 +29,10 @@ def hardware() -> dict[str, Any]:
 
 def record(title: str, rows: dict[str, Any]) -> None:
     """Add a table to the results of the running benchmark. Its first table replaces those of earlier runs."""
-    from fallline.core.results.records import environment, plain  # a peer's environment has no fallline
+    from fallline.core.results.records import environment, to_json_values  # a peer's environment has no fallline
 
     script = Path(sys.argv[0]).resolve()
-    _tables[title] = plain(rows)
+    _tables[title] = to_json_values(rows)
     content = {
         "command": f"python -m benchmarks.{script.parent.name}.{script.stem}",
         "date": datetime.date.today().isoformat(),

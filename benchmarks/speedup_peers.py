@@ -19,7 +19,7 @@ from fallline.networks._pruning.cost import build_mask
 from fallline.networks._pruning.distillation import distill_model
 from fallline.networks._pruning.timing import measure_speedup
 from fallline.networks._pruning.torch_network import TorchNetwork
-from fallline.networks._pruning.torch_runner import Runner
+from fallline.networks._pruning.torch_runner import BatchRunner
 
 QUERIES = ("attention.q_lin", "attention.self.query")  # of DistilBERT and of MiniLM
 GRADIENT_TOKENS = 4096  # on which the Taylor importance is measured
@@ -85,10 +85,12 @@ def prune_by_torch_pruning(task: Task, data: Sequence[Batch], speedup: float) ->
     """Return the distilled model and its architecture. Two timings give the fraction, in which time is linear."""
     torch.manual_seed(0)
     scores = measure_importance(task, data)
-    runner = Runner(task.model, pick_typical(data)[1:2])
+    runner = BatchRunner(task.model, pick_typical(data)[1:2])
     fraction = 2 / 3
     for _ in range(2):
-        measured = measure_speedup(runner, task.model, remove_fraction(task, data[0], scores, fraction), [0], rounds=2)
+        measured = measure_speedup(
+            runner, task.model, remove_fraction(task, data[0], scores, fraction), [0], min_rounds=2
+        )
         fraction = min(fraction * (1 - 1 / speedup) / (1 - 1 / measured), 0.95)
     model = remove_fraction(task, data[0], scores, fraction)
 

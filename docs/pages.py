@@ -67,7 +67,7 @@ def draw(name):
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     for claim in found["claims"]:
-        svg = findings.figure_of(row, claim)
+        svg = findings.draw_claim_figure(row, claim)
         if svg is not None:
             (folder / f"{claim['name']}.svg").write_text(svg, "utf-8")
     draw_small(row, found).savefig(small, dpi=200)
@@ -183,7 +183,7 @@ def claim_section(row, claim):
     shown = f"![{claim['name']}]({figure})" if (METHODS / figure).exists() else ""
     said = next(one.finding for one in claims_of(row) if one.name == claim["name"])
     finding = f"What we found: {said}" if said else ""
-    effects = "".join(f"- {findings.effect_in_words(effect)}\n" for effect in claim.get("effects", ()))
+    effects = "".join(f"- {findings.describe_effect(effect)}\n" for effect in claim.get("effects", ()))
     return f"""
 ### {claim["name"]} ({row.role(claim["name"])}): {outcome(row, claim)}
 
@@ -191,7 +191,7 @@ def claim_section(row, claim):
 {claim["statement"]}
 
 {effects}
-{findings.revision_in_words(row, claim)}
+{findings.describe_revision(row, claim)}
 
 {shown}
 

@@ -175,7 +175,7 @@ def draw(story: Story, optimum: float, direction: Any, component: Any, cosine: f
     axis, left, right = figure.subplots(1, 3, width_ratios=[2.1, 1, 1])
     begin = 0
     runs = (("rank 5", story.narrow), ("widened to rank 10", story.stopped), ("after the escape", story.better))
-    for (label, run), color in zip(runs, figures.INK, strict=False):
+    for (label, run), color in zip(runs, figures.LINE_COLORS, strict=False):
         steps = begin + run.history["step"]
         excess = np.maximum(np.asarray(run.history["value"]) / optimum - 1, 1e-16)
         axis.semilogy(steps, excess, color=color, linewidth=1.6, label=label)

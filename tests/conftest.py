@@ -91,7 +91,7 @@ def _precision_is_restored():
 @pytest.fixture
 def long_call(monkeypatch):
     """Ctrl-C acts as in a call that has run for more than a second: it returns the result so far."""
-    monkeypatch.setattr("fallline.core.running._interrupts.MIN_SECONDS_TO_KEEP", 0.0)
+    monkeypatch.setattr("fallline.core.running._interrupts.MIN_SECONDS_FOR_PARTIAL_RESULT", 0.0)
 
 
 @pytest.fixture

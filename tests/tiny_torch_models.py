@@ -24,8 +24,8 @@ def simulated_clock(monkeypatch):
         tables = {id(part.weight) for part in model.modules() if isinstance(part, torch.nn.Embedding)}
         return sum(p.numel() for p in model.parameters() if p.ndim > 1 and id(p) not in tables)
 
-    monkeypatch.setattr("fallline.networks._pruning.timing._time_call", count_work)
-    monkeypatch.setattr("fallline.networks._pruning.timing._MIN_DURATION", 0)
+    monkeypatch.setattr("fallline.networks._pruning.timing._time_forward_pass", count_work)
+    monkeypatch.setattr("fallline.networks._pruning.timing._MIN_SECONDS_PER_ROUND", 0)
 
 
 def bert(**changes):

@@ -18,8 +18,8 @@ import optax
 
 import fallline as fl
 from benchmarks.timing import interleaved, profile, report
-from fallline.core.running.execution import Run
-from fallline.core.running.setup import prepare
+from fallline.core.running.execution import RunExecutor
+from fallline.core.running.setup import prepare_run
 
 
 def main() -> None:
@@ -65,9 +65,9 @@ def last_finite_point() -> None:
     rows = {}
 
     def run(solver: fl.Solver, keeps: bool) -> None:
-        setup = prepare(lambda x: jnp.sum((x * x - 1) ** 2), x0, solver, (), False, 40, None, None, None, None)
+        setup = prepare_run(lambda x: jnp.sum((x * x - 1) ** 2), x0, solver, (), False, 40, None, None, None, None)
         setup = dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, keep_last_finite=keeps))
-        Run(setup, setup.problem.value).hosted(time.perf_counter(), None, None, False)
+        RunExecutor(setup, setup.problem.value).run_in_chunks(time.perf_counter(), None, None, False)
 
     for factory in (optax.sgd, optax.adam):
         solver = fl.optimizer(factory, learning_rate=1e-3)

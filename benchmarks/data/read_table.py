@@ -57,7 +57,7 @@ def measure(reader: str, case: str, small: str, large: str) -> None:
             return pd.read_csv(path, **CASES[case][3])
         table = read_table(path)
         dates = int("dates" in case)
-        return table.select(table.names[dates:], table.names[:dates], gaps=True)
+        return table.select(table.names[dates:], table.names[:dates], keeps_missing=True)
 
     read(small)
     before = peak()

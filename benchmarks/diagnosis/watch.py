@@ -22,7 +22,7 @@ from benchmarks import texts
 from benchmarks.recording import RESULTS
 from benchmarks.thread_faults import X, Y, mlp
 from benchmarks.timing import interleaved, report
-from fallline.diagnosis._watch.hooks import Hooks
+from fallline.diagnosis._watch.hooks import TorchLoopHooks
 
 
 def loss(model, batch):
@@ -43,7 +43,7 @@ def overhead(model, batches, pairs: int) -> dict[str, float]:
     usual = min(step(model, optimizer, batches[0]) for _ in range(3))
     seen = fl.watch(model, optimizer, log=None).start()
     inside = [0.0]
-    notify = Hooks._notify
+    notify = TorchLoopHooks._notify
     first = sum(step(model, optimizer, batches[i]) for i in range(3))
     for _ in range(50):  # the steps in which gradients are read
         step(model, optimizer, [a[:1] for a in batches[0]])
@@ -52,7 +52,7 @@ def overhead(model, batches, pairs: int) -> dict[str, float]:
     plain = []
     for i in range(pairs):
         for is_watched in (i % 2, 1 - i % 2):
-            hooks = Hooks(seen._loop) if is_watched else None
+            hooks = TorchLoopHooks(seen._loop_watcher) if is_watched else None
             (watched if is_watched else plain).append(step(model, optimizer, batches[i % len(batches)]))
             if hooks is not None:
                 hooks.remove()
@@ -62,10 +62,10 @@ def overhead(model, batches, pairs: int) -> dict[str, float]:
         notify(*arguments, **options)
         inside[0] += time.process_time() - began
 
-    Hooks._notify, hooks = timed, Hooks(seen._loop)
+    TorchLoopHooks._notify, hooks = timed, TorchLoopHooks(seen._loop_watcher)
     total = sum(step(model, optimizer, batches[i]) for i in range(5))
     hooks.remove()
-    Hooks._notify = notify
+    TorchLoopHooks._notify = notify
     ratios = [100 * (a / b - 1) for a, b in zip(watched, plain, strict=True)]
     return {
         "step, ms": 1e3 * statistics.median(plain),

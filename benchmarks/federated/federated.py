@@ -19,7 +19,7 @@ from sklearn.datasets import load_digits
 
 from benchmarks.timing import first_and_later, interleaved, report, versioned
 from fallline import federated as ff
-from fallline.core.algorithms.solver import with_array_numbers
+from fallline.core.algorithms.solver import numbers_as_arrays
 
 CLIENTS = 1000
 STEPS = 10
@@ -47,7 +47,7 @@ def loss(x, batch):
 
 def ours(method, clients=EQUAL):
     problem = ff.Clients(loss, clients, BATCH)
-    method = with_array_numbers(method, np.float32)
+    method = numbers_as_arrays(method, np.float32)
     state = None
     step = eqx.filter_jit(lambda fixed, state: fixed[0].step(fixed[1], state, key=fixed[2]), donate="all-except-first")
 

@@ -15,7 +15,7 @@ import numpy as np
 import fallline as fl
 from benchmarks.solvers.nist import MODELS, read
 from benchmarks.timing import report
-from fallline.fitting.formula import parse
+from fallline.fitting.formula import parse_formula
 
 
 def main() -> None:
@@ -28,7 +28,7 @@ def main() -> None:
         _, certified, _, (y, *x) = read(Path(sys.argv[1]) / f"{name}.dat")
         y = np.log(y) if name == "Nelson" else y
         columns = dict(zip(("x", "x2"), x, strict=False))
-        formula = parse(text)
+        formula = parse_formula(text)
         names = [f"b{i + 1}" for i in range(len(certified))]
 
         def function(columns, *b, formula=formula, names=names):

@@ -18,7 +18,7 @@ import numpy as np
 import fallline as fl
 from benchmarks.solvers.nist import MODELS, read
 from benchmarks.timing import cpu_clock, report
-from fallline.fitting.formula import parse
+from fallline.fitting.formula import parse_formula
 
 WIDTH = 100
 SECONDS = 60
@@ -30,7 +30,7 @@ def regressions(folder, nearest=0.0):
         _, certified, _, (y, *x) = read(Path(folder) / f"{name}.dat")
         if len(certified) > 4:
             continue
-        formula = parse(text)
+        formula = parse_formula(text)
         columns = dict(zip(("x", "x2"), x, strict=False))
 
         def model(b, columns, formula=formula):

@@ -12,18 +12,18 @@ from scipy.ndimage import uniform_filter
 from sklearn.svm import SVC
 
 from benchmarks.timing import report
-from fallline.data.packaged import indian_pines, indian_pines_survey
+from fallline.data.packaged import load_indian_pines_labels, load_indian_pines_scene
 from fallline.networks import freenet
-from fallline.problems.land_cover import few_labels
+from fallline.problems.land_cover import subsample_labels
 
 
 def main() -> None:
-    image = indian_pines()
-    truth = indian_pines_survey()
+    image = load_indian_pines_scene()
+    truth = load_indian_pines_labels()
     means = uniform_filter((image - image.mean(axis=(0, 1))) / image.std(axis=(0, 1)), (5, 5, 0))
     colors = np.sum(np.indices(truth.shape) // 16, axis=0) % 2
     for color in (0, 1):
-        labels = few_labels(truth * (colors == color), 50, 0)
+        labels = subsample_labels(truth * (colors == color), 50, 0)
         classes, numbers = np.unique(labels, return_inverse=True)
         tested = (colors != color) & np.isin(truth, classes[1:])
         found = classes[freenet(image, numbers.reshape(labels.shape), held_out=0.0).labels]

@@ -61,7 +61,7 @@ def with_ipopt(given):
     from benchmarks.solvers.casadi_callback import Given
     from fallline._engine.problem.specification import ProblemSpec
 
-    host = ProblemSpec(**given).on_host()
+    host = ProblemSpec(**given).to_host_problem()
     f = host.objective
     rows = host.constraints
     x0 = host.inside(given["x0"])
@@ -126,7 +126,7 @@ def compiled(name):
     from fallline._engine.problem.specification import ProblemSpec
 
     if given := statement(name):
-        host = ProblemSpec(**given).on_host()
+        host = ProblemSpec(**given).to_host_problem()
         x = host.inside(given["x0"])
         for function in host.functions:
             function.jacobian(x)

@@ -18,7 +18,7 @@ import scipy.optimize
 
 import fallline as fl
 from benchmarks.timing import report
-from fallline.fitting.formula import parse
+from fallline.fitting.formula import parse_formula
 
 EXPONENTIALS = "b1*exp(-b2*x) + b3*exp(-b4*x) + b5*exp(-b6*x)"
 PEAKS = "b1*exp(-b2*x) + b3*exp(-(x-b4)^2/b5^2) + b6*exp(-(x-b7)^2/b8^2)"
@@ -83,7 +83,7 @@ def main() -> None:
     for name, text in MODELS.items():
         starts, certified, deviations, (y, *x) = read(Path(sys.argv[1]) / f"{name}.dat")
         y = np.log(y) if name == "Nelson" else y
-        formula = parse(text)
+        formula = parse_formula(text)
         columns = dict(zip(("x", "x2"), x, strict=False))
 
         def model(b, columns, formula=formula):

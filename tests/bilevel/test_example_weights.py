@@ -7,7 +7,7 @@ import pytest
 
 import fallline as fl
 from fallline.bilevel import example_weights
-from fallline.bilevel.example_weights import FITTING, _fit
+from fallline.bilevel.example_weights import FITTING_RIDGE, _fit_weighted_softmax
 
 DRAW = np.random.default_rng(0)
 CENTERS = np.array([[0.0, 3.0, 0.0], [3.0, 0.0, 0.0], [0.0, 0.0, 3.0]])
@@ -63,10 +63,12 @@ def test_a_fit_is_the_minimum_of_its_loss(x64):
     """Its gradient in NumPy is 0."""
     weights = DRAW.uniform(0.1, 1, 150)
     (labels, d) = (SAID, 3)
-    slopes, offsets = (np.asarray(a) for a in jax.jit(lambda: _fit(jnp.asarray(X), jnp.asarray(labels), weights, d))())
+    slopes, offsets = (
+        np.asarray(a) for a in jax.jit(lambda: _fit_weighted_softmax(jnp.asarray(X), jnp.asarray(labels), weights, d))()
+    )
     powers = np.exp(X @ slopes + offsets)
     off = weights[:, None] * (powers / powers.sum(axis=1, keepdims=True) - np.eye(3)[labels]) / weights.sum()
-    np.testing.assert_allclose(X.T @ off + FITTING * slopes, 0, atol=1e-5)
+    np.testing.assert_allclose(X.T @ off + FITTING_RIDGE * slopes, 0, atol=1e-5)
     np.testing.assert_allclose(off.sum(axis=0), 0, atol=1e-5)
 
 

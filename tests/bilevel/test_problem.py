@@ -8,7 +8,7 @@ import pytest
 
 import fallline as fl
 from fallline.bilevel import Bilevel, bilevel_penalty
-from fallline.bilevel.problem import curvature
+from fallline.bilevel.problem import estimate_max_curvature
 from fallline.parts.prox import L1, Box
 
 DRAW = np.random.default_rng(0)
@@ -31,7 +31,7 @@ def ridge(x, y, batch):
 def asked(problem, x, y, v):
     """All oracles at once, which compile together."""
     data = problem.lower_data
-    largest = curvature(lambda y: problem.lower_gradient(x, y, data)[1], y)[0]
+    largest = estimate_max_curvature(lambda y: problem.lower_gradient(x, y, data)[1], y)[0]
     return problem.lower_gradient(x, y, data), problem.lower_product(x, y, v, data), problem.measure((x, y)), largest
 
 

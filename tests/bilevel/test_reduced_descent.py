@@ -8,7 +8,7 @@ import pytest
 
 import fallline as fl
 from fallline.bilevel import Bilevel, bilevel_penalty, bo_rep
-from fallline.bilevel._reduced_descent import reduced_descent
+from fallline.bilevel._reduced_descent import try_reduced_descent
 from fallline.parts.prox import Box
 
 pytestmark = pytest.mark.slow
@@ -55,4 +55,4 @@ def test_a_bound_a_large_lower_level_and_a_checkpoint(tmp_path):
 )
 def test_other_lower_levels_keep_the_papers_steps(lower):
     problem = Bilevel(lambda x, y: y @ y, lower)
-    assert reduced_descent(bilevel_penalty(), problem, (jnp.ones(()), jnp.array([0.3, 2.0]))) is None
+    assert try_reduced_descent(bilevel_penalty(), problem, (jnp.ones(()), jnp.array([0.3, 2.0]))) is None

@@ -8,8 +8,8 @@ from scipy.special import softmax
 
 import fallline as fl
 from fallline.blackbox import consensus_based_optimization, consensus_hopping, simulator
-from fallline.blackbox.consensus_based_optimization import consensus
-from fallline.core.algorithms.solver import with_array_numbers
+from fallline.blackbox.consensus_based_optimization import compute_consensus
+from fallline.core.algorithms.solver import numbers_as_arrays
 
 START = np.array([1.0, -0.5, 2.0])
 
@@ -34,7 +34,7 @@ def normal(key, shape):
 def steps_of(solver, count, problem=None):
     """The states of a run, each with the three keys that its step split off."""
     problem = fl.Objective(waves) if problem is None else problem
-    solver = with_array_numbers(solver, np.float64)
+    solver = numbers_as_arrays(solver, np.float64)
     state = solver.init(problem, jnp.asarray(START), key=jax.random.key(0))
     step = jax.jit(lambda state, key: solver.step(problem, state, key=key))
     for t in range(count):
@@ -93,8 +93,8 @@ def test_the_consensus_ignores_what_has_no_value():
     energies = jnp.asarray([jnp.nan, 2e6, 1e6, jnp.inf])
     for alpha in (1e-6, 1e15, np.inf):
         expected = 2 - 1 / (1 + np.e) if alpha == 1e-6 else 2
-        assert float(consensus(cloud, energies, alpha)[0]) == pytest.approx(expected, rel=1e-6)
-    assert np.isnan(consensus(cloud, jnp.full(4, jnp.nan), 1.0)).all()
+        assert float(compute_consensus(cloud, energies, alpha)[0]) == pytest.approx(expected, rel=1e-6)
+    assert np.isnan(compute_consensus(cloud, jnp.full(4, jnp.nan), 1.0)).all()
 
 
 @pytest.mark.slow

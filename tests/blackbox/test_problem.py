@@ -6,7 +6,7 @@ import pytest
 
 import fallline as fl
 from fallline.blackbox import consensus_based_optimization, simulator
-from fallline.blackbox.problem import at_sample
+from fallline.blackbox.problem import evaluate_on_sample
 
 
 def noisy(x, key):
@@ -23,9 +23,9 @@ def test_points_with_the_same_key_share_a_sample(problem, x32):
     x = np.float32([1, 2])
     y = np.float32([0, 1])
     key = jax.random.key(3)
-    first = at_sample(problem, x, key)
-    second = at_sample(problem, y, key)
-    other = at_sample(problem, x, jax.random.key(4))
+    first = evaluate_on_sample(problem, x, key)
+    second = evaluate_on_sample(problem, y, key)
+    other = evaluate_on_sample(problem, x, jax.random.key(4))
     assert float(first - second) == pytest.approx(4, abs=1e-5)
     assert abs(float(first - other)) > 1e-3
     assert problem.value(x) == problem.value(x)

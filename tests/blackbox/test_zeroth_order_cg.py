@@ -16,7 +16,7 @@ from fallline.blackbox import (
     zeroth_order_cg,
 )
 from fallline.blackbox.zeroth_order_cg import inexact_projection
-from fallline.core.algorithms.solver import with_array_numbers
+from fallline.core.algorithms.solver import numbers_as_arrays
 from fallline.parts.prox import Ball, Box, Simplex
 
 TARGET = np.array([0.2, 1.5, -3.0])
@@ -33,7 +33,7 @@ PROBLEM = simulator(distance, within=Box(0.0, 1.0))
 
 def steps_of(solver, count):
     """The states of a run, each with the gradient's estimate at a given point as a function."""
-    solver = with_array_numbers(solver, np.float64)
+    solver = numbers_as_arrays(solver, np.float64)
     state = solver.init(PROBLEM, jnp.asarray(START), key=jax.random.key(0))
     step = jax.jit(lambda state, key: solver.step(PROBLEM, state, key=key))
     for t in range(count):

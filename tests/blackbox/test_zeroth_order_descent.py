@@ -15,7 +15,7 @@ from fallline.blackbox import (
     zeroth_order_sgd,
 )
 from fallline.blackbox.zeroth_order_descent import cubic_step
-from fallline.core.algorithms.solver import begin, with_array_numbers
+from fallline.core.algorithms.solver import init_solver_state, numbers_as_arrays
 from fallline.parts.prox import Box
 
 
@@ -31,8 +31,8 @@ def saddle(x):
 def run(solver, fn, x, steps):
     """The state after some steps, with one program compiled."""
     problem = simulator(fn)
-    solver = with_array_numbers(solver, np.float64)
-    state = begin(solver, problem, jnp.asarray(x), None)
+    solver = numbers_as_arrays(solver, np.float64)
+    state = init_solver_state(solver, problem, jnp.asarray(x), None)
     step = jax.jit(lambda state, key: solver.step(problem, state, key=key))
     for t in range(steps):
         state = step(state, jax.random.key(t))

@@ -11,15 +11,17 @@ from jax.nn import leaky_relu, relu
 from scipy.optimize import LinearConstraint
 
 import fallline as fl
-from fallline._engine.certificate.cones import least_curvature
+from fallline._engine.certificate.cones import find_min_curvature_in_cone
 
 GENERATOR = runpy.run_path(str(Path(__file__).with_name("generated_kinks.py")))
 
 
 def test_the_least_curvature_on_a_cone():
     hessian = np.array([[1.0, 3], [3, 2]])
-    assert least_curvature(hessian, np.eye(2), np.eye(2), np.inf).curvature == pytest.approx(1)
-    assert least_curvature(hessian, np.diag([1.0, -1]), np.eye(2), np.inf).curvature == pytest.approx(1.5 - 9.25**0.5)
+    assert find_min_curvature_in_cone(hessian, np.eye(2), np.eye(2), np.inf).curvature == pytest.approx(1)
+    assert find_min_curvature_in_cone(hessian, np.diag([1.0, -1]), np.eye(2), np.inf).curvature == pytest.approx(
+        1.5 - 9.25**0.5
+    )
 
 
 @pytest.mark.slow

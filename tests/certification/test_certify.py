@@ -25,8 +25,8 @@ def _double():
 @pytest.fixture
 def lanczos(monkeypatch):
     """Every problem is treated as a large dense one."""
-    monkeypatch.setattr(examine, "plan_for", lambda *_: plan.PLANS[-2])
-    monkeypatch.setattr(spectral, "MAX_SPECTRUM", 1)
+    monkeypatch.setattr(examine, "choose_plan", lambda *_: plan.PLANS[-2])
+    monkeypatch.setattr(spectral, "MAX_DENSE_SPECTRUM_SIZE", 1)
 
 
 def quadratic(d):
@@ -427,8 +427,8 @@ def test_an_end_before_the_question_is_settled_keeps_what_is_known(n, monkeypatc
     d = jnp.linspace(1e-3, 1, n)
     late = fl.certify(lambda x, d: 0.5 * jnp.sum(d * x**2), np.zeros(n), args=(d,), key=0, seconds=1e-9)
     assert late.verdict is Verdict.INCONCLUSIVE and "time limit" in late.reason
-    monkeypatch.setattr(spectral, "interruptible", pressed)
-    monkeypatch.setattr(examine, "plan_for", lambda *_: plan.PLANS[-2])  # a factorization is not cut short
+    monkeypatch.setattr(spectral, "deferring_interrupts", pressed)
+    monkeypatch.setattr(examine, "choose_plan", lambda *_: plan.PLANS[-2])  # a factorization is not cut short
     c = fl.certify(lambda x, d: 0.5 * jnp.sum(d * x**2), np.zeros(n), args=(d,), key=0)
     assert c.verdict is Verdict.INCONCLUSIVE and "interrupted" in c.reason
     assert c.value == c.gradient_norm == 0 and c.gradient_scale == pytest.approx(1, rel=0.1)
@@ -576,14 +576,16 @@ def test_million_parameter_network_holds_few_vectors():
             return jnp.mean((h @ params[-1]) ** 2)
 
         from fallline.core.arrays import trees
-        from fallline.core.objectives.binding import bind
+        from fallline.core.objectives.binding import trace_problem
 
         n = trees.flat_size(params)
         assert n > 1_000_000 - 10_000
-        problem = bind(loss, params, lambda x: x, args=(data,))
+        problem = trace_problem(loss, params, lambda x: x, args=(data,))
         nothing = jnp.zeros((0, n), jnp.float32)
-        run = jax.eval_shape(lambda: spectrum.start_lanczos(jnp.zeros(n, jnp.float32), spectrum._CAPACITY))
-        memory = spectrum._extend.lower(problem, params, nothing, run, np.int32(60)).compile().memory_analysis()
+        run = jax.eval_shape(lambda: spectrum.start_lanczos(jnp.zeros(n, jnp.float32), spectrum._MAX_LANCZOS_STEPS))
+        memory = (
+            spectrum._continue_lanczos.lower(problem, params, nothing, run, np.int32(60)).compile().memory_analysis()
+        )
         vectors = memory.temp_size_in_bytes / (4 * n)
         # Beside its arguments (the point, and the run's two vectors) and its result.
         assert vectors <= 5.5

@@ -15,7 +15,7 @@ from fallline.claims.evidence import claims_of, committed, confirm, effects_of, 
 from fallline.claims.labels import label, outcome
 from fallline.claims.registry import USES, Headline, catalog
 from fallline.claims.seeds import OFFSET, fresh_seeds, shifted
-from fallline.report.findings import effect_in_words, revision_in_words
+from fallline.report.findings import describe_effect, describe_revision
 
 OURS = np.array([1.0, 1.4, 0.9, 1.2, 1.1])
 THEIRS = np.array([1.5, 1.6, 1.6, 2.9, 1.3])
@@ -145,10 +145,10 @@ def test_a_confirmation_has_fresh_seeds_despite_caches_or_is_none(tmp_path, monk
     finally:
         del sys.modules["cached_claims"]
     assert again.measured == {"gains": [OFFSET + 10, OFFSET + 11]}
-    assert "not yet repeated" in revision_in_words(ROW, evidence(ROW, [first])["claims"][0])
+    assert "not yet repeated" in describe_revision(ROW, evidence(ROW, [first])["claims"][0])
     stored = json.loads(json.dumps(evidence(ROW, [first], [again])))["claims"][0]
-    assert effect_in_words(stored["effects"][0]) == "gain: 10.5 (95% interval 4.147 to 16.85), claimed > 0: seen"
-    assert "On fresh seeds: reproduced (gain: 1e+06" in revision_in_words(ROW, stored)
+    assert describe_effect(stored["effects"][0]) == "gain: 10.5 (95% interval 4.147 to 16.85), claimed > 0: seen"
+    assert "On fresh seeds: reproduced (gain: 1e+06" in describe_revision(ROW, stored)
 
 
 @pytest.mark.parametrize("name", catalog())

@@ -94,7 +94,9 @@ def test_wells_replicates_and_groups(run, folder):
         fits = run("fit", words[0], "a*t + b", *words[1:], "--json").json["fits"]
         assert [fit["label"] for fit in fits] == labels
         np.testing.assert_allclose([values(fit) for fit in fits], expected, rtol=1e-8)
-    np.testing.assert_allclose(read_table(folder / "report" / "parameters.csv").numbers("a"), expected[:, 0], rtol=1e-8)
+    np.testing.assert_allclose(
+        read_table(folder / "report" / "parameters.csv").read_numbers("a"), expected[:, 0], rtol=1e-8
+    )
     pooled = run("fit", "wells.csv", "a*t + b", "--each", "A*", "--shared", "a,b", "--json").json["fits"]
     np.testing.assert_allclose(values(pooled[1]), expected.mean(axis=0), rtol=1e-8)
 
@@ -125,8 +127,8 @@ def test_tables_as_programs_write_them(text, folder):
     (folder / "table.txt").write_text(text)
     table = read_table(folder / "table.txt")
     assert table.names == ["x", "y"]
-    assert table.numbers("x").tolist() == [0.5, 1.5]
-    assert table.numbers("y").tolist() == [1, -2000]
+    assert table.read_numbers("x").tolist() == [0.5, 1.5]
+    assert table.read_numbers("y").tolist() == [1, -2000]
 
 
 FILES = {

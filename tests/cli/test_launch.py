@@ -14,8 +14,8 @@ import pytest
 
 from fallline import read_checkpoint
 from fallline.cli import main
-from fallline.cli.activity import _from_proc, _from_ps
-from fallline.cli.launching import _Launch
+from fallline.cli.activity import _read_from_proc, _read_from_ps
+from fallline.cli.launching import _LaunchSupervisor
 
 SCRIPTS = Path(__file__).resolve().parent.parent / "distributed" / "scripts"
 COMMAND = [sys.executable, "-c", "import sys; from fallline.cli import main; sys.exit(main())"]
@@ -61,10 +61,10 @@ def test_a_process_that_waits_for_a_stopped_one_is_not_blamed(tmp_path):
     times = SimpleNamespace(update=lambda _: None, idle=[3.0, 2.5], stopped=[0.0, 2.5])
     state = {"idle_times": times, "folder": tmp_path, "ends": {}, "answers": {0}}
     processes = SimpleNamespace(living=lambda: {0, 1}, ask=lambda: None, place=lambda *_: "", **state)
-    watch = _Launch(processes, 2, tmp_path / "script.py", True, 3.0, None)
-    assert watch._standstill() is None
+    watch = _LaunchSupervisor(processes, 2, tmp_path / "script.py", True, 3.0, None)
+    assert watch._find_blocking_process() is None
     times.stopped[1] = 3.0
-    assert watch._standstill().message.startswith("process 1 of 2 is frozen")
+    assert watch._find_blocking_process().message.startswith("process 1 of 2 is frozen")
 
 
 @pytest.mark.slow
@@ -250,11 +250,11 @@ def test_a_reader_that_goes_away_ends_the_run(tmp_path):
 
 @pytest.mark.slow
 def test_both_ways_to_see_what_processes_do_agree():
-    listed = _from_ps()
-    read = _from_proc()
+    listed = _read_from_ps()
+    read = _read_from_proc()
     for number in (os.getpid(), os.getppid()):
         assert listed[number].group == read[number].group
-        assert listed[number].seconds == pytest.approx(read[number].seconds, abs=1.5)
+        assert listed[number].processor_seconds == pytest.approx(read[number].processor_seconds, abs=1.5)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 from fallline.cli.fit_data import read_columns, read_equation
-from fallline.data.files import read_colors, read_image
+from fallline.data.files import read_luminance, read_rgb
 from fallline.data.table import read_table
 
 CASES = Path(__file__).parents[1] / "data" / "cases"
@@ -194,11 +194,11 @@ def test_an_index_is_not_learned(run):
 def test_the_recolored_image_is_written(run):
     like = f"like={CASES / 'grey8.png'}"
     assert run("solve", "color-transfer", "--data", CASES / "grey16.png", "--option", like, "--out", "r").code == 0
-    np.testing.assert_allclose(read_colors("r/recolored.png"), read_colors(CASES / "grey8.png"), atol=0.02)
+    np.testing.assert_allclose(read_rgb("r/recolored.png"), read_rgb(CASES / "grey8.png"), atol=0.02)
 
 
 def test_the_recovered_image_is_written_upright(run):
     result = run("solve", "coded-diffraction", "--data", CASES / "upright_by_exif.jpg", "--out", "r")
     assert result.code == 0 and "24 rows and 16 columns" in result.out
     with Image.open("r/recovered.png") as image:
-        np.testing.assert_allclose(np.asarray(image) / 65535, read_image(CASES / "upright_by_exif.jpg"), atol=1e-4)
+        np.testing.assert_allclose(np.asarray(image) / 65535, read_luminance(CASES / "upright_by_exif.jpg"), atol=1e-4)

@@ -92,7 +92,7 @@ def test_the_first_test_of_a_large_module_does_not_hide_its_minimum():
 
 def test_the_names_of_release_0_2_still_work(autoencoder):
     from fallline.compat import torch_training
-    from fallline.diagnosis.diagnose import examine
+    from fallline.diagnosis.diagnose import diagnose_training
 
     with pytest.warns(DeprecationWarning, match="is deprecated"):
         call = torch_training.functional_loss(torch, autoencoder, reconstruction)
@@ -100,7 +100,7 @@ def test_the_names_of_release_0_2_still_work(autoencoder):
         training = torch_training.TorchTraining(
             torch, lambda module, x: ((module(x) - x) ** 2).mean(), autoencoder, DATA.numpy().reshape(5, 10, 5), None
         )
-    assert examine(training, 0, 1, None, False).loss.value == pytest.approx(value, rel=1e-5)
+    assert diagnose_training(training, 0, 1, None, False).loss.value == pytest.approx(value, rel=1e-5)
 
 
 def test_what_cannot_be_used_is_refused(autoencoder):

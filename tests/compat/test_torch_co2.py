@@ -14,7 +14,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import fallline as fl
 from fallline import distributed as fd
-from fallline.compat._hooks.codecs import on_device
+from fallline.compat._hooks.codecs import make_device_codec
 from fallline.distributed._changes import GroupMaxima, choose_encoding
 from fallline.distributed.wire import to_words
 
@@ -86,7 +86,7 @@ def test_the_compact_form_of_top_k_has_the_same_words_on_tensors(size, density):
     codec = choose_encoding(fd.TopK(density=density), size).codec
     assert isinstance(codec, GroupMaxima)
     payload = codec.encode(jnp.asarray(v))
-    on_tensors = on_device(codec, size)
+    on_tensors = make_device_codec(codec, size)
     words = on_tensors.encode(torch.tensor(v), 0)
     assert_array_equal(words.numpy().view(np.uint32), to_words(payload))
     assert_array_equal(on_tensors.decode(words, torch.empty(size)), codec.decode(payload, size))

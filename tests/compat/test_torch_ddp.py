@@ -14,7 +14,7 @@ from numpy.testing import assert_allclose
 import fallline as fl
 from fallline import distributed as fd
 from fallline.compat import ddp
-from fallline.compat._hooks.codecs import aggregate, on_device
+from fallline.compat._hooks.codecs import aggregate_messages, make_device_codec
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
@@ -80,7 +80,7 @@ def test_co2_takes_the_steps_of_its_simulation(ends):
 )
 def test_a_codec_on_tensors_has_the_size_and_the_result_of_the_codec_in_jax(codec):
     v = np.random.default_rng(0).normal(size=1003).astype(np.float32)
-    ours = on_device(codec, 1003)
+    ours = make_device_codec(codec, 1003)
     v[-1] = 9
     v[0] = 0
     words = ours.encode(torch.tensor(v), 0)
@@ -93,10 +93,10 @@ def test_a_codec_on_tensors_has_the_size_and_the_result_of_the_codec_in_jax(code
 )
 def test_a_random_codec_on_tensors_has_the_right_mean(codec, share):
     v = torch.tensor([0.9, -0.3, 0.0, 0.5, -1.0])
-    ours = on_device(codec, 5)
+    ours = make_device_codec(codec, 5)
     mean = torch.empty(5)
     messages = torch.stack([ours.encode(v, seed) for seed in range(500)])
-    aggregate(fd.Mean(), ours, messages, mean)
+    aggregate_messages(fd.Mean(), ours, messages, mean)
     assert messages[0].nbytes == codec.nbytes(5)
     assert_allclose(mean, share * v, atol=0.07)  # three standard errors
 

@@ -25,10 +25,10 @@ from fallline import Calls, Checkpoint, Ending, InputError, Problem, Solver, min
 from fallline.claims.claim import Scale
 from fallline.claims.evidence import claims_of
 from fallline.claims.registry import Entry
-from fallline.core.algorithms.solver import with_array_numbers
+from fallline.core.algorithms.solver import numbers_as_arrays
 from fallline.core.running import chunk, pacing
-from fallline.core.running.setup import prepare
-from fallline.core.tracing.program import Static
+from fallline.core.running.setup import prepare_run
+from fallline.core.tracing.program import StaticPart
 
 Tick = Callable[[str], None]
 
@@ -165,7 +165,7 @@ def runs_repeat(case: Case) -> None:
 
 
 def state_is_stable(case: Case) -> None:
-    solver = with_array_numbers(case.solver(), jnp.float64)
+    solver = numbers_as_arrays(case.solver(), jnp.float64)
     problem = case.problem("float64", None)
     x = case.start("float64")
     key = jax.random.key(0)
@@ -324,14 +324,14 @@ ORACLES = (
 def no_parameter_sized_copy(case: Case) -> None:
     """It reads the program of a run in float32. XLA has placed all copies before it optimizes machine code."""
     options = {"args": (), "has_aux": False, "steps": case.steps, "stop": None, "key": 0, "record": None, "every": 1}
-    setup = prepare(case.problem("float32", None), case.start("float32"), case.solver(), **options)
-    (leaves, static) = Static.split(setup.parts)
+    setup = prepare_run(case.problem("float32", None), case.start("float32"), case.solver(), **options)
+    (leaves, static) = StaticPart.split(setup.loop_arguments)
     x = setup.x
     plan = setup.plan
     largest = max(a.nbytes for a in jax.tree.leaves(x))
-    carry, _ = chunk.compiled_start(leaves, x, static=static, plan=plan, capacity=pacing.ROWS)
+    carry, _ = chunk.compiled_init_carry(leaves, x, static=static, plan=plan, capacity=pacing.MAX_RECORDS_PER_CHUNK)
     numbers = np.int32(5), np.int32(1), np.zeros((), setup.dtype)
-    compiled = chunk.advance_program(plan).lower(carry, leaves, *numbers, static=static, plan=plan).compile()
+    compiled = chunk.select_chunk_program(plan).lower(carry, leaves, *numbers, static=static, plan=plan).compile()
     shapes = {a.shape for a in jax.tree.leaves(x) if a.nbytes == largest}
     lines = [line.strip() for line in compiled.as_text().splitlines() if _copied(line) in shapes]
     if len(lines) > case.copies:

@@ -22,7 +22,7 @@ if __name__ == "__main__":  # run as a script
     sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from conformance.cases import OPTAX_CASES
-from fallline.core.algorithms.extra_arguments import declared
+from fallline.core.algorithms.extra_arguments import find_extra_arguments
 from fallline.core.arrays.trees import normal_like
 
 ROWS = 12
@@ -51,7 +51,7 @@ def batch(step: Any, dtype: Any) -> Any:
 
 def asked(update: optax.GradientTransformation, params: Any, step: Any) -> tuple[Any, dict[str, Any]]:
     """The gradient on the step's batch, and the extra arguments that a transformation declares."""
-    return _asked(tuple(sorted(declared(update))))(params, step)
+    return _asked(tuple(sorted(find_extra_arguments(update))))(params, step)
 
 
 @functools.cache

@@ -18,7 +18,7 @@ from conformance import optax_cases
 from conformance.cases import OPTAX_CASES
 from conformance.optax_cases import asked, parameters, train
 from fallline.claims.registry import catalog
-from fallline.core.algorithms.extra_arguments import declared
+from fallline.core.algorithms.extra_arguments import find_extra_arguments
 
 CASES = pytest.mark.parametrize("name", OPTAX_CASES)
 
@@ -206,7 +206,7 @@ def test_a_missing_extra_argument_is_named(name):
     update = OPTAX_CASES[name].build()
     gradient, extra = asked(update, parameters(), jnp.float32(0))
     state = update.init(parameters())
-    for missing in declared(update):
+    for missing in find_extra_arguments(update):
         rest = {key: value for key, value in extra.items() if key != missing}
         with pytest.raises(fl.InputError, match=f"^{missing}: got None"):
             jax.jit(update.update).lower(gradient, state, parameters(), **rest)

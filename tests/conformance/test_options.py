@@ -14,7 +14,7 @@ from conformance.cases import CALLS
 from conformance.hard_calls import HARD_CALLS
 from fallline.claims.registry import catalog
 from fallline.core.running import _host_loop, pacing
-from fallline.core.running._interrupts import interruptible
+from fallline.core.running._interrupts import deferring_interrupts
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # such small calls are not meant to succeed
 
@@ -83,7 +83,7 @@ def test_no_option_changes_the_answer_of_a_tool(name, tmp_path, monkeypatch):
         patch.setattr(pacing, "CHUNK_SECONDS", 0.0)
         early = run(checkpoint=folder, seconds=1e-9)
         pressed = []
-        with interruptible(may_raise=False):  # a run that is finished already would raise
+        with deferring_interrupts(may_raise=False):  # a run that is finished already would raise
             interrupted = run(checkpoint=folder, callback=lambda p: None if pressed else pressed.append(press()))
         patch.setattr(_host_loop.HostLoop, "write", write_and_die)
         with contextlib.suppress(Killed):

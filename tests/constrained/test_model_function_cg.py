@@ -24,7 +24,7 @@ from fallline.constrained import (
     Smooth,
     model_function_cg,
 )
-from fallline.constrained.sets import within
+from fallline.constrained.sets import make_product_set
 from fallline.parts.line_search import armijo
 
 DRAW = np.random.default_rng(0)
@@ -187,8 +187,14 @@ def test_what_it_cannot_take_is_refused():
         (lambda: BlockFactorization(np.ones((3, 2)), Ball(1.0), exact="both"), "exact: got 'both'"),
         (lambda: fl.minimize(Smooth(jnp.sum, Box(0.0)), start, model_function_cg()), "without a bound"),
         (lambda: fl.minimize(Smooth(jnp.sum, Box(1.0, 2.0)), start, model_function_cg()), "x0: got a point outside"),
-        (lambda: fl.minimize(Outside(within(Ball(1.0)), 2.0, 1.0), start, model_function_cg()), "left the set"),
-        (lambda: fl.minimize(Outside(within(Ball(1.0)), 0.1, -1.0), start, model_function_cg()), "worse than x"),
+        (
+            lambda: fl.minimize(Outside(make_product_set(Ball(1.0)), 2.0, 1.0), start, model_function_cg()),
+            "left the set",
+        ),
+        (
+            lambda: fl.minimize(Outside(make_product_set(Ball(1.0)), 0.1, -1.0), start, model_function_cg()),
+            "worse than x",
+        ),
         (lambda: fl.minimize(jnp.sum, start, model_function_cg()), "without the oracle 'model'"),
     ]
     for call, words in refused:

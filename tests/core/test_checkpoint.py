@@ -18,7 +18,7 @@ import pytest
 
 import fallline as fl
 from fallline.core.checkpoints import checkpoint
-from fallline.core.checkpoints.checkpoint import read_arrays, restore, write_arrays
+from fallline.core.checkpoints.checkpoint import read_arrays, restore_leaves, write_arrays
 from fallline.core.running import pacing
 
 
@@ -38,7 +38,7 @@ def test_every_dtype_comes_back(tmp_path):
     write_arrays(tmp_path / "x", tree(), {"who": "me"})
     arrays, about = read_arrays(tmp_path / "x")
     assert about == {"who": "me"}
-    back = restore(arrays, jax.tree.map(jnp.asarray, tree()))
+    back = restore_leaves(arrays, jax.tree.map(jnp.asarray, tree()))
     assert jax.tree.structure(back) == jax.tree.structure(tree())
     for a, b in zip(jax.tree.leaves(back), jax.tree.leaves(tree()), strict=True):
         assert a.dtype == b.dtype and a.shape == b.shape
@@ -77,7 +77,7 @@ def test_other_shapes_are_refused(tmp_path):
     arrays, _ = read_arrays(tmp_path / "x")
     for like in ({"a": np.zeros(4)}, {"a": np.zeros(3, np.float32)}, {"b": np.zeros(3)}):
         with pytest.raises(fl.InputError, match="checkpoint: got"):
-            restore(arrays, like)
+            restore_leaves(arrays, like)
 
 
 def in_the_way(path, what):
@@ -270,7 +270,7 @@ def test_what_a_killed_process_left_half_written_is_removed(tmp_path, x32):
 def test_the_first_checkpoint_comes_after_a_second(tmp_path, monkeypatch):
     clock = types.SimpleNamespace(perf_counter=lambda: clock.now, now=100.0)
     monkeypatch.setattr(checkpoint, "time", clock)
-    keeper = checkpoint.Keeper(fl.Checkpoint(tmp_path, seconds=10), {})
+    keeper = checkpoint.CheckpointManager(fl.Checkpoint(tmp_path, seconds=10), {})
     due = []
     for clock.now in np.arange(100.0, 130.0, 0.5):
         if keeper.is_due():

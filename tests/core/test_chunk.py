@@ -11,7 +11,7 @@ import pytest
 
 import fallline as fl
 from conformance import checks
-from fallline.core.results.status import OWN_TEST, Ending
+from fallline.core.results.status import SOLVER_TEST_INDEX, Ending
 from fallline.core.running import chunk, execution, pacing
 
 pytestmark = pytest.mark.optimized
@@ -34,17 +34,17 @@ def losses(x, rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [e for e in Ending if e is not Ending.RUNNING])
-@pytest.mark.parametrize("test", [OWN_TEST, 0, 1, 5])
+@pytest.mark.parametrize("test", [SOLVER_TEST_INDEX, 0, 1, 5])
 def test_an_end_is_read_as_it_was_written(ending, test):
-    code = chunk.encode(ending, test)
+    code = chunk.encode_status(ending, test)
     assert code > Ending.RUNNING
-    assert chunk.decode(code) == (ending, test)
-    assert tuple(map(int, chunk.decode(jnp.int32(code)))) == (ending, test)
+    assert chunk.decode_status(code) == (ending, test)
+    assert tuple(map(int, chunk.decode_status(jnp.int32(code)))) == (ending, test)
 
 
 @pytest.mark.parametrize("looks", [0, -1, -99])
 def test_looks_without_a_change_are_no_end(looks):
-    assert chunk.decode(looks)[0] == chunk.decode(jnp.int32(looks))[0] == Ending.RUNNING
+    assert chunk.decode_status(looks)[0] == chunk.decode_status(jnp.int32(looks))[0] == Ending.RUNNING
 
 
 # --- nothing is compiled twice -------------------------------------------------------------------------------------
@@ -182,9 +182,9 @@ def test_the_second_chunk_is_the_first_one(compilations, monkeypatch):
     """Chunks of one step; `init` and `step` leave types of Python's numbers in the state."""
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
     for solver in (Loose(), fl.optimizer(optax.lbfgs)):
-        size = chunk.compiled_advance._cache_size()
+        size = chunk.compiled_run_chunk._cache_size()
         minimize(solver, steps=6, stop=None)
-        assert chunk.compiled_advance._cache_size() == size + 1
+        assert chunk.compiled_run_chunk._cache_size() == size + 1
 
 
 @pytest.mark.slow
@@ -228,11 +228,11 @@ def compiled(problem, x0, solver, **options):
 
     def advance(*args, **static):
         if not found:
-            found.append(chunk.compiled_advance.lower(*args, **static).compile())
-        return chunk.compiled_advance(*args, **static)
+            found.append(chunk.compiled_run_chunk.lower(*args, **static).compile())
+        return chunk.compiled_run_chunk(*args, **static)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(execution, "advance_program", lambda plan: advance)
+        patch.setattr(execution, "select_chunk_program", lambda plan: advance)
         fl.minimize(problem, x0, solver, steps=2, stop=None, **options)
     return found[0]
 

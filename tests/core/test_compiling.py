@@ -7,10 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from fallline.core.arrays._keys import folded_key, split_keys
+from fallline.core.arrays._keys import fold_into_key, split_keys
 from fallline.core.compilation import _bounded_jit, compiling
-from fallline.core.running.setup import check_key
-from fallline.core.tracing._work import Work, work_of
+from fallline.core.running.setup import as_random_key
+from fallline.core.tracing._work import WorkEstimate, estimate_work
 
 
 def iterated(x):
@@ -21,27 +21,34 @@ def iterated(x):
     ("size", "once", "repeated"), [(10, "quick", "lean"), (10**4, "lean", "full"), (10**6, "full", "full")]
 )
 def test_the_effort_grows_with_the_arrays_and_the_turns_of_a_loop(size, once, repeated):
-    work = work_of(jax.make_jaxpr(iterated)(jax.ShapeDtypeStruct((size,), "float32")).jaxpr)
+    work = estimate_work(jax.make_jaxpr(iterated)(jax.ShapeDtypeStruct((size,), "float32")).jaxpr)
     assert work == (1, size, 100 * size)
-    assert (compiling._effort(work, True), compiling._effort(work, False)) == (once, repeated)
+    assert (compiling._choose_compile_effort(work, True), compiling._choose_compile_effort(work, False)) == (
+        once,
+        repeated,
+    )
 
 
 def test_a_long_loop_on_arrays_of_a_middle_size_is_not_worth_full_effort():
-    efforts = [compiling._effort(Work(n, n * size, n * size), False) for n in (50, 500) for size in (2000, 20_000)]
+    efforts = [
+        compiling._choose_compile_effort(WorkEstimate(n, n * size, n * size), False)
+        for n in (50, 500)
+        for size in (2000, 20_000)
+    ]
     assert efforts == ["full", "full", "lean", "full"]
 
 
 def test_keys_of_set_up_code_are_those_of_jax():
     key = jax.random.key(5)
     data = jax.random.key_data
-    assert np.array_equal(data(folded_key(key, 2**31 + 7)), data(jax.random.fold_in(key, 2**31 + 7)))
+    assert np.array_equal(data(fold_into_key(key, 2**31 + 7)), data(jax.random.fold_in(key, 2**31 + 7)))
     assert np.array_equal([data(part) for part in split_keys(key, 3)], data(jax.random.split(key, 3)))
 
 
 def test_a_one_off_program_is_traced_once_and_works_inside_transformations():
     traces = []
 
-    @compiling.one_off
+    @compiling.jit_run_once
     def scaled(x, factor):
         traces.append(factor)
         return x * factor, "text"
@@ -53,12 +60,12 @@ def test_a_one_off_program_is_traced_once_and_works_inside_transformations():
 
 @pytest.mark.parametrize("seed", [0, 7, 2**31 - 1, -1])
 def test_the_key_of_a_seed_is_that_of_jax(seed):
-    assert check_key(seed, "a test") == jax.random.key(seed)
+    assert as_random_key(seed, "a test") == jax.random.key(seed)
 
 
 def test_the_code_of_old_constants_is_released(monkeypatch):
     monkeypatch.setattr(_bounded_jit, "_MAX_VARIANTS", 2)
-    power = _bounded_jit.BoundedProgram(lambda x, n: x**n, ("n",))
+    power = _bounded_jit.BoundedCacheJit(lambda x, n: x**n, ("n",))
     backend = jax.devices()[0].client
     gc.collect()
     before = len(backend.live_executables())

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.algorithms.extra_arguments import declared, require
+from fallline.core.algorithms.extra_arguments import check_extra_arguments, find_extra_arguments
 
 X = np.array([1.0, -2.0, 0.5])
 A = np.array([[2.0, 0.3, 0.0], [0.3, -1.0, 0.4], [0.0, 0.4, 0.5]])
@@ -33,7 +33,7 @@ def curvature(learning_rate=0.1):
         return Seen(zeros, zeros)
 
     def update(updates, state, params=None, *, vector=None, hvp=None, **extra):
-        require(updates, vector=vector, hvp=hvp)
+        check_extra_arguments(updates, vector=vector, hvp=hvp)
         return jax.tree.map(lambda g: -learning_rate * g, updates), Seen(vector, hvp)
 
     return optax.GradientTransformationExtraArgs(init, update)
@@ -44,7 +44,7 @@ def rows_kept():
         return jnp.zeros((7, 3), params.dtype)
 
     def update(updates, state, params=None, *, per_example_gradients=None, **extra):
-        require(updates, per_example_gradients=per_example_gradients)
+        check_extra_arguments(updates, per_example_gradients=per_example_gradients)
         return jax.tree.map(lambda g: -0.1 * g, updates), per_example_gradients
 
     return optax.GradientTransformationExtraArgs(init, update)
@@ -55,7 +55,7 @@ def keys_kept():
         return jax.random.key(0)
 
     def update(updates, state, params=None, *, key=None, **extra):
-        require(updates, key=key)
+        check_extra_arguments(updates, key=key)
         return jax.tree.map(lambda g: -0.1 * g, updates), key
 
     return optax.GradientTransformationExtraArgs(init, update)
@@ -90,7 +90,7 @@ def quartic(x, batch):
     ],
 )
 def test_what_a_transformation_declares_is_found_in_whatever_holds_it(held, names):
-    assert declared(held) == names
+    assert find_extra_arguments(held) == names
 
 
 # ---- what is refused ----------------------------------------------------------------------------
@@ -115,14 +115,14 @@ STACKED = {"w": jnp.zeros((5, 2, 3)), "b": jnp.zeros((5, 4))}
 )
 def test_an_extra_argument_that_does_not_fit_is_refused_by_name(given, said):
     with pytest.raises(fl.InputError, match=said):
-        require(GRADIENT, **given)
+        check_extra_arguments(GRADIENT, **given)
 
 
 def test_what_fits_passes():
     vector = jax.tree.map(jnp.ones_like, GRADIENT)
-    require(GRADIENT, vector=vector, hvp=vector, per_example_gradients=STACKED, value=jnp.float32(1))
-    require(GRADIENT, key=jax.random.key(0))
-    require(GRADIENT, key=jax.random.PRNGKey(0))
+    check_extra_arguments(GRADIENT, vector=vector, hvp=vector, per_example_gradients=STACKED, value=jnp.float32(1))
+    check_extra_arguments(GRADIENT, key=jax.random.key(0))
+    check_extra_arguments(GRADIENT, key=jax.random.PRNGKey(0))
 
 
 def test_a_missing_argument_is_refused_while_a_user_s_step_is_traced():

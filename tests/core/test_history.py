@@ -6,7 +6,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.results.history import MOST_RECORDS, History
+from fallline.core.results.history import MAX_RECORDS, History
 from fallline.core.running import pacing, sweep
 
 
@@ -33,8 +33,8 @@ def test_what_stays_depends_on_the_records_alone(count, most):
         kept = History(first, 1, most)
         for block in blocks:
             kept.extend(block)
-            kept = History.restored(*kept.table(), 1, most)  # as a run does that goes on after each
-        numbers, table = kept.table()
+            kept = History.from_table(*kept.numbers_and_rows(), 1, most)  # as a run does that goes on after each
+        numbers, table = kept.numbers_and_rows()
         assert numbers.tolist() == stay
         np.testing.assert_array_equal(table, rows[stay])
 
@@ -46,7 +46,7 @@ def climb(x):
 
 @pytest.mark.slow
 def test_a_long_run_keeps_few_records_and_goes_on_with_the_same(tmp_path, x32):
-    steps = 2 * MOST_RECORDS + 77
+    steps = 2 * MAX_RECORDS + 77
     sgd = fl.optimizer(optax.sgd, learning_rate=1.0)
     whole = fl.minimize(climb, np.float32(0), sgd, steps=steps, stop=None)
     fl.minimize(climb, np.float32(0), sgd, steps=150_501, stop=None, checkpoint=tmp_path)
@@ -62,7 +62,7 @@ def test_a_long_run_keeps_few_records_and_goes_on_with_the_same(tmp_path, x32):
 @pytest.mark.parametrize(("entries", "best"), [(40, True), (1, False)])
 def test_a_long_sweep_keeps_few_records(entries, best, monkeypatch, x32):
     """The lowest value of each lane is kept too where there is room for as many records as lanes."""
-    monkeypatch.setattr(pacing, "ROWS", 16)
+    monkeypatch.setattr(pacing, "MAX_RECORDS_PER_CHUNK", 16)
     monkeypatch.setattr(sweep, "_HISTORY_ENTRIES", entries)
     rates = [fl.optimizer(optax.sgd, learning_rate=rate) for rate in (1.0, 2.0)]
     swept = fl.sweep(lambda x: -x + jax.lax.stop_gradient(2 * x - 1e3 * (x == 42)), np.float32(0), rates, steps=101,

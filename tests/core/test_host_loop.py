@@ -9,22 +9,22 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.core.running._host_loop import iterate
-from fallline.core.running._job import driver, map_points, stopped_by
-from fallline.core.running.progress import Bar
+from fallline.core.running._host_loop import run_host_loop
+from fallline.core.running._job import accepts_run_options, current_stop_reason, using_point_transform
+from fallline.core.running.progress import ProgressBar
 
 
 def step(state, t):
     return np.append(state[0], state[1].normal()), state[1]
 
 
-@driver
+@accepts_run_options
 def walk(seed=0, steps=3, **options):
     state = np.zeros(0), np.random.default_rng(seed)
     for _ in range(2):
-        with map_points(np.negative):
-            state = iterate("walk", state, step, steps, point=lambda now: now[0]).state
-    return state[0].tolist(), stopped_by()
+        with using_point_transform(np.negative):
+            state = run_host_loop("walk", state, step, steps, get_point=lambda now: now[0]).state
+    return state[0].tolist(), current_stop_reason()
 
 
 def draws(count):
@@ -63,7 +63,7 @@ def test_a_callback_sees_the_end_of_each_stage_and_cannot_spoil_it(monkeypatch):
 
 def test_ctrl_c_is_raised_where_no_result_can_report_it():
     with pytest.raises(KeyboardInterrupt):
-        iterate("estimator", 0, lambda state, t: signal.raise_signal(signal.SIGINT), 5)
+        run_host_loop("estimator", 0, lambda state, t: signal.raise_signal(signal.SIGINT), 5)
 
 
 def test_a_time_limit_is_refused_inside_jit():
@@ -80,7 +80,7 @@ def test_a_notebook_gets_a_bar_in_which_text_stays_text(monkeypatch):
 
     monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: SimpleNamespace(kernel=None)))
     monkeypatch.setitem(sys.modules, "IPython.display", SimpleNamespace(display=display))
-    bar = Bar("<b>", 10, "auto", start=-np.inf)
+    bar = ProgressBar("<b>", 10, "auto", start=-np.inf)
     bar.update(3, "value 1")
     bar.close()
     assert shown[0]["text/html"] == '<progress value="3" max="10"></progress> &lt;b&gt; 3/10 value 1'

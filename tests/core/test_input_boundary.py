@@ -8,8 +8,8 @@ import pytest
 import scipy.sparse
 
 import fallline as fl
-from fallline.core.arrays._columns import match_columns
-from fallline.federated.clients import as_clients
+from fallline.core.arrays._columns import reorder_columns
+from fallline.federated.clients import convert_client_data
 
 RANDOM = np.random.default_rng(0)
 SOURCE = pd.DataFrame(np.float32(RANDOM.normal(size=(12, 2))), columns=["a", "b"])
@@ -38,10 +38,10 @@ def test_an_estimator_that_needs_all_entries_refuses_masked_ones():
 
 
 def test_columns_are_matched_by_name_unless_the_names_are_others():
-    assert match_columns("y", TURNED, ("a", "b")).equals(TARGET)
-    assert match_columns("y", TURNED, ("b", "c")) is TURNED
+    assert reorder_columns("y", TURNED, ("a", "b")).equals(TARGET)
+    assert reorder_columns("y", TURNED, ("b", "c")) is TURNED
     with pytest.raises(fl.InputError, match=r"^y.*\['a', 'c'\], in any order"):
-        match_columns("y", TURNED, ("a", "c"))
+        reorder_columns("y", TURNED, ("a", "c"))
 
 
 def test_transport_and_clients_match_frames_by_name():
@@ -49,7 +49,7 @@ def test_transport_and_clients_match_frames_by_name():
     np.testing.assert_array_equal(costs.y, TARGET)
     np.testing.assert_array_equal(costs.T.moved_to(TURNED).x, TARGET)
     assert fl.transport.gap(SOURCE, TURNED, exact=True) == 0  # a shift is optimal
-    np.testing.assert_array_equal(as_clients([(SOURCE, SOURCE.a), (TURNED, SOURCE.a)])[1][0], TARGET)
+    np.testing.assert_array_equal(convert_client_data([(SOURCE, SOURCE.a), (TURNED, SOURCE.a)])[1][0], TARGET)
 
 
 @pytest.mark.parametrize("kind", [scipy.sparse.csr_array, scipy.sparse.coo_matrix, scipy.sparse.dok_array])

@@ -17,14 +17,14 @@ from fallline.core.arrays import inputs
 
 def test_plain_containers_are_optimized_whole(x64):
     x0 = {"a": np.ones(2), "b": [jnp.ones((1, 2), jnp.float32), 0.5, np.float32(3)], "c": 1 + 2j}
-    x, rebuild = inputs.split(x0)
+    x, rebuild = inputs.split_parameters(x0)
     assert rebuild(x) is x
     found = [(a.shape, str(a.dtype)) for a in jax.tree.leaves(x)]
     assert found == [((2,), "float64"), ((1, 2), "float32"), ((), "float64"), ((), "float32"), ((), "complex128")]
 
 
 def test_python_numbers_have_the_default_precision(x32):
-    x = inputs.split({"a": 0.5, "b": 1j})[0]
+    x = inputs.split_parameters({"a": 0.5, "b": 1j})[0]
     assert [a.dtype for a in jax.tree.leaves(x)] == [np.float32, np.complex64]
 
 
@@ -32,20 +32,20 @@ def test_python_numbers_have_the_default_precision(x32):
     "numbers", [[1.0, 2.5], (1, 2.5), [np.float64(1), np.float32(2.5)]], ids=["list", "tuple", "numpy"]
 )
 def test_a_flat_list_of_numbers_is_one_array(dtype, numbers):
-    x, rebuild = inputs.split(numbers)
+    x, rebuild = inputs.split_parameters(numbers)
     assert x.dtype == dtype and rebuild(x) is x
     np.testing.assert_array_equal(x, [1, 2.5])
     rows = [numbers, numbers, numbers]
     ragged = [numbers, [1.0]]
     mixed = [np.ones(2, dtype), 1.0]
-    inside = inputs.split({"a": rows, "b": ragged, "c": mixed})[0]
+    inside = inputs.split_parameters({"a": rows, "b": ragged, "c": mixed})[0]
     assert [np.shape(a) for a in jax.tree.leaves(inside)] == [(3, 2), (2,), (1,), (2,), ()]
 
 
 def test_64_bit_numbers_are_cast_and_one_warning_says_so(x32):
     given = {"a": np.array([1 + 1e-12, 2]), "b": np.ones(1) * 1j, "c": np.ones(1, np.float16)}
     with pytest.warns(UserWarning, match=r"converted to 32 bits.*jax_enable_x64") as said:
-        x, _ = inputs.split(given)
+        x, _ = inputs.split_parameters(given)
     assert len(said) == 1
     assert {k: str(a.dtype) for k, a in x.items()} == {"a": "float32", "b": "complex64", "c": "float16"}
     np.testing.assert_array_equal(x["a"], np.float32([1, 2]))
@@ -60,7 +60,7 @@ def test_data_are_floats_of_the_run(dtype):
         assert array.dtype == dtype
         np.testing.assert_array_equal(array, whole)
     missing = np.array([1, np.nan], np.float32)
-    assert inputs.as_floats("data", missing, "a vector", finite=False) is missing
+    assert inputs.as_floats("data", missing, "a vector", requires_finite=False) is missing
 
 
 @pytest.mark.slow
@@ -90,14 +90,14 @@ class Model(eqx.Module):
 def test_an_equinox_model_keeps_all_but_its_floating_arrays(x32):
     linear = eqx.nn.Linear(2, 3, key=jax.random.key(0))
     model = Model([linear, jnp.tanh], jnp.int32(7), "net")
-    x, rebuild = inputs.split(model)
+    x, rebuild = inputs.split_parameters(model)
     assert sorted(a.shape for a in jax.tree.leaves(x)) == [(3,), (3, 2)]
     moved = rebuild(jax.tree.map(lambda a: a + 1, x))
     assert moved.name == "net" and moved.rate == 0.1 and int(moved.steps) == 7 and moved.layers[1] is jnp.tanh
     weights = np.asarray(linear.weight) + 1
     bias = np.asarray(linear.bias) + 1
     np.testing.assert_allclose(moved(jnp.ones(2)), 7 * np.tanh(weights @ np.ones(2) + bias), rtol=1e-6)
-    inside, rebuild = inputs.split({"model": model, "scale": jnp.ones(2)})
+    inside, rebuild = inputs.split_parameters({"model": model, "scale": jnp.ones(2)})
     assert len(jax.tree.leaves(inside)) == 3 and rebuild(inside)["model"].name == "net"
 
 
@@ -112,10 +112,10 @@ class Net(nnx.Module):
 def test_an_nnx_model_is_optimized_in_its_parameters(x32):
     net = Net(nnx.Rngs(0))
     with pytest.raises(InputError, match=r"x0: got a Net whose BatchNorm is in training mode; .* call model.eval\(\)"):
-        inputs.split(net)
+        inputs.split_parameters(net)
     net.eval()
     net.norm.mean[...] = jnp.full(3, 5.0)  # a running statistic is no parameter
-    x, rebuild = inputs.split(net)
+    x, rebuild = inputs.split_parameters(net)
     assert sorted(a.shape for a in jax.tree.leaves(x)) == [(2, 3), (3,), (3,), (3,)]
     moved = rebuild(jax.tree.map(lambda a: a + 1, x))
     assert isinstance(moved, Net) and moved.activation is jnp.tanh
@@ -145,14 +145,14 @@ def test_an_nnx_model_is_optimized_in_its_parameters(x32):
 )
 def test_points_that_cannot_be_used_are_refused(x32, x0, argument, got, expected):
     with pytest.raises(InputError, match=rf"^{re.escape(argument)}: got {got}; expected .*{expected}") as caught:
-        inputs.split(x0)
+        inputs.split_parameters(x0)
     assert caught.value.argument == argument
 
 
 def test_infinities_are_no_nan_and_traced_points_are_not_looked_at(x32):
     inputs.check_no_nan("x0", np.array([np.inf, -np.inf, 0], np.float32))
     inputs.check_no_nan("x0", {"empty": np.zeros(0, np.float32), "integer": np.arange(2), "text": "a"})
-    jax.jit(lambda x: inputs.split({"a": x})[0]["a"])(np.array([np.nan], np.float32))
+    jax.jit(lambda x: inputs.split_parameters({"a": x})[0]["a"])(np.array([np.nan], np.float32))
 
 
 MILLISECONDS = 1_700_000_000_000 + 259_200_000 * np.arange(30)
@@ -211,21 +211,23 @@ def test_a_column_whose_variation_float32_loses_is_named(x32):
     table = np.c_[np.arange(30), 1_700_000_000 + np.arange(30)]
     with pytest.warns(UserWarning, match=r"column 1 of float64\[30,2\] lies near 1.7e\+09 and varies by 29"):
         inputs.as_floats("X", table, "a table")
-    assert inputs.coarse_columns(np.arange(1990.0, 2021)) == ()
+    assert inputs.coarse_column_warnings(np.arange(1990.0, 2021)) == ()
 
 
 def test_masked_and_missing_entries_are_never_read_as_numbers(x32):
     masked = np.ma.masked_less([1, -999, 3], 0)
     nullable = pd.DataFrame({"a": pd.array([1, None, 3]), "b": True})
-    np.testing.assert_array_equal(inputs.as_floats("y", masked, "numbers", finite=False), [1, np.nan, 3])
-    np.testing.assert_array_equal(inputs.as_floats("y", nullable, "numbers", finite=False)[:, 0], [1, np.nan, 3])
+    np.testing.assert_array_equal(inputs.as_floats("y", masked, "numbers", requires_finite=False), [1, np.nan, 3])
+    np.testing.assert_array_equal(
+        inputs.as_floats("y", nullable, "numbers", requires_finite=False)[:, 0], [1, np.nan, 3]
+    )
     with pytest.raises(InputError, match="y: got 1 masked entries"):
         inputs.as_floats("y", masked, "numbers")
 
 
 def test_traced_integers_are_not_read(x64):
     def doubled(count):
-        inputs.warn_if_wrapped(count)
+        inputs.warn_if_int32_overflows(count)
         return 2 * count
 
     np.testing.assert_array_equal(jax.vmap(doubled)(np.arange(3)), [0, 2, 4])

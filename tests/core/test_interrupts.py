@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.core.running._interrupts import interruptible
+from fallline.core.running._interrupts import deferring_interrupts
 
 
 def press(*_):
@@ -35,7 +35,9 @@ def pressing_at(call):
     ids=["minimize", "search", "global_minimize"],
 )
 def test_ctrl_c_early_in_a_call_raises(call, monkeypatch):
-    monkeypatch.setattr("fallline.core.running._interrupts.MIN_SECONDS_TO_KEEP", 1e9)  # however slow this machine is
+    monkeypatch.setattr(
+        "fallline.core.running._interrupts.MIN_SECONDS_FOR_PARTIAL_RESULT", 1e9
+    )  # however slow this machine is
     with pytest.raises(KeyboardInterrupt):
         call()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -58,7 +60,7 @@ def test_ctrl_c_after_the_last_step_raises():
 
 @pytest.mark.usefixtures("long_call")
 def test_an_inner_block_that_has_stopped_its_work_keeps_the_result():
-    with interruptible(lambda: False) as outer, interruptible() as inner:
+    with deferring_interrupts(lambda: False) as outer, deferring_interrupts() as inner:
         press()
         assert inner()
     assert outer()

@@ -14,7 +14,7 @@ from fallline.core.checkpoints import run_identity
 from fallline.core.objectives import _row_blocks
 from fallline.core.running import execution, pacing, progress
 from fallline.core.tracing._convolutions import with_fast_convolutions
-from fallline.federated.clients import Clients, pooled_rows
+from fallline.federated.clients import Clients, select_pooled_rows
 
 # blocks of 1,024 rows, of which the last overlaps
 ROWS = 20_011
@@ -108,14 +108,14 @@ def test_every_block_has_all_classes_however_the_rows_are_sorted(labels):
 
 
 def test_a_subsample_meets_every_class_of_periodic_labels():
-    counts = np.bincount(np.asarray(_row_blocks.scattered_rows(2048, 65_536)) % 16, minlength=16)
+    counts = np.bincount(np.asarray(_row_blocks.evenly_spread_rows(2048, 65_536)) % 16, minlength=16)
     assert counts.min() > 100
 
 
 def test_chunks_get_data_that_are_on_the_device(data, monkeypatch):
     """A NumPy argument would be copied for each chunk, at a cost that grows with the data."""
     on_host = []
-    program = execution.advance_program
+    program = execution.select_chunk_program
 
     def watched(plan):
         def advance(carry, leaves, *numbers, **static):
@@ -124,7 +124,7 @@ def test_chunks_get_data_that_are_on_the_device(data, monkeypatch):
 
         return advance
 
-    monkeypatch.setattr(execution, "advance_program", watched)
+    monkeypatch.setattr(execution, "select_chunk_program", watched)
     fl.minimize(fl.FiniteSum(squares, data, batch_size=BATCH), START, SGD, steps=3, key=0)
     assert on_host and max(on_host) < data[0].nbytes / 100
 
@@ -132,7 +132,7 @@ def test_chunks_get_data_that_are_on_the_device(data, monkeypatch):
 def test_shards_and_clients_are_not_copied_again(data):
     shards = fd.shard(data, 4)[0]
     assert jax.device_put(shards).unsafe_buffer_pointer() == shards.ctypes.data
-    parts = pooled_rows([data, data], [np.arange(5), np.arange(3, 2000)])
+    parts = select_pooled_rows([data, data], [np.arange(5), np.arange(3, 2000)])
     rows = Clients(squares, parts).rows[0]
     assert rows.unsafe_buffer_pointer() == parts[0][0].ctypes.data
     np.testing.assert_array_equal(rows, data[0][np.r_[:5, 3:2000]])
@@ -143,7 +143,7 @@ def test_default_records_are_estimates_and_the_result_is_exact(data, tmp_path, m
     every = -(-ROWS // BATCH)
     shown = []
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
-    monkeypatch.setattr(progress.Bar, "update", lambda bar, step, words: shown.append(words))
+    monkeypatch.setattr(progress.ProgressBar, "update", lambda bar, step, words: shown.append(words))
     run = fl.minimize(problem, START, SGD, steps=2 * every, key=0)
     assert re.fullmatch(r"batch loss [\d.]+, value [\d.]+, gradient norm [\d.]+", shown[-1])
     value, gradient = exact(np.asarray(run.x), *data)
@@ -187,7 +187,7 @@ def test_a_stationary_subsample_is_no_convergence(data):
     y = np.zeros(ROWS, np.float32)
     run = fl.minimize(fl.FiniteSum(squares, (data[0], y), batch_size=BATCH), START, SGD, steps=5, key=0)
     assert run.status.converged and run.steps == 0
-    y[np.setdiff1d(np.arange(ROWS), _row_blocks.scattered_rows(1024, ROWS))[0]] = 1
+    y[np.setdiff1d(np.arange(ROWS), _row_blocks.evenly_spread_rows(1024, ROWS))[0]] = 1
     run = fl.minimize(fl.FiniteSum(squares, (data[0], y), batch_size=BATCH), START, SGD, steps=5, key=0)
     assert run.history["gradient_norm"][0] == 0 and not run.status.converged and run.steps == 5
 
@@ -234,7 +234,7 @@ def test_the_loop_has_only_convolutions_for_which_xla_has_fast_kernels(monkeypat
         )
 
     texts = []
-    program = execution.advance_program
+    program = execution.select_chunk_program
 
     def watched(plan):
         def advance(*arguments, **static):
@@ -243,7 +243,7 @@ def test_the_loop_has_only_convolutions_for_which_xla_has_fast_kernels(monkeypat
 
         return advance
 
-    monkeypatch.setattr(execution, "advance_program", watched)
+    monkeypatch.setattr(execution, "select_chunk_program", watched)
     images = np.random.default_rng(0).random((8, 2, 10, 10), np.float32)
     fl.minimize(fl.FiniteSum(loss, images, batch_size=4), jnp.ones((2, 2, 2, 3, 3)), SGD, steps=1, key=0)
     assert set(re.findall(r"dim_labels=([\w>-]+)", texts[0])) == {"b01f_01io->b01f"}

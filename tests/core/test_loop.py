@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.running.setup import check_key
+from fallline.core.running.setup import as_random_key
 
 A = np.array([1.0, 2.0, 0.5], np.float32)
 START = np.array([0.3, -1.7, 2.0], np.float32)
@@ -893,5 +893,5 @@ def test_a_loop_that_has_no_gradient_is_named():
 
 
 def test_seeds_that_differ_in_their_high_half_differ(x32):
-    ends = {float(jax.random.normal(check_key(seed, "this"))) for seed in (1, 1 + 2**32, 1 + 2**62, 1 - 2**32)}
+    ends = {float(jax.random.normal(as_random_key(seed, "this"))) for seed in (1, 1 + 2**32, 1 + 2**62, 1 - 2**32)}
     assert len(ends) == 4

@@ -16,7 +16,7 @@ import pytest
 
 import fallline as fl
 from fallline.core.running import _host_loop, _job, execution, loop, pacing
-from fallline.core.running.progress import Bar, interruptible
+from fallline.core.running.progress import ProgressBar, deferring_interrupts
 
 START = np.array([0.3, -1.7, 2.0], np.float32)
 LONG = 2**31 - 1
@@ -51,8 +51,8 @@ class Clock:
         self.pace = 1e-3
         self.seconds = 0.0  # of compiling
         self.lengths: list[int] = []
-        starts = execution.compiled_start
-        programs = execution.advance_program
+        starts = execution.compiled_init_carry
+        programs = execution.select_chunk_program
 
         def start(*args, **options):
             self.now += self.pace
@@ -71,8 +71,8 @@ class Clock:
         for module in (execution, loop, pacing, sys.modules[fl.minimize.__module__], _host_loop, _job):
             monkeypatch.setattr(module, "time", self)
         monkeypatch.setattr(execution, "compile_clock", self)
-        monkeypatch.setattr(execution, "compiled_start", start)
-        monkeypatch.setattr(execution, "advance_program", timed)
+        monkeypatch.setattr(execution, "compiled_init_carry", start)
+        monkeypatch.setattr(execution, "select_chunk_program", timed)
 
     def in_parallel(self):
         return contextlib.nullcontext()
@@ -121,7 +121,7 @@ def test_the_length_of_chunks_changes_no_bit(name, monkeypatch):
 def lengths(monkeypatch):
     """The steps at which the chunks of a run ended."""
     ends = []
-    program = execution.advance_program
+    program = execution.select_chunk_program
 
     def watched(plan):
         def advance(*args, **options):
@@ -131,7 +131,7 @@ def lengths(monkeypatch):
 
         return advance
 
-    monkeypatch.setattr(execution, "advance_program", watched)
+    monkeypatch.setattr(execution, "select_chunk_program", watched)
     return ends
 
 
@@ -148,7 +148,7 @@ def test_chunks_fit_their_records(every, most, lengths, monkeypatch):
 @pytest.mark.slow
 def test_chunks_take_their_time(clock):
     """0.35 s are 350 steps of a millisecond. At first nothing is known of a step; the next run knows it."""
-    pacing.pace_of.cache_clear()
+    pacing.get_chunk_pace.cache_clear()
     fl.minimize(forever, np.zeros(1, np.float32), sgd(1.0), steps=5000, every=10**6)
     assert clock.lengths[:2] == [1, 100]  # it grows a hundredfold at most
     assert set(clock.lengths[2:-1]) <= {348, 349, 350}
@@ -168,7 +168,7 @@ def test_divergence_in_a_run_of_many_chunks(name, snapshots, every, lengths, mon
     """The steps since the last snapshot are taken again: bit for bit the run that ended a step before."""
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
     monkeypatch.setattr(execution, "_SNAPSHOT_SECONDS", snapshots)
-    monkeypatch.setattr(pacing, "ROWS", 16)
+    monkeypatch.setattr(pacing, "MAX_RECORDS_PER_CHUNK", 16)
     problem = cliff
     x0 = np.zeros(2, np.float32)
     solver = sgd(1.0)
@@ -197,13 +197,13 @@ def test_divergence_in_a_run_of_many_chunks(name, snapshots, every, lengths, mon
 @pytest.mark.may_diverge
 def test_a_time_limit_does_not_end_the_way_back(clock, monkeypatch):
     """The limit passes after the divergence, while the last steps are taken again."""
-    back = execution.Run._before_loss
+    back = execution.RunExecutor._before_loss
 
     def late(*args):
         clock.now += 1000.0
         return back(*args)
 
-    monkeypatch.setattr(execution.Run, "_before_loss", late)
+    monkeypatch.setattr(execution.RunExecutor, "_before_loss", late)
     stop = fl.time_limit(500.0)
     solution = fl.minimize(cliff, np.zeros(2, np.float32), sgd(1.0), args=(np.float32(30.5),), stop=stop)
     assert str(solution.status) == "diverged at step 31"
@@ -320,7 +320,7 @@ def test_the_first_interrupt_gives_back_the_point_and_the_second_raises(each_ste
 def test_a_handler_that_is_not_pythons_is_left_alone():
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        with interruptible() as interrupted:
+        with deferring_interrupts() as interrupted:
             assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
             assert not interrupted()
     finally:
@@ -391,14 +391,14 @@ def test_a_real_ctrl_c_gives_back_a_solution():
 
 
 def test_a_bar_after_a_second_where_somebody_looks(capsys, monkeypatch):
-    bar = Bar("sgd", 10, "auto")
+    bar = ProgressBar("sgd", 10, "auto")
     bar._start -= 2
     bar.update(1, "value 1")
     bar.close()
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setenv("TERM", "xterm")
-    bar = Bar("sgd", 10, "auto")
+    bar = ProgressBar("sgd", 10, "auto")
     bar.update(1, "value 1")
     assert capsys.readouterr().err == ""
     bar._start -= 2
@@ -410,7 +410,7 @@ def test_a_bar_after_a_second_where_somebody_looks(capsys, monkeypatch):
 
 def test_the_bar_is_taken_down_when_a_callback_fails(each_step, monkeypatch):
     closed = []
-    monkeypatch.setattr(Bar, "close", lambda self: closed.append(self))
+    monkeypatch.setattr(ProgressBar, "close", lambda self: closed.append(self))
     with pytest.raises(ZeroDivisionError):
         fl.minimize(wells, START, sgd(), callback=lambda progress: 1 / 0)
     assert len(closed) == 1

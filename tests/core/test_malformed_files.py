@@ -134,7 +134,7 @@ def test_random_changes_of_solve_json(tmp_path, capsys):
     def read(changed):
         (tmp_path / "solve.json").write_text(json.dumps(changed))
         try:
-            solving._read(tmp_path)
+            solving._read_saved_call(tmp_path)
         except fl.CheckpointError:
             assert main(["resume", str(tmp_path)]) == 2 and capsys.readouterr().err.count("\n") == 1
             raise

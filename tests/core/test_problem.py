@@ -11,7 +11,7 @@ import pytest
 
 import fallline as fl
 from fallline.core.arrays import inputs, trees
-from fallline.core.objectives.binding import bind, check_needs
+from fallline.core.objectives.binding import check_required_oracles, trace_problem
 from fallline.core.objectives.problem import Problem
 
 DRAW = np.random.default_rng(0)
@@ -19,8 +19,8 @@ SGD = fl.optimizer(optax.sgd, learning_rate=0.1)
 
 
 def bound(problem, x, **kwargs):
-    point, rebuild = inputs.split(x)
-    return bind(problem, point, rebuild, **kwargs)
+    point, rebuild = inputs.split_parameters(x)
+    return trace_problem(problem, point, rebuild, **kwargs)
 
 
 def central(fn, x, v, h):
@@ -408,10 +408,10 @@ def test_64_bit_data_are_cast_and_a_warning_says_so(x32, case):
     problem, args = WIDE_DATA[case]
     x = np.float32([1, -2, 3])
     if case == "list of numbers":  # nobody asked for 64 bit
-        bound = bind(problem, x, lambda x: x, args=args)
+        bound = trace_problem(problem, x, lambda x: x, args=args)
     else:
         with pytest.warns(UserWarning, match="converted to 32 bits"):
-            bound = bind(problem, x, lambda x: x, args=args)
+            bound = trace_problem(problem, x, lambda x: x, args=args)
     value = bound.value(x)
     assert value.dtype == np.float32
     np.testing.assert_allclose(value, x @ (args[0] if args else WIDE), rtol=1e-6)
@@ -484,11 +484,11 @@ def test_a_problem_without_an_oracle_of_the_solver_is_refused(x32):
         with pytest.raises(
             fl.InputError, match=f"got {name} without the oracle 'prox'; .*Searching needs: gradient, prox"
         ):
-            check_needs(Searching(), bound(problem, ONES))
+            check_required_oracles(Searching(), bound(problem, ONES))
     Searching.needs = frozenset({"minibatch"})
-    check_needs(Searching(), bound(fl.FiniteSum(rowwise, ROWS), ONES))
+    check_required_oracles(Searching(), bound(fl.FiniteSum(rowwise, ROWS), ONES))
     with pytest.raises(fl.InputError, match="without the oracle 'minibatch'"):
-        check_needs(Searching(), bound(square, ONES))
+        check_required_oracles(Searching(), bound(square, ONES))
 
 
 def test_messages_call_a_problem_by_its_name(x32):

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.algorithms.solver import GRADIENT, evaluate
+from fallline.core.algorithms.solver import ONE_GRADIENT_CALL, evaluate
 from fallline.core.checkpoints._identity import has_replaced_array, summarize_arrays
 from fallline.core.checkpoints.array_file import read_arrays, write_arrays
 
@@ -144,11 +144,11 @@ class HeavyBall(fl.Solver):
         return state.velocity
 
     def init(self, problem, x, *, key):
-        return self.pack(evaluate(problem, x), GRADIENT, jnp.zeros_like(x), None)
+        return self.pack(evaluate(problem, x), ONE_GRADIENT_CALL, jnp.zeros_like(x), None)
 
     def step(self, problem, state, *, key):
         velocity = 0.5 * self.velocity(state) - self.rate * state.gradient
-        return self.pack(evaluate(problem, state.x + velocity), state.calls + GRADIENT, velocity, state)
+        return self.pack(evaluate(problem, state.x + velocity), state.calls + ONE_GRADIENT_CALL, velocity, state)
 
 
 class WithCounter(HeavyBall):

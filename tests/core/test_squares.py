@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fallline.core.arrays import inputs
-from fallline.core.objectives.binding import bind
+from fallline.core.objectives.binding import trace_problem
 from fallline.core.objectives.squares import LeastSquares
 
 A = np.arange(6.0).reshape(3, 2)
@@ -15,8 +15,8 @@ X = np.array([0.3, -0.7])
 
 
 def bound(fn):
-    x, rebuild = inputs.split(X)
-    return bind(fn, x, rebuild)
+    x, rebuild = inputs.split_parameters(X)
+    return trace_problem(fn, x, rebuild)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import scipy.sparse
 from scipy.optimize import LinearConstraint, rosen
 
 import fallline as fl
-from fallline.core.checkpoints._state_files import call_header
+from fallline.core.checkpoints._state_files import build_call_header
 
 PROBLEMS = {
     "smooth": (lambda x: rosen(np.asarray(x)), {}),
@@ -68,5 +68,5 @@ class Power(eqx.Module):
     ],
 )
 def test_the_same_numbers_in_another_structure_are_another_call(make):
-    first, again, other = (call_header("tool", {"data": make(n)}, []) for n in (1, 1, 2))
+    first, again, other = (build_call_header("tool", {"data": make(n)}, []) for n in (1, 1, 2))
     assert first == again != other

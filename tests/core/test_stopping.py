@@ -9,8 +9,8 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.results.calls import COST
-from fallline.core.running.stopping import Seen, StoppingRule
+from fallline.core.results.calls import DEFAULT_ORACLE_COSTS
+from fallline.core.running.stopping import RunObservation, StoppingRule
 
 # ½ x² with step size ½: x = 2⁻ᵗ, value = ½ 4⁻ᵗ, gradient norm = 2⁻ᵗ, 1 + t gradients: all exact.
 HALVING = fl.optimizer(optax.sgd, learning_rate=0.5)
@@ -212,7 +212,7 @@ def test_what_a_rule_sees():
     """Called by hand: a rule is a pure function of what is seen and its memory."""
     calls = fl.Calls(gradient=3, value=2, hvp=1, minibatch=4)
     measures = {"value": jnp.float32(1), "gradient_norm": jnp.float32(0.5)}
-    seen = Seen(measures, jnp.float32(0.25), calls, calls, COST, jnp.float32(2))
+    seen = RunObservation(measures, jnp.float32(0.25), calls, calls, DEFAULT_ORACLE_COSTS, jnp.float32(2))
     met = lambda rule: bool(rule(seen, rule.init())[0])  # noqa: E731
     assert met(fl.gradient_norm(0.5)) and not met(fl.gradient_norm(0.4))
     assert met(fl.residual(0.75)) and not met(fl.residual(0.7))

@@ -255,7 +255,7 @@ def test_a_metric_gets_the_model_of_a_single_solver(x64):
 @pytest.mark.slow
 @pytest.mark.parametrize("metrics", [bowl, {1: bowl}, {"a": 1.0}, {"a": lambda x: x}, {"a": lambda x: None}])
 def test_bad_metrics_are_refused_before_the_run(metrics, x64, monkeypatch):
-    monkeypatch.setattr("fallline.core.running.pacing.in_chunks", None)
+    monkeypatch.setattr("fallline.core.running.pacing.iterate_chunks", None)
     for run, solvers in ((fl.sweep, SGDS), (fl.race, {"sgd": SGDS})):
         with pytest.raises(fl.InputError, match="^metrics"):
             run(bowl, jnp.ones(3), solvers, metrics=metrics)

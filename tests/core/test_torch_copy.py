@@ -8,7 +8,7 @@ import threading
 import pytest
 
 import fallline as fl
-from fallline.core.models._torch_copy import copy_module, forbid_parameters
+from fallline.core.models._torch_copy import copy_module, forbid_original_weights
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -94,7 +94,7 @@ def test_modules_that_cannot_be_copied_are_refused():
             return Registered.current[0](x)
 
     module = Registered.current = Registered(nn.Linear(8, 3))
-    with pytest.raises(fl.InputError, match=r"the original's 0\.weight"), forbid_parameters(module):
+    with pytest.raises(fl.InputError, match=r"the original's 0\.weight"), forbid_original_weights(module):
         copy_module(module)(torch.ones(2, 8))
 
     module.lock = threading.Lock()

@@ -103,8 +103,8 @@ def test_sizes_and_types():
     with jax.enable_x64(True):
         assert trees.real_dtype({"a": np.zeros(1), "b": np.zeros(1, np.float16)}) == np.float64
         assert trees.real_dtype(np.zeros(1, np.complex128)) == np.float64
-    assert trees.describe(point["a"]) == "complex64[2,3]"
-    assert trees.describe("text") == "str"
+    assert trees.describe_array(point["a"]) == "complex64[2,3]"
+    assert trees.describe_array("text") == "str"
 
 
 def test_a_copy_shares_no_buffer():

@@ -59,7 +59,7 @@ def shared_text(path):
 )
 def test_the_limit_applies_before_the_expansion(write, limit, tmp_path, monkeypatch):
     if write is compressed:  # the real limit takes seconds to reach
-        monkeypatch.setattr(limits, "CELLS", 50_000_000)
+        monkeypatch.setattr(limits, "MAX_CELLS", 50_000_000)
     write(path := tmp_path / "table")
     tracemalloc.start()
     try:

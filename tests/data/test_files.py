@@ -7,8 +7,8 @@ import scipy.sparse
 from PIL import Image
 
 from fallline.core.errors import InputError
-from fallline.data.files import read_image, read_magnitudes, read_matrix, read_patterns
-from fallline.data.packaged import indian_pines, photograph
+from fallline.data.files import read_diffraction_patterns, read_luminance, read_magnitudes, read_matrix
+from fallline.data.packaged import load_indian_pines_scene, load_photograph
 
 NAN = np.nan
 MATRIX = np.array([[1.5, NAN, -2.0], [NAN, NAN, 4.0], [0.0, 7.0, NAN], [NAN, 3.0, 8.0]])
@@ -30,18 +30,18 @@ def test_an_image_is_its_luminance_from_0_to_1(tmp_path):
     pixels = np.arange(24, dtype=np.uint8).reshape(2, 4, 3) * 10
     Image.fromarray(pixels).save(tmp_path / "colour.png")
     expected = np.round(pixels @ np.array([0.299, 0.587, 0.114])) / 255
-    np.testing.assert_allclose(read_image(tmp_path / "colour.png"), expected, atol=1 / 255)
+    np.testing.assert_allclose(read_luminance(tmp_path / "colour.png"), expected, atol=1 / 255)
     deep = np.array([[0, 65535, 32768]], np.uint16)
     Image.fromarray(deep).save(tmp_path / "deep.png")
-    np.testing.assert_allclose(read_image(tmp_path / "deep.png"), deep / 65535, atol=1e-6)
+    np.testing.assert_allclose(read_luminance(tmp_path / "deep.png"), deep / 65535, atol=1e-6)
 
 
 def test_a_file_that_is_no_image_is_refused(tmp_path):
     (tmp_path / "no.png").write_text("words")
     with pytest.raises(InputError, match=r"^--data: got .*no\.png; expected an image file"):
-        read_image(tmp_path / "no.png")
+        read_luminance(tmp_path / "no.png")
     with pytest.raises(InputError, match="No such file"):
-        read_image(tmp_path / "absent.png")
+        read_luminance(tmp_path / "absent.png")
 
 
 def test_a_matrix_comes_back_from_every_format(tmp_path):
@@ -106,14 +106,14 @@ def test_faults_of_files(tmp_path):
             read_matrix(tmp_path / name)
     (tmp_path / "bad.npz").write_bytes(b"PK no")
     with pytest.raises(InputError, match=r"a \.npz file with masks and magnitudes"):
-        read_patterns(tmp_path / "bad.npz")
+        read_diffraction_patterns(tmp_path / "bad.npz")
 
 
 def test_patterns_are_squared_where_they_are_magnitudes(tmp_path):
     masks = np.exp(1j * np.arange(24.0)).reshape(2, 3, 4)
     sizes = np.arange(24.0).reshape(2, 3, 4)
     for kind, expected in {"magnitudes": sizes**2, "intensities": sizes}.items():
-        found = read_patterns(triplets(tmp_path / f"{kind}.npz", masks=masks, **{kind: sizes}))
+        found = read_diffraction_patterns(triplets(tmp_path / f"{kind}.npz", masks=masks, **{kind: sizes}))
         np.testing.assert_array_equal(found.masks, masks)
         np.testing.assert_array_equal(found.intensities, expected)
 
@@ -131,7 +131,7 @@ def test_patterns_are_squared_where_they_are_magnitudes(tmp_path):
 )
 def test_faults_of_patterns(arrays, words, tmp_path):
     with pytest.raises(InputError, match=words):
-        read_patterns(triplets(tmp_path / "a.npz", **arrays))
+        read_diffraction_patterns(triplets(tmp_path / "a.npz", **arrays))
 
 
 def test_magnitudes_by_a_matrix_are_squared(tmp_path):
@@ -159,11 +159,11 @@ def test_faults_of_magnitudes(arrays, words, tmp_path):
 
 
 def test_what_packages_carry():
-    assert photograph().shape == (427, 640) and photograph().min() >= 0 and photograph().max() <= 1
-    assert photograph("camera").shape == (512, 512) and photograph("cell").max() <= 1
+    assert load_photograph().shape == (427, 640) and load_photograph().min() >= 0 and load_photograph().max() <= 1
+    assert load_photograph("camera").shape == (512, 512) and load_photograph("cell").max() <= 1
     with pytest.raises(InputError, match="photograph: got 'dog'"):
-        photograph("dog")
-    cube = indian_pines()
+        load_photograph("dog")
+    cube = load_indian_pines_scene()
     assert cube.shape == (145, 145, 200) and cube.max() == 1
     singular = np.linalg.svd(cube.reshape(-1, 200), compute_uv=False)
     best = np.sqrt(1 - np.sum(singular[:3] ** 2) / np.sum(singular**2))

@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 from fallline.core.errors import InputError
-from fallline.data.dates import in_words
+from fallline.data.dates import format_dates
 from fallline.data.table import read_table
 
 
@@ -81,7 +81,7 @@ def test_a_category_is_no_subtotal(labels, read):
 def test_shortened_dates(cells, options, first, last, note, read):
     table = read(column(cells), **options)
     columns, _, reading = table.select(dates=["x"])
-    assert table.kind("x") == "dates" and in_words(columns["x"][[0, -1]]) == [first, last]
+    assert table.kind("x") == "dates" and format_dates(columns["x"][[0, -1]]) == [first, last]
     assert note in str(reading)
 
 
@@ -100,7 +100,7 @@ def test_numbers_that_are_no_dates(cells, options, read):
 
 def test_compact_dates_in_parquet(tmp_path):
     pd.DataFrame({"x": [20240131, None, 20240201]}).to_parquet(tmp_path / "a")
-    assert in_words(read_table(tmp_path / "a").select(dates=["x"]).columns["x"]) == ["2024-01-31", "2024-02-01"]
+    assert format_dates(read_table(tmp_path / "a").select(dates=["x"]).columns["x"]) == ["2024-01-31", "2024-02-01"]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import tifffile
 from PIL import Image
 
 from fallline.core.errors import InputError
-from fallline.data.files import read_colors, read_image, read_matrix
+from fallline.data.files import read_luminance, read_matrix, read_rgb
 from fallline.data.images import load_image
 from fallline.report.points import load_point
 
@@ -19,19 +19,19 @@ RAMP = np.linspace(0, 1, 24).reshape(4, 6)
 
 
 def test_16_bits_look_like_8():
-    np.testing.assert_allclose(read_colors(CASES / "grey16.png"), read_colors(CASES / "grey8.png"), atol=1 / 255)
+    np.testing.assert_allclose(read_rgb(CASES / "grey16.png"), read_rgb(CASES / "grey8.png"), atol=1 / 255)
 
 
 def test_a_dark_16_bit_image_stays_dark(tmp_path):
     Image.fromarray(np.array([[0, 200]], np.uint16)).save(tmp_path / "a.png")
-    np.testing.assert_allclose(read_image(tmp_path / "a.png"), [[0, 200 / 65535]], rtol=1e-6)
+    np.testing.assert_allclose(read_luminance(tmp_path / "a.png"), [[0, 200 / 65535]], rtol=1e-6)
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize(("scale", "offset"), [(1, 0), (4000, 0), (2, -1)])
 def test_floats_in_a_tiff(dtype, scale, offset, tmp_path):
     tifffile.imwrite(tmp_path / "a.tif", (scale * RAMP + offset).astype(dtype))
-    pixels, reading = load_image(tmp_path / "a.tif", colored=False)
+    pixels, reading = load_image(tmp_path / "a.tif", is_color=False)
     np.testing.assert_allclose(pixels, RAMP, atol=1e-6)
     assert ("scaled" in str(reading)) == (scale != 1)
 
@@ -39,24 +39,24 @@ def test_floats_in_a_tiff(dtype, scale, offset, tmp_path):
 def test_colored_floats_in_a_tiff(tmp_path):
     colors = np.stack([RAMP, 1 - RAMP, RAMP**2], axis=-1).astype(np.float32)
     tifffile.imwrite(tmp_path / "a.tif", colors, photometric="rgb")
-    np.testing.assert_array_equal(read_colors(tmp_path / "a.tif"), colors)
+    np.testing.assert_array_equal(read_rgb(tmp_path / "a.tif"), colors)
 
 
 def test_exif_turns_a_photograph_upright():
-    assert read_image(CASES / "upright_by_exif.jpg").shape == (24, 16)
+    assert read_luminance(CASES / "upright_by_exif.jpg").shape == (24, 16)
 
 
 def test_a_transparent_background_is_white_unless_the_drawing_is(tmp_path):
     with Image.open(CASES / "black_on_transparent.png") as image:
         opaque = np.asarray(image.getchannel("A")) / 255
-    np.testing.assert_allclose(read_image(CASES / "black_on_transparent.png"), 1 - opaque, atol=1e-12)
+    np.testing.assert_allclose(read_luminance(CASES / "black_on_transparent.png"), 1 - opaque, atol=1e-12)
     Image.fromarray(np.uint8(255 * np.stack([np.ones_like(opaque), opaque], axis=-1))).save(tmp_path / "a.png")
-    np.testing.assert_allclose(read_image(tmp_path / "a.png"), opaque, atol=1e-12)
+    np.testing.assert_allclose(read_luminance(tmp_path / "a.png"), opaque, atol=1e-12)
 
 
 def test_a_large_image_is_reduced_with_a_notice(tmp_path):
     Image.fromarray(np.kron(np.uint8(255 * RAMP), np.ones((10, 10), np.uint8))).save(tmp_path / "a.png")
-    pixels, reading = load_image(tmp_path / "a.png", colored=False, most=25)
+    pixels, reading = load_image(tmp_path / "a.png", is_color=False, max_pixels=25)
     np.testing.assert_allclose(pixels, RAMP, atol=1 / 255)
     assert "reduced from 40 × 60 pixels" in str(reading)
 
@@ -67,7 +67,7 @@ def test_too_many_pixels(side, tmp_path):
     header = b"IHDR" + struct.pack(">II", side, side) + data[24:29]
     (tmp_path / "a.png").write_bytes(data[:12] + header + struct.pack(">I", zlib.crc32(header)) + data[33:])
     with pytest.raises(InputError, match="pixels; expected at most 150,000,000"):
-        read_image(tmp_path / "a.png")
+        read_luminance(tmp_path / "a.png")
 
 
 @pytest.mark.parametrize("read", [read_matrix, load_point])

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fallline.core.errors import InputError
-from fallline.data.dates import in_words
+from fallline.data.dates import format_dates
 from fallline.data.examples import read_examples
 from fallline.data.matrices import load_matrix
 from fallline.data.series import read_series
@@ -29,7 +29,7 @@ def file(tmp_path):
 def test_the_same_months(name):
     series = read_series(read_table(CASES / name))
     np.testing.assert_array_equal(series.values, SALES)
-    assert in_words(series.following(2)) == ["2024-01-01", "2024-02-01"] and "absent" not in str(series.reading)
+    assert format_dates(series.next_times(2)) == ["2024-01-01", "2024-02-01"] and "absent" not in str(series.reading)
 
 
 def test_one_column_with_decimal_commas_or_two_columns():
@@ -63,7 +63,7 @@ def test_absent_months_are_counted():
 def test_the_order_and_the_next_time(text, following, note, file):
     series = read_series(read_table(file(text)))
     assert series.values.tolist() == [1, 2, 3]
-    assert in_words(series.following(1)) == [following] and note in str(series.reading)
+    assert format_dates(series.next_times(1)) == [following] and note in str(series.reading)
 
 
 def test_a_table_of_times_alone_is_refused(file):
@@ -74,7 +74,7 @@ def test_a_table_of_times_alone_is_refused(file):
 def test_weekends_are_no_gaps(file):
     days = np.busday_offset("2024-01-01", np.arange(10))
     series = read_series(read_table(file("date,v\n" + "\n".join(f"{day},1" for day in days))))
-    assert in_words(series.following(1)) == ["2024-01-15"] and "absent" not in str(series.reading)
+    assert format_dates(series.next_times(1)) == ["2024-01-15"] and "absent" not in str(series.reading)
 
 
 def test_a_time_in_two_rows_is_refused(file):
@@ -120,7 +120,7 @@ def test_a_row_number_is_no_feature():
 
 
 def test_clients_in_cyrillic_stay_apart():
-    assert set(read_examples(read_table(CASES / "clients_cp1251.csv"), "client", "label").owners) == {"север", "запад"}
+    assert set(read_examples(read_table(CASES / "clients_cp1251.csv"), "client", "label").clients) == {"север", "запад"}
 
 
 def test_classes_in_a_rare_spelling_or_missing(file):

@@ -209,8 +209,8 @@ def test_parquet_keeps_its_types_and_its_index(tmp_path):
     days = pd.date_range("2024-01-01", periods=3, tz="UTC")
     pd.DataFrame({"y": [1.303, None, 997], "n": [1, 2, 3], "l": [[1], [], [2]]}, days).to_parquet(tmp_path / "a")
     table = read_table(tmp_path / "a")
-    found = table.select(["y", "n"], [table.index]).columns
-    assert found["y"].tolist() == [1.303, 997] and str(found[table.index][-1]).startswith("2024-01-03")
+    found = table.select(["y", "n"], [table.index_column]).columns
+    assert found["y"].tolist() == [1.303, 997] and str(found[table.index_column][-1]).startswith("2024-01-03")
 
 
 def workbook(**sheets):
@@ -251,7 +251,7 @@ def test_limits_are_checked_before_reading(read, monkeypatch):
         read(workbook(Data={"A1": 1, "XFD1048576": 2}))
     with pytest.raises(InputError, match="100,001 columns"):
         read("1," * 100_000 + "1")
-    monkeypatch.setattr(limits, "TABLE_BYTES", 1000)
+    monkeypatch.setattr(limits, "MAX_TABLE_BYTES", 1000)
     with pytest.raises(InputError, match="bytes or more; expected at most 1,000"):
         read(gzip.compress(b"1,2\n" * 1000))
 
@@ -308,7 +308,7 @@ def test_a_random_table_in_a_random_dialect_reads_back_equal(seed, read):
         table = read(content)
         assert [name for name in table.names if name != table.index] == list(columns), content
         numeric, dates, texts = ([n for n in columns if n.startswith(k)] for k in (("number", "whole"), "date", "text"))
-        found = table.select(numeric, dates, texts, gaps=True).columns
+        found = table.select(numeric, dates, texts, keeps_missing=True).columns
         for name, values in columns.items():
             expected = [" ".join(v.split()) for v in values] if name in texts else np.array(values, found[name].dtype)
             np.testing.assert_array_equal(found[name], expected, err_msg=repr(content))

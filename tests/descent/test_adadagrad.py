@@ -12,7 +12,7 @@ import pytest
 import fallline as fl
 import fallline.descent.micro_batches
 from conformance.checks import compilations
-from fallline.core.algorithms.solver import with_array_numbers
+from fallline.core.algorithms.solver import numbers_as_arrays
 from fallline.descent.adadagrad import (
     adadagrad,
     adagrad,
@@ -121,7 +121,7 @@ def stepped(solver, sum_of, state, key):
 
 def stepper(solver, sum_of):
     """`init` and `step` as `minimize` compiles them: one program for all numbers."""
-    solver = with_array_numbers(solver, np.float64)
+    solver = numbers_as_arrays(solver, np.float64)
     return functools.partial(begun, solver, sum_of), functools.partial(stepped, solver, sum_of)
 
 
@@ -369,9 +369,13 @@ def test_what_fills_up_a_micro_batch_is_of_no_account(x64):
 
     @jax.jit
     def look(x):
-        value, slope = batch.add_mean(jnp.int32(1), x, *batch.add_mean(jnp.int32(0), x, jnp.zeros(()), jnp.zeros(())))
-        each = batch.add_examples(jnp.int32(1), x, jnp.zeros(()), batch.nothing(x, False), by_coordinate=False)[1]
-        return value, slope, each.count, each.mean, batch.slopes(jnp.int32(1), x, x).count
+        value, slope = batch.accumulate_mean(
+            jnp.int32(1), x, *batch.accumulate_mean(jnp.int32(0), x, jnp.zeros(()), jnp.zeros(()))
+        )
+        each = batch.accumulate_moments(
+            jnp.int32(1), x, jnp.zeros(()), batch.empty_moments(x, False), by_coordinate=False
+        )[1]
+        return value, slope, each.count, each.mean, batch.directional_moments(jnp.int32(1), x, x).count
 
     np.testing.assert_allclose(look(jnp.asarray(2.0)), [2.0, 1.0, 1.0, 1.0, 1.0])
 
@@ -408,9 +412,9 @@ def test_examples_by_a_few_at_a_time_have_the_same_moments(most, size, x64, monk
 
     @jax.jit
     def look(x):
-        carry = jnp.zeros(()), batch.nothing(x, True)
+        carry = jnp.zeros(()), batch.empty_moments(x, True)
         for j in (0, 1):
-            carry = batch.add_examples(jnp.int32(j), x, *carry, by_coordinate=True)
+            carry = batch.accumulate_moments(jnp.int32(j), x, *carry, by_coordinate=True)
         return carry
 
     (value, found) = look(x)
@@ -560,7 +564,9 @@ def test_the_norm_test_of_a_dense_network_needs_only_factors():
     problem = fl.FiniteSum(lambda x, rows: (jnp.tanh(rows @ x[0]) @ x[1] - 1) ** 2, rows, batch_size=6)
     batch = Batch(problem, jnp.int32(5), None, jnp.arange(6), jnp.int32(0))
     add = jax.jit(
-        lambda x: batch.add_examples(jnp.int32(0), x, jnp.zeros(()), batch.nothing(x, False), by_coordinate=False)
+        lambda x: batch.accumulate_moments(
+            jnp.int32(0), x, jnp.zeros(()), batch.empty_moments(x, False), by_coordinate=False
+        )
     )
     value, found = add(x)
     each = jax.jit(jax.jacrev(problem.losses))(x, rows[:5])

@@ -336,7 +336,7 @@ def test_bad_input(make, said):
 
 
 def test_a_dense_group_larger_than_memory_is_refused_beforehand(monkeypatch):
-    monkeypatch.setattr(memory, "memory_size", lambda: 1e6)
+    monkeypatch.setattr(memory, "device_memory_bytes", lambda: 1e6)
     with pytest.raises(fl.InputError, match="Dense.* on 1000 numbers, which takes 4 MB"):
         Dense().check((1000,), jnp.float32)
     with pytest.raises(fl.InputError, match="dense side of length 1000, which takes 4 MB"):

@@ -227,7 +227,7 @@ def test_a_window_that_does_not_fit(monkeypatch):
     update = scale_by_m_fac(2)
     with pytest.raises(fl.InputError, match="state: got a window of 3 parameters"):
         update.update(jnp.ones(4), update.init(jnp.ones(3)))
-    monkeypatch.setattr(memory, "memory_size", lambda: 1e6)
+    monkeypatch.setattr(memory, "device_memory_bytes", lambda: 1e6)
     with pytest.raises(fl.InputError, match="m: got 300, which takes 1.56 MB"):
         jax.eval_shape(m_fac(0.1, 300).init, jax.ShapeDtypeStruct((1000,), jnp.float32))
 

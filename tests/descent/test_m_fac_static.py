@@ -9,7 +9,7 @@ import pytest
 
 import fallline as fl
 from fallline.core.arrays import memory
-from fallline.descent.m_fac_static import inverse_fisher, m_fac_prune, pruning_densities, surgeon
+from fallline.descent.m_fac_static import inverse_fisher, m_fac_prune, optimal_brain_surgeon_step, pruning_densities
 
 LAM = 1e-2
 
@@ -82,7 +82,7 @@ def test_one_weight_dropped_is_the_constrained_minimum_and_costs_its_saliency(x6
     rows = draw.normal(size=(4, 9))
     start = draw.normal(size=9)
     fisher = LAM * np.eye(9) + rows.T @ rows / 4
-    w, left = surgeon(jnp.asarray(start), jnp.ones(9, bool), jnp.asarray(rows), 8, LAM, None)
+    w, left = optimal_brain_surgeon_step(jnp.asarray(start), jnp.ones(9, bool), jnp.asarray(rows), 8, LAM, None)
     costs = []
     for p in range(9):
         rest = np.arange(9) != p
@@ -237,7 +237,7 @@ def test_bad_input_of_the_pruner(x32, options, words):
 
 def test_more_gradients_than_memory_are_refused_before_they_are_made(x32, monkeypatch):
     params = jax.tree.map(lambda a: a.astype(jnp.float32), start())
-    monkeypatch.setattr(memory, "memory_size", lambda: 1e3)
+    monkeypatch.setattr(memory, "device_memory_bytes", lambda: 1e3)
     with pytest.raises(fl.InputError, match=r"gradients: got \[7,12\], which takes 1.2 kB"):
         m_fac_prune(params, gradients, 0.5)
     with pytest.raises(fl.InputError, match=r"gradients: got \[9,30\]"):

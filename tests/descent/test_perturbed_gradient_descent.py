@@ -11,7 +11,7 @@ import pytest
 import fallline as fl
 from fallline import Ending, Verdict
 from fallline.core.arrays import inputs
-from fallline.core.objectives.binding import bind
+from fallline.core.objectives.binding import trace_problem
 from fallline.core.objectives.problem import Problem
 from fallline.parts.sampling import uniform_ball
 from fallline.problems import saddle
@@ -298,8 +298,8 @@ def test_theory_parameters_refuse(changes, argument):
 @pytest.mark.slow
 def test_numbers_are_data(x64):
     # Another number is no other program: the step is compiled once.
-    point, rebuild = inputs.split(np.zeros(3))
-    problem = bind(quartic, point, rebuild, args=(DIAGONAL,))
+    point, rebuild = inputs.split_parameters(np.zeros(3))
+    problem = trace_problem(quartic, point, rebuild, args=(DIAGONAL,))
     key = jax.random.key(0)
 
     @jax.jit

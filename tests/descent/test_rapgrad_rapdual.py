@@ -13,7 +13,7 @@ from fallline import InputError
 from fallline.core.arrays import trees
 from fallline.descent.folded_concave import SCAD
 from fallline.descent.rapdual import Blocks, MultiBlock
-from fallline.descent.rapgrad import RaGrad, coefficients, default_inner_steps, theory_inner_steps
+from fallline.descent.rapgrad import RaGrad, compute_coefficients, default_inner_steps, theory_inner_steps
 from fallline.descent.rapgrad_rapdual import rapgrad_rapdual
 from fallline.parts.prox import L1, Ball, Box
 
@@ -122,7 +122,7 @@ def test_the_numbers_are_those_of_the_paper():
     # The prototype's instance: m = 100, L/μ = 1010 and 10010 (and its inner steps).
     assert default_inner_steps(100, 1e-3, 1.01) == 1676 and default_inner_steps(100, 1e-4, 1.001) == 4404
     assert theory_inner_steps(100, 1e-3, 1.01) == 15983
-    one_minus_alpha, tau, eta = coefficients(100, 1e-3, 1.01)
+    one_minus_alpha, tau, eta = compute_coefficients(100, 1e-3, 1.01)
     alpha = 1 - 2 / (100 * (math.sqrt(1 + 16 * 1012 / 100) + 1))
     assert 1 - one_minus_alpha == pytest.approx(alpha, rel=1e-12)
     assert tau == pytest.approx(1 / (100 * (1 - alpha)) - 1, rel=1e-10)

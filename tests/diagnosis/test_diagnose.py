@@ -60,18 +60,20 @@ def wells(x, batch):
 def test_signal_and_noise_are_those_of_all_pairs_of_batches(x64):
     data = list(np.random.default_rng(1).normal(size=(12, 8, 3)))
     training = Training(wells, np.ones(3), data, None, None, 0)
-    found = measuring.gradients(training)
+    found = measuring.compute_gradient_statistics(training)
     slopes = np.array([[1, 4, 25] * (1 - batch.mean(axis=0)) for batch in data])
     products = slopes @ slopes.T
     pairs = (products.sum() - np.trace(products)) / (12 * 11)
     assert found.signal.value == pytest.approx(pairs)
     assert found.noise.value == pytest.approx(np.trace(np.cov(slopes.T)))
-    np.testing.assert_allclose(found.mean, slopes.mean(axis=0))
+    np.testing.assert_allclose(found.mean_gradient, slopes.mean(axis=0))
 
 
 def test_the_errors_of_signal_and_noise_hold_where_gradients_are_sketched(x64):
     data = list(0.05 + np.random.default_rng(1).normal(size=(12, 1, 30_000)))
-    found = measuring.gradients(Training(lambda x, batch: x @ batch[0], np.ones(30_000), data, None, None, 0))
+    found = measuring.compute_gradient_statistics(
+        Training(lambda x, batch: x @ batch[0], np.ones(30_000), data, None, None, 0)
+    )
     products = np.concatenate(data) @ np.concatenate(data).T
     shared = (products.sum(axis=1) - np.diagonal(products)) / 11
     assert found.signal.value == pytest.approx(shared.mean())

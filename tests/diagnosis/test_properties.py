@@ -8,8 +8,8 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.diagnosis._inspection.modes import measure_modes
-from fallline.diagnosis._inspection.passes import Passes
+from fallline.diagnosis._inspection.modes import compute_train_and_eval_losses
+from fallline.diagnosis._inspection.passes import PassRecorder
 from fallline.diagnosis._inspection.properties import find_mode_gap
 from fallline.diagnosis.training import Training
 
@@ -80,7 +80,7 @@ def test_inference_mode_of_equinox_is_compared_with_training(shift, is_worse):
         return cross_entropy(model(batch[0]), batch[1])
 
     training = Training(loss, Shifted(jnp.asarray(CENTERS.T), shift), BATCHES, None, None, 0)
-    losses = measure_modes(Passes(training))
+    losses = compute_train_and_eval_losses(PassRecorder(training))
     assert [sign.is_certain for sign in find_mode_gap(*losses, np.log(6), 100)] == [True] * is_worse
 
 

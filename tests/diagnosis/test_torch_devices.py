@@ -97,7 +97,7 @@ def test_the_monitor_drops_what_does_not_fit_with_one_warning(monkeypatch):
     monkeypatch.setattr(Kernel, "is_full", True)
     monitor = fl.Monitor(fused)
     (model, batches) = task()
-    monitor._is_due = lambda: True
+    monitor._is_measurement_due = lambda: True
     with pytest.warns(UserWarning, match="without the curvature.*out of memory") as caught:
         for batch in batches:
             monitor(model, batch=batch)
@@ -108,7 +108,7 @@ def test_the_edge_is_that_of_the_present_averages():
     model, batches = task()
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     monitor = fl.Monitor(loss, optimizer, share=0.99)
-    monitor._is_due = lambda: True
+    monitor._is_measurement_due = lambda: True
     for unwatched, watched in ((1, 2), (200, 12)):
         train(model, (batches * 20)[:unwatched], optimizer, loss)
         for _ in range(watched):

@@ -33,7 +33,7 @@ def test_the_variance_after_two_rounds_of_two_steps_that_halve_the_weights(place
 def test_relative_uniform_noise_that_has_decayed_to_a_quarter(relative_to, sizes):
     signs = np.tile(np.float32([-1, 1]), 2000)
     solver = decentralized_noise(scale=4, distribution="uniform", relative_to=relative_to, decay=10)
-    noise = np.array(jax.jit(lambda w: solver.noise(w, 30, jax.random.key(0)))([signs, 7 * signs]))
+    noise = np.array(jax.jit(lambda w: solver.draw_noise(w, 30, jax.random.key(0)))([signs, 7 * signs]))
     np.testing.assert_allclose([noise.max(1), -noise.min(1)], [sizes, sizes], rtol=0.01)
 
 

@@ -10,7 +10,7 @@ import pytest
 from conformance.cases.least_squares_clients import DATA, START, clients
 from fallline import Ending, InputError, minimize
 from fallline.distributed.diff2 import diff2
-from fallline.distributed.federation import client_of
+from fallline.distributed.federation import make_client
 from fallline.federated import Clients
 
 
@@ -76,7 +76,7 @@ def test_a_local_step_draws_its_share_without_replacement_and_adds_its_noise():
     problem = Clients(lambda x, places: x[places] ** 2 / 2, [np.arange(21), np.arange(40)])
     solver = diff2(1.0, local_steps=2, sampled=0.5)
     ones = np.ones(20000, np.float32)
-    walk = jax.jit(lambda s: s.walk(client_of(problem, 0, jnp.int32(0)), None, (ones, ones), jax.random.key(0)))
+    walk = jax.jit(lambda s: s.walk(make_client(problem, 0, jnp.int32(0)), None, (ones, ones), jax.random.key(0)))
     exact, noisy = (np.asarray(walk(s).message) + 1 for s in (silent(solver), solver))
     np.testing.assert_allclose(np.sort(exact[:21]), [0] * 11 + [0.1] * 10, atol=1e-6)
     assert noisy.std() == pytest.approx(solver.plan.of_local_steps * 2 * np.sqrt(20000) / 10, rel=0.02)
@@ -91,7 +91,7 @@ def test_local_steps_are_gradient_descent_if_all_rows_curve_alike(x64):
 
 
 def test_the_budget_is_spread_over_the_rounds_of_train():
-    solver = diff2(epsilon=2, accountant="zcdp", restart_share=0.25).prepared(None, None, 30)[2]
+    solver = diff2(epsilon=2, accountant="zcdp", restart_share=0.25).prepare_run(None, None, 30)[2]
     rho = (np.sqrt(np.log(1e5) + 2) - np.sqrt(np.log(1e5))) ** 2
     assert solver.plan[:4] == pytest.approx((30, 8, np.sqrt(4 / (0.5 * rho)), np.sqrt(26 / (1.5 * rho))))
     assert solver.spent(15) < solver.spent(30) == solver.spent(99) == pytest.approx(1.56, abs=0.01)

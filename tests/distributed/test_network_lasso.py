@@ -71,7 +71,9 @@ def test_an_edge_finds_the_global_minimum_of_its_non_convex_problem():
     grid = np.linspace(0, 4, 4001)[:, None]
     distances = np.linspace(0, 4, 41)
     best = grid[np.argmin(np.log1p(grid / 0.1) + (grid - distances) ** 2 / 2, axis=0), 0]
-    np.testing.assert_allclose(jax.jit(lambda d: network_lasso(log_scale=0.1).shrunk(d, 1))(distances), best, atol=1e-3)
+    np.testing.assert_allclose(
+        jax.jit(lambda d: network_lasso(log_scale=0.1).shrink_distances(d, 1))(distances), best, atol=1e-3
+    )
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ from fallline.distributed import (
 )
 from fallline.distributed.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
 from fallline.distributed.feedback import ErrorFeedback
-from fallline.distributed.round import codec_of
+from fallline.distributed.round import get_codec
 
 N = 5
 ROWS = 4
@@ -217,8 +217,8 @@ def test_any_composition(solver, batch_size):
     account = solver.account(problem(), START.astype(np.float32))
     piece = -(-D // solver.blocks)
     done = int(state.rounds)
-    up = solver.blocks * size_of(codec_of(solver.uplink), piece)
-    down = (N - 1) * up if solver.downlink is None else solver.blocks * size_of(codec_of(solver.downlink), piece)
+    up = solver.blocks * size_of(get_codec(solver.uplink), piece)
+    down = (N - 1) * up if solver.downlink is None else solver.blocks * size_of(get_codec(solver.downlink), piece)
     assert (account.up, account.down, account.dense) == (up, down, 4 * D)
     assert (float(state.bytes_up), float(state.bytes_down)) == (done * N * up, done * N * down)
     # One question to all workers in a round, or one for each local step.

@@ -9,11 +9,11 @@ import pytest
 
 from conformance.cases.least_squares_clients import DATA, START, clients, gradients, squares
 from fallline import Ending, InputError, minimize
-from fallline.distributed.replicas import arrivals
+from fallline.distributed.replicas import draw_arrivals
 from fallline.distributed.unreliable_network import mixing_constants, unreliable_network
 from fallline.federated import train
 
-draw = jax.jit(lambda t, p: arrivals(4, 2, p, jax.random.fold_in(jax.random.fold_in(jax.random.key(0), t), 4)))
+draw = jax.jit(lambda t, p: draw_arrivals(4, 2, p, jax.random.fold_in(jax.random.fold_in(jax.random.key(0), t), 4)))
 
 
 @pytest.mark.parametrize("average", ["models", "gradients", "gradients or zero"])

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fallline.distributed.codecs import QSGD, RandomK, Signs, Split, TopK
-from fallline.distributed.wire import from_words, to_words, words_of
+from fallline.distributed.wire import count_words, from_words, to_words
 
 SHAPES = [(1,), (3,), (4,), (5,), (2, 3), ()]
 NARROW = ["bool", "uint8", "int8", "bfloat16", "float16", "int32", "uint32", "float32"]
@@ -36,7 +36,7 @@ def comes_back(arrays):
     assert words.dtype == jnp.uint32
     np.testing.assert_array_equal(words, np.concatenate([words_of_numpy(a) for a in arrays]))
     like = [jax.ShapeDtypeStruct(a.shape, a.dtype) for a in arrays]
-    assert sum(map(words_of, like)) == len(words)
+    assert sum(map(count_words, like)) == len(words)
     for a, b in zip(from_words(words, like), arrays, strict=True):
         assert a.dtype == b.dtype and a.shape == b.shape
         assert bits(a) == bits(b)

@@ -40,7 +40,7 @@ from fallline.distributed import (
 )
 from fallline.distributed.codecs import QSGD, Plain, Signs, TopK
 from fallline.distributed.feedback import ErrorFeedback
-from fallline.distributed.workers import Workers, in_order
+from fallline.distributed.workers import Workers, sum_in_fixed_order
 
 WORKERS = 8
 ROWS = 5
@@ -107,9 +107,9 @@ def ends():
     """
     found = {}
     for name, solver in RUNS.items():
-        before = chunk.compiled_advance._cache_size()
+        before = chunk.compiled_run_chunk._cache_size()
         solutions = [run(solver, devices, dtype=DTYPE[name]) for devices in DEVICES[name]]
-        compiled = chunk.compiled_advance._cache_size() - before
+        compiled = chunk.compiled_run_chunk._cache_size() - before
         found[name] = {"digests": [digest(s) for s in solutions], "compiled": compiled / len(solutions)}
         if name == "filtered":  # where what is nearly equal goes on so
             side_by_side = run(solver, 4, exact=False, dtype=DTYPE[name])
@@ -124,22 +124,22 @@ def primitives():
     numbers = np.arange(WORKERS * 4 * 3, dtype=np.float32).reshape(WORKERS, 4, 3)
 
     @jax.jit
-    @workers.spread
+    @workers.run_on_devices
     def stage(stacked, shared):
         everything = workers.gather(stacked)
         mine = workers.transpose(stacked)
-        out = workers.each(lambda one, shared: one + shared, workers.ids(), shared)
+        out = workers.map_workers(lambda one, shared: one + shared, workers.local_worker_ids(), shared)
         return (out, mine.transpose(1, 0, 2)), (everything, workers.mean(stacked))
 
     @functools.partial(jax.jit, static_argnums=0)
     def curvature(mesh, x, v):
         return Sharded(bent, shard(DATA, WORKERS), mesh=mesh).hvp(x, v)
 
-    (out, mine), (everything, mean) = stage(workers.put(numbers), jnp.int32(100))
+    (out, mine), (everything, mean) = stage(workers.put_on_devices(numbers), jnp.int32(100))
     v = jax.tree.map(np.ones_like, START)
     products = [jax.tree.leaves(curvature(mesh, START, v)) for mesh in (None, mesh_of())]
     return {
-        "local": [workers.local, workers.devices],
+        "local": [workers.workers_per_device, workers.num_devices],
         "ids": np.asarray(out).tolist(),
         "gathered": bool(np.array_equal(everything, numbers)),
         "transposed": bool(np.array_equal(mine, numbers.transpose(1, 0, 2))),
@@ -262,7 +262,7 @@ def test_each_is_a_loop(exact):
     """A tree of stacked arrays, and one that all share."""
     workers = Workers(3, exact=exact)
     stacked = {"a": np.arange(6.0, dtype=np.float32).reshape(3, 2), "n": np.arange(3)}
-    result = workers.each(lambda one, shared: (one["a"] * shared + one["n"], one["n"]), stacked, np.float32(10))
+    result = workers.map_workers(lambda one, shared: (one["a"] * shared + one["n"], one["n"]), stacked, np.float32(10))
     np.testing.assert_array_equal(result[0], [[0, 10], [21, 31], [42, 52]])
     np.testing.assert_array_equal(result[1], [0, 1, 2])
 
@@ -276,7 +276,7 @@ def test_sums_are_taken_in_order(count):
     expected = stacked[0]
     for row in stacked[1:]:
         expected = expected + row
-    np.testing.assert_array_equal(in_order(jnp.asarray(stacked)), expected)
+    np.testing.assert_array_equal(sum_in_fixed_order(jnp.asarray(stacked)), expected)
     mean = Workers(count).mean({"a": jnp.asarray(stacked), "s": jnp.asarray(stacked[:, 0])})
     for name, total in (("a", expected), ("s", expected[0])):  # XLA may multiply by 1 / count, which rounds twice
         np.testing.assert_allclose(mean[name], total / np.float32(count), rtol=2e-7)
@@ -285,9 +285,9 @@ def test_sums_are_taken_in_order(count):
 def test_simulated_nothing_moves():
     workers = Workers(3)
     stacked = {"a": np.ones((3, 2))}
-    assert workers.put(stacked) is workers.gather(stacked) is workers.transpose(stacked) is stacked
-    np.testing.assert_array_equal(workers.ids(), [0, 1, 2])
-    assert (workers.devices, workers.local) == (1, 3)
+    assert workers.put_on_devices(stacked) is workers.gather(stacked) is workers.transpose(stacked) is stacked
+    np.testing.assert_array_equal(workers.local_worker_ids(), [0, 1, 2])
+    assert (workers.num_devices, workers.workers_per_device) == (1, 3)
 
 
 @pytest.mark.slow

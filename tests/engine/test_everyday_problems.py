@@ -11,7 +11,7 @@ from scipy import optimize, special, stats
 import fallline as fl
 import fallline.compat.scipy as fs
 from fallline._engine.problem import conversion
-from fallline._engine.problem.specification import ProblemSpec, hosted
+from fallline._engine.problem.specification import ProblemSpec, open_host_problem
 from fallline._engine.solver import DefaultSolver
 
 
@@ -212,8 +212,8 @@ def test_differences_at_a_minimum_do_not_take_their_steps_from_a_distant_point()
     y = 2 * np.exp(0.02 * t) + np.cos(7 * t)
     fit = fl.Residuals(lambda p, t: p[0] * np.exp(np.asarray(p[1]) * t), t, y)
     start = np.array([2.0, 0.02])
-    with hosted(ProblemSpec(fit, start)) as problem:
+    with open_host_problem(ProblemSpec(fit, start)) as problem:
         solver = DefaultSolver(problem)
-        run = solver.run(start, 100)
-        solver.run(np.array([2.0, 0.4]), 1)  # where rounding errors are 1e30
+        run = solver.run_algorithm(start, 100)
+        solver.run_algorithm(np.array([2.0, 0.4]), 1)  # where rounding errors are 1e30
         assert solver.certify(run).certificate.is_minimum

@@ -37,7 +37,7 @@ def multiply(output, rates, x):
 
 @pytest.fixture(autouse=True)
 def linearize_small_problems(monkeypatch):
-    monkeypatch.setattr(compiled, "MIN_WORK", 0)
+    monkeypatch.setattr(compiled, "MIN_WORK_TO_LINEARIZE", 0)
     with jax.enable_x64(True):
         yield
 

@@ -126,6 +126,6 @@ def test_the_manual_shows_the_table_of_plans():
             plan.problem,
             ", then ".join(plan.algorithms),
             plan.linear_algebra,
-            ", then ".join(plan.sources) or "none",
+            ", then ".join(plan.curvature_sources) or "none",
         )
         assert f"| {' | '.join(cells)} |" in page

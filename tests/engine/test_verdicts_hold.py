@@ -68,7 +68,7 @@ def test_an_inertia_without_pivoting_is_right_or_known_to_be_inexact():
         factor = Factor(sparse.csr_array(matrix))
         is_right = factor.negative == 15 + seed % 2
         wrong += not is_right
-        assert is_right or not factor.is_accurate(), seed
+        assert is_right or not factor.has_reliable_inertia(), seed
     assert wrong  # or this test would show nothing
 
 

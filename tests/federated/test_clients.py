@@ -7,9 +7,9 @@ import pytest
 from numpy.testing import assert_allclose
 
 from fallline import InputError
-from fallline.distributed.federation import client_of
+from fallline.distributed.federation import make_client
 from fallline.federated import Clients, dirichlet_split, train
-from fallline.federated.clients import hold_out
+from fallline.federated.clients import split_held_out_rows
 
 
 @pytest.mark.slow
@@ -25,7 +25,7 @@ def test_values_and_gradient_are_weighted_means_over_several_turns(x64):
 @pytest.mark.slow
 def test_a_client_draws_its_own_rows_uniformly():
     problem = Clients(lambda x, rows: rows, [np.arange(2), np.arange(2, 5), np.arange(5, 9)], 3000)
-    rows = jax.jit(lambda key: client_of(problem, 1, 0).batches(2, key)(1).rows)(jax.random.key(0))
+    rows = jax.jit(lambda key: make_client(problem, 1, 0).batches(2, key)(1).rows)(jax.random.key(0))
     assert set(rows.tolist()) == {2, 3, 4}
     assert_allclose(np.bincount(rows)[2:], 1000, atol=4 * np.sqrt(3000 * 2 / 9))
 
@@ -42,7 +42,7 @@ def test_a_dirichlet_split_is_a_partition_with_the_second_moment_of_its_law(conc
 
 def test_nobody_is_left_without_rows():
     assert min(map(len, dirichlet_split(np.arange(40), np.zeros(40), 10, 0.01, least=3))) == 3
-    assert [tuple(map(len, hold_out(np.arange(n), 0.2, 0))) for n in (1, 2, 10)] == [(1, 0), (1, 1), (8, 2)]
+    assert [tuple(map(len, split_held_out_rows(np.arange(n), 0.2, 0))) for n in (1, 2, 10)] == [(1, 0), (1, 1), (8, 2)]
 
 
 @pytest.mark.parametrize("second", [np.ones((0, 2)), np.ones((4, 3)), (np.ones((4, 2)), np.ones(4))])

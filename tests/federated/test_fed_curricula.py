@@ -38,8 +38,8 @@ def test_the_steps_see_a_growing_share_of_the_sorted_examples(regressions, score
 )
 def test_the_pacings(pacing, halfway):
     method = fed_curricula(pacing=pacing, initial=0.2)
-    assert method.exposed(np.array([0, 0.4, 0.8, 1]), 1000, 32).tolist() == [200, halfway, 1000, 1000]
-    assert method.exposed(np.zeros(4), np.array([5, 32, 100, 200]), 32).tolist() == [5, 32, 32, 40]
+    assert method.count_admitted(np.array([0, 0.4, 0.8, 1]), 1000, 32).tolist() == [200, halfway, 1000, 1000]
+    assert method.count_admitted(np.zeros(4), np.array([5, 32, 100, 200]), 32).tolist() == [5, 32, 32, 40]
 
 
 @pytest.mark.slow
@@ -61,6 +61,6 @@ def test_the_easiest_clients_come_first():
 
 
 def test_most_examples_are_in_at_first_but_not_in_a_released_run():
-    assert fed_curricula().exposed(0.0, 1000, 32) == 600
-    assert fed_curricula().as_released().exposed(0.0, 1000, 32) == 200
-    assert fed_curricula(initial=0.6).as_released().exposed(0.0, 1000, 32) == 600
+    assert fed_curricula().count_admitted(0.0, 1000, 32) == 600
+    assert fed_curricula().as_released().count_admitted(0.0, 1000, 32) == 200
+    assert fed_curricula(initial=0.6).as_released().count_admitted(0.0, 1000, 32) == 600

@@ -8,13 +8,15 @@ from scipy.stats import kstest, uniform
 
 from fallline.federated import ferret, train
 from fallline.federated._projection import Projection, Sketch
-from fallline.federated.directions import direction, relative_error
+from fallline.federated.directions import generate_direction, relative_error
 
 
 def test_rounds_with_fixed_directions_and_momentum(regressions):
     method = ferret(0.1, 2, server_step_size=0.5, momentum=0.3, redrawn=False, local_steps=1, shared=True, dense=True)
     fit = regressions.train(method, 10)
-    v = np.array([direction(jax.random.wrap_key_data(fit.state.server.seed), k, np.zeros(3)) for k in range(2)])
+    v = np.array(
+        [generate_direction(jax.random.wrap_key_data(fit.state.server.seed), k, np.zeros(3)) for k in range(2)]
+    )
     x = regressions.start
     velocity = 0
     for _ in range(10):
@@ -38,7 +40,7 @@ def test_new_directions_in_blocks_have_no_bias():
 
 def test_directions_are_uniform_and_uncorrelated():
     size = 100_000
-    v = np.array([direction(jax.random.key(0), k, np.zeros(size, np.float32)) for k in range(20)], float)
+    v = np.array([generate_direction(jax.random.key(0), k, np.zeros(size, np.float32)) for k in range(20)], float)
     assert kstest(v.ravel(), uniform(-1, 2).cdf).pvalue > 0.01
     shifted = np.vstack([v, np.roll(v, 1, axis=1), np.roll(v, 32, axis=1)])
     assert np.abs(np.corrcoef(shifted) - np.eye(60)).max() < 5 / size**0.5
@@ -59,11 +61,11 @@ def test_the_default_server_step_is_stable_on_a_regression_and_the_downlink_is_s
 def test_sparse_directions_have_no_bias_and_the_stated_error(sizes):
     projection = Projection(sizes, 8)
     change = [np.ones((4, 5), np.float32), -np.ones(30, np.float32)]
-    budget = projection.allot(np.sqrt(sizes))
+    budget = projection.allocate_directions(np.sqrt(sizes))
 
     def error(seed):
         sketch = Sketch(seed[None], budget[None], projection.encode(change, seed, budget)[None])
-        return projection.add([-a for a in change], sketch)
+        return projection.add_decoded([-a for a in change], sketch)
 
     errors = jax.jit(jax.vmap(error))(np.arange(8000, dtype=np.uint32).reshape(-1, 2))
     errors = np.hstack([np.reshape(a, (4000, -1)) for a in errors])
@@ -74,7 +76,7 @@ def test_sparse_directions_have_no_bias_and_the_stated_error(sizes):
 
 
 def test_no_block_gets_more_sparse_directions_than_entries():
-    allot = Projection((4, 100, 400, 50), 67).allot
+    allot = Projection((4, 100, 400, 50), 67).allocate_directions
     assert allot(np.array([1e3, 1, 1, 0])).tolist() == [4, 21, 41, 1]
     assert allot(np.zeros(4)).sum() == 67
 

@@ -9,7 +9,7 @@ from numpy.testing import assert_allclose
 
 from fallline.federated import fed_zo, fzoos, train
 from fallline.federated.fourier import fourier_features
-from fallline.federated.surrogate import Queries, fit_features, fit_process
+from fallline.federated.surrogate import Queries, fit_feature_weights, fit_gaussian_process
 
 POINTS = np.random.default_rng(0).uniform(size=(12, 3))
 VALUES = np.sin(POINTS @ [1.0, 2.0, 3.0])
@@ -27,8 +27,8 @@ def test_gradient_and_uncertainty_are_those_of_kriging_with_a_free_constant(x64)
 
     @jax.jit
     def found(queries):
-        process = fit_process(queries, x, 11, jnp.array([0.5, 1e3]), 1e-3)
-        return process.gradient, process.uncertainty(step)
+        process = fit_gaussian_process(queries, x, 11, jnp.array([0.5, 1e3]), 1e-3)
+        return process.gradient, process.gradient_uncertainty(step)
 
     gradient, uncertainty = found(Queries(POINTS, VALUES, 9))
     assert_allclose(gradient, slopes(x).T @ inverse @ VALUES[:9], rtol=1e-9)
@@ -37,7 +37,7 @@ def test_gradient_and_uncertainty_are_those_of_kriging_with_a_free_constant(x64)
 
 def test_the_features_pass_through_the_queries(x64):
     features = fourier_features(3, 200, 0.5)
-    fitted = np.asarray(features(POINTS) @ jax.jit(fit_features)(Queries(POINTS, VALUES, 9), features))
+    fitted = np.asarray(features(POINTS) @ jax.jit(fit_feature_weights)(Queries(POINTS, VALUES, 9), features))
     assert np.ptp((fitted - VALUES)[:9]) < 1e-5 < np.ptp(fitted - VALUES)
 
 

@@ -13,7 +13,7 @@ from numpy.testing import assert_allclose
 from fallline import Ending, InputError
 from fallline import distributed as fd
 from fallline import federated as ff
-from fallline.federated.parties import Agreement, Letter, Server, answer
+from fallline.federated.parties import Agreement, NodeMessage, Server, handle_message
 
 DRAW = np.random.default_rng(0)
 CLIENTS = [{"rows": DRAW.normal(size=(10, 2)), "y": DRAW.integers(0, 2, 10)} for _ in range(3)]
@@ -27,7 +27,7 @@ METHODS = {
     "decentralized_noise": lambda: fd.decentralized_noise(0.1, threshold=0.5, local_models=True),
     "diff2": lambda: fd.diff2(restart=2, local_steps=2, sampled=0.25, noise_by="clients"),
     "ferret": lambda: ff.ferret(0.1, directions=3, momentum=0.2),
-    "ferret, sent whole": lambda: ff.ferret(0.1, directions=12, sampled=2, blockwise=True).deployed(),
+    "ferret, sent whole": lambda: ff.ferret(0.1, directions=12, sampled=2, blockwise=True).for_deployment(),
     "fed_loge": lambda: ff.fed_loge(0.1),
     "fot": lambda: ff.fot(0.1),
     "fzoos": lambda: ff.fzoos(0.01, local_steps=2, active=1, features=20, nearest=12),
@@ -49,12 +49,14 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
     said = []
 
     def carried(letter):
-        return Letter(json.loads(json.dumps(letter.words)), letter.arrays)
+        return NodeMessage(json.loads(json.dumps(letter.words)), letter.arrays)
 
     def post(letters):
         replies = {}
         for i, letter in letters.items():
-            reply = answer(agreements[i], CLIENTS[i], carried(letter), kept[i], lambda x, i=i: models.update({i: x}))
+            reply = handle_message(
+                agreements[i], CLIENTS[i], carried(letter), kept[i], lambda x, i=i: models.update({i: x})
+            )
             if reply := on_the_way(i, letter.words, carried(reply)):
                 replies[i] = reply
         return replies
@@ -83,12 +85,12 @@ def test_replies_that_are_lost_or_spoiled_count_on_neither_side(x64):
         return letter._replace(arrays=[np.full_like(a, 255) for a in letter.arrays])
 
     method = ff.scaffold()
-    runs = [run([agreement(method)] * 2, first_reply(c)) for c in (without_node, with_nan, lambda _: Letter({}))]
+    runs = [run([agreement(method)] * 2, first_reply(c)) for c in (without_node, with_nan, lambda _: NodeMessage({}))]
     for (fit, _, said), words in zip(runs, ("did not answer", "not finite", "other shapes"), strict=True):
         assert fit.left_out == {1: 1} and said[0].startswith("client 1 (node 1) is left out") and words in said[0]
 
     # The same in a simulation: one round in which client 1 has no weight, and one with both.
-    training = [ff.clients.hold_out(own, 0.2, i)[0] for i, own in enumerate(CLIENTS[:2])]
+    training = [ff.clients.split_held_out_rows(own, 0.2, i)[0] for i, own in enumerate(CLIENTS[:2])]
     both = ff.Clients(loss, training, 4)
     key = jax.random.key(0)
     state = method.init(both, START, key=key)
@@ -106,7 +108,7 @@ def test_a_node_with_another_method_or_model_is_refused_and_silence_interrupts_t
     assert said[1].startswith("node 2 is rejected: it has the model float64[2,7]")
     assert fit.status.ending is Ending.INTERRUPTED and not fit.success
     assert said[1] in str(fit) and "no node has answered" in str(fit)
-    assert agreement(ff.fed_avg(0.2)).terms != agreements[0].terms
+    assert agreement(ff.fed_avg(0.2)).settings_fingerprint != agreements[0].settings_fingerprint
     with pytest.raises(InputError, match="method: got DoubleSqueeze"):
         agreement(fd.double_squeeze(0.1))
 
@@ -128,7 +130,7 @@ def test_the_frames_of_the_nodes_are_matched_by_name(x64):
     kept = [{}, {}]
 
     def post(letters):
-        return {i: answer(agreed, frames[i], letter, kept[i], id) for i, letter in letters.items()}
+        return {i: handle_message(agreed, frames[i], letter, kept[i], id) for i, letter in letters.items()}
 
     fit = Server(agreed, [1, 0], post, print).train(lambda *_: None)
     assert_allclose(fit.x[0], run([agreed] * 2)[0].x[0])
@@ -138,10 +140,13 @@ def test_the_frames_of_the_nodes_are_matched_by_name(x64):
 def test_a_node_with_other_columns_or_another_number_in_an_array_is_refused(x64):
     def post(letters):
         tables = [pd.DataFrame(CLIENTS[0]["rows"], columns=list(names)) for names in ("bc", "ab", "ab")]
-        return {i: answer(agreed, CLIENTS[0] | {"rows": tables[i]}, letters[i], {}, print) for i in letters}
+        return {i: handle_message(agreed, CLIENTS[0] | {"rows": tables[i]}, letters[i], {}, print) for i in letters}
 
     agreed = agreement(ff.fed_avg())
     said = []
     assert Server(agreed, range(3), post, said.append).nodes == [1, 2]
     assert said == ["node 0 is rejected: it has the columns ['b', 'c'], not ['a', 'b']"]
-    assert agreement(fd.diff2(clip=jax.numpy.array(1.0))).terms != agreement(fd.diff2(clip=jax.numpy.array(9.0))).terms
+    assert (
+        agreement(fd.diff2(clip=jax.numpy.array(1.0))).settings_fingerprint
+        != agreement(fd.diff2(clip=jax.numpy.array(9.0))).settings_fingerprint
+    )

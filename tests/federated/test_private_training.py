@@ -6,7 +6,7 @@ import pytest
 from fallline import InputError, minimize
 from fallline import distributed as fd
 from fallline.federated import Clients, train
-from fallline.federated.parties import Agreement, Letter, answer
+from fallline.federated.parties import Agreement, NodeMessage, handle_message
 
 CLIENTS = [np.arange(30) % 2 * 1.0, np.arange(20) % 3 * 0.5]
 
@@ -51,12 +51,12 @@ def test_a_node_sends_no_loss_and_adds_all_its_noise_whatever_the_server_says():
     x = np.zeros(20000, np.float32)
     kept = {}
     agreed = Agreement(fd.diff2(epsilon=0.1, clip=3, rounds=20), location, x, 20, 32, 0.2, None, None)
-    start = Letter.of(x, kind="start", sizes=[5, 5], number=1, taken=0)
-    assert answer(agreed, rows, start, kept, print).words["loss"] is None
-    ask = Letter.of((x, x, np.float32(0)), kind="ask", part="round", request=0, round=0, taken=0, saved=0)
-    sent, value = (a.view(np.float32) for a in answer(agreed, rows, ask, kept, print).arrays[:2])
+    start = NodeMessage.pack(x, kind="start", sizes=[5, 5], number=1, taken=0)
+    assert handle_message(agreed, rows, start, kept, print).header["loss"] is None
+    ask = NodeMessage.pack((x, x, np.float32(0)), kind="ask", part="round", request=0, round=0, taken=0, saved=0)
+    sent, value = (a.view(np.float32) for a in handle_message(agreed, rows, ask, kept, print).arrays[:2])
     assert sent.std() == pytest.approx(agreed.method.plan.of_restarts * 2 * 3 / 5, rel=0.03) and value == 0
     with pytest.raises(InputError, match="answers each request once"):  # the mean of many replies has little noise
-        answer(agreed, rows, ask, kept, print)
+        handle_message(agreed, rows, ask, kept, print)
     with pytest.raises(InputError, match="5 rows for training"):  # a client of a million rows needs little
-        answer(agreed, rows, start._replace(words=start.words | {"sizes": [5, 10**6]}), {}, print)
+        handle_message(agreed, rows, start._replace(header=start.header | {"sizes": [5, 10**6]}), {}, print)

@@ -16,7 +16,7 @@ from numpy.testing import assert_allclose
 import fallline as fl
 from fallline import InputError
 from fallline import federated as ff
-from fallline.federated.parties import Agreement, Server, answer
+from fallline.federated.parties import Agreement, Server, handle_message
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
@@ -68,7 +68,9 @@ def on_nodes(method, start, clients=CLIENTS, rounds=2, **options):
         return letter._replace(words=json.loads(json.dumps(letter.words)))
 
     def ask(i, letter):
-        return carry(answer(agreed, clients[i], carry(letter), kept[i], functools.partial(models.__setitem__, i)))
+        return carry(
+            handle_message(agreed, clients[i], carry(letter), kept[i], functools.partial(models.__setitem__, i))
+        )
 
     server = Server(agreed, range(2), lambda letters: {i: ask(i, own) for i, own in letters.items()}, print, **options)
     return server.train(lambda *_: None), models
@@ -224,9 +226,9 @@ def test_frozen_weights_are_neither_copied_nor_sent():
     fit = ff.train(loss, start, CLIENTS, ff.fed_avg(0.1), rounds=1)
     assert fit.x[0].weight.data_ptr() == start[0].weight.data_ptr()
     assert fit.state.bytes_up == fit.state.bytes_down == 4 * (6 * 2 + 2)
-    terms = Agreement(ff.fed_avg(), loss, start, 1, 8, 0.2, None, 0).terms
+    terms = Agreement(ff.fed_avg(), loss, start, 1, 8, 0.2, None, 0).settings_fingerprint
     start[0].bias += 1
-    assert Agreement(ff.fed_avg(), loss, start, 1, 8, 0.2, None, 0).terms != terms
+    assert Agreement(ff.fed_avg(), loss, start, 1, 8, 0.2, None, 0).settings_fingerprint != terms
 
 
 @pytest.mark.parametrize("unit", [1.0, 1000.0])

@@ -7,7 +7,7 @@ import pytest
 
 import fallline as fl
 from fallline import federated
-from fallline.federated.parties import Agreement, Server, answer
+from fallline.federated.parties import Agreement, Server, handle_message
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -50,7 +50,7 @@ def train_on_nodes(module, clients, rounds, callback=None, **options):
     kept = options.pop("kept", [{} for _ in clients])
 
     def post(letters):
-        return {i: answer(agreed, clients[i], letter, kept[i], id) for i, letter in letters.items()}
+        return {i: handle_message(agreed, clients[i], letter, kept[i], id) for i, letter in letters.items()}
 
     return Server(agreed, range(len(clients)), post, print, **options).train(callback)
 

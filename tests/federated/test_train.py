@@ -13,13 +13,15 @@ from numpy.testing import assert_allclose
 from fallline import Ending, InputError
 from fallline.distributed import double_squeeze
 from fallline.federated import Clients, fed_avg, train
-from fallline.federated.clients import hold_out
+from fallline.federated.clients import split_held_out_rows
 
 
 @pytest.mark.slow
 def test_the_losses_are_those_of_rows_that_were_not_trained_on(regressions):
     fit = regressions.train(fed_avg(0.3, local_steps=1), 400, held_out=0.2)
-    training, testing = zip(*(hold_out(own, 0.2, i) for i, own in enumerate(regressions.clients)), strict=True)
+    training, testing = zip(
+        *(split_held_out_rows(own, 0.2, i) for i, own in enumerate(regressions.clients)), strict=True
+    )
     best = np.linalg.lstsq(*map(np.concatenate, zip(*training, strict=True)))[0]
     losses = [regressions.loss(best, own).mean() for own in testing]
     assert_allclose(fit.losses, losses, rtol=1e-6)
@@ -133,7 +135,7 @@ def test_a_wide_network_takes_longer_steps_unless_its_checkpoint_did_not(tmp_pat
         return optax.softmax_cross_entropy_with_integer_labels(jax.nn.relu(batch[0] @ w[0]) @ w[1], batch[1])
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("fallline.federated.conditioning.WIDE", 10**9)
+        earlier_release.setattr("fallline.federated.conditioning.MIN_WIDE_NETWORK_PARAMETERS", 10**9)
         stable = step_size(1, checkpoint=tmp_path)
     assert 1.9 * stable < step_size(2) <= 0.4
     assert step_size(2, checkpoint=tmp_path) == stable

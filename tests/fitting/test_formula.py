@@ -10,7 +10,7 @@ from scipy import special
 
 from fallline.core.errors import InputError
 from fallline.fitting.equation import parse_equation
-from fallline.fitting.formula import FUNCTIONS, parse
+from fallline.fitting.formula import FUNCTIONS, parse_formula
 
 X = np.linspace(0.5, 2, 5)
 A = 1.3
@@ -48,7 +48,7 @@ VALUES = {
 
 @pytest.mark.parametrize("text", VALUES)
 def test_the_value_is_that_of_numpy(text):
-    formula = parse(text)
+    formula = parse_formula(text)
     values = {"x": X, "a": A, "b": B}
     np.testing.assert_allclose(formula(values, np), VALUES[text], rtol=1e-14)
     with jax.enable_x64(True):
@@ -56,14 +56,14 @@ def test_the_value_is_that_of_numpy(text):
 
 
 def test_which_names_are_linear():
-    formula = parse("a*exp(-b*x) + c*x/d + e")
+    formula = parse_formula("a*exp(-b*x) + c*x/d + e")
     assert formula.names == ("a", "b", "x", "c", "d", "e")
-    assert formula.linear(["a", "b", "c", "d", "e"]) == ["a", "c", "e"]
-    assert parse("a*b*x").linear(["a", "b"]) == ["a"]  # not together
+    assert formula.find_linear_names(["a", "b", "c", "d", "e"]) == ["a", "c", "e"]
+    assert parse_formula("a*b*x").find_linear_names(["a", "b"]) == ["a"]  # not together
 
 
 def test_units_follow_from_those_of_the_data():
-    units = parse("a*exp(-b*x) + c*x^2").units(["x"])
+    units = parse_formula("a*exp(-b*x) + c*x^2").derive_units(["x"])
     assert {name: tuple(powers) for name, powers in units.items()} == {"a": (0, 1), "b": (-1, 0), "c": (-2, 1)}
 
 
@@ -99,14 +99,14 @@ REFUSED = {
 @pytest.mark.parametrize("text", REFUSED, ids=lambda text: text[:30])
 def test_what_is_no_formula(text):
     with pytest.raises(InputError, match="^FORMULA: ") as error:
-        parse(text)
+        parse_formula(text)
     assert REFUSED[text] in str(error.value)
 
 
 @pytest.mark.parametrize("text", ["(" * 149 + "x" + ")" * 149, "-" * 299 + "x", "x" + "+x" * 149])
 def test_the_deepest_formulas_have_a_value_or_are_refused(text):
     try:
-        formula = parse(text)
+        formula = parse_formula(text)
     except InputError as error:
         assert "fewer brackets" in str(error)
     else:
@@ -115,7 +115,7 @@ def test_the_deepest_formulas_have_a_value_or_are_refused(text):
 
 @pytest.mark.parametrize("xp", [np, jax.numpy], ids=["numpy", "jax"])
 def test_integer_columns_are_computed_as_floats(xp):
-    np.testing.assert_allclose(parse("x^-1 + x^7")({"x": np.array([2000])}, xp), 2000.0**7, rtol=1e-6)
+    np.testing.assert_allclose(parse_formula("x^-1 + x^7")({"x": np.array([2000])}, xp), 2000.0**7, rtol=1e-6)
 
 
 COLUMNS = ["time (s)", "2theta", "dose [µM]", "Temp-C", "flow rate", "e", "max", "y"]

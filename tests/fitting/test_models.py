@@ -8,7 +8,7 @@ import pytest
 from scipy import special, stats
 
 import fallline as fl
-from fallline.fitting.formula import parse
+from fallline.fitting.formula import parse_formula
 
 X = np.linspace(0, 5, 30)
 NOISE = np.random.default_rng(0).normal(size=30)
@@ -82,7 +82,7 @@ def test_the_imaginary_unit():
         assert fl.fit(formula, f, z).x == pytest.approx({"R0": 20, "R1": 5e4, "C": 2e-8})
     with pytest.raises(fl.InputError, match="complex values, for real data"):
         fl.fit("R/(1 + 2j*x)", f, abs(z))
-    assert parse("2j*x", parameters=["j"]).names == ("j", "x")
+    assert parse_formula("2j*x", parameters=["j"]).names == ("j", "x")
 
 
 @pytest.mark.parametrize("start", [None, [5, 8, 1, -0.8], [5, 0.1, 1, 0.3]])
@@ -114,9 +114,9 @@ def test_a_band_at_a_bound_is_that_of_the_free_parameter():
     ],
 )
 def test_standard_shapes(text, expected):
-    np.testing.assert_allclose(parse(text)({"x": X}, np), expected, rtol=1e-6)
+    np.testing.assert_allclose(parse_formula(text)({"x": X}, np), expected, rtol=1e-6)
     with pytest.raises(fl.InputError, match=r"arguments, not .*\(x, "):
-        parse(text.replace("3, ", ""))
+        parse_formula(text.replace("3, ", ""))
 
 
 def test_terms_residuals_and_correlation():

@@ -6,8 +6,8 @@ from scipy import integrate, optimize
 
 import fallline as fl
 from fallline.compat.scipy import curve_fit
-from fallline.fitting._residual_checks import Checks, Series
-from fallline.fitting.single import is_better
+from fallline.fitting._residual_checks import ResidualChecks, ResidualSeries
+from fallline.fitting.single import should_replace_fit
 
 X = np.linspace(0, 100, 100)
 
@@ -154,7 +154,9 @@ def test_noise_is_seldom_poor_and_a_pattern_is(count):
     def poor(values):
         squares = np.sum(values**2, axis=1)
         points = np.full(len(values), count)
-        return Checks([Series(values, None, points)], squares, 1e3 * squares, 1e3 * squares, points, 2).is_poor.mean()
+        return ResidualChecks(
+            [ResidualSeries(values, None, points)], squares, 1e3 * squares, 1e3 * squares, points, 2
+        ).is_poor.mean()
 
     white = noise(count, 2000, count)
     index = np.arange(count)
@@ -187,7 +189,7 @@ def test_an_alias_does_not_replace_the_given_frequency():
     starts = [2, 0.5], [-2, 2 * np.pi - 0.5]
     true, alias = (fl.fit(lambda x, a, w: a * np.sin(w * x), x, y, start, local=True) for start in starts)
     assert true.warnings and true.chi2 != pytest.approx(alias.chi2, rel=1e-4)
-    assert not is_better(alias, true) and not is_better(true, alias)
+    assert not should_replace_fit(alias, true) and not should_replace_fit(true, alias)
 
 
 def test_a_width_that_passes_through_zero_late_keeps_its_sign():

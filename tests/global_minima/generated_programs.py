@@ -14,15 +14,15 @@ import jax.numpy as jnp
 import numpy as np
 from jax import ad_checkpoint, lax
 
-from fallline._global.proof.bounds import Bounder
+from fallline._global.proof.bounds import IntervalBounder
 from fallline._global.proof.comparison import compare_with_jax
-from fallline._global.proof.enclose import enclose, gather
+from fallline._global.proof.enclose import enclose_steps, gather_operand_models
 from fallline._global.proof.intervals import Interval
 from fallline._global.proof.schedule import Schedule
 from fallline._global.proof.taylor import NOWHERE
 from fallline.core.tracing._expression_graph import Untranslatable
-from fallline.core.tracing._rule_parameters import UNARY
-from fallline.core.tracing._scalar_program import translate
+from fallline.core.tracing._rule_parameters import UNARY_PRIMITIVES
+from fallline.core.tracing._scalar_program import translate_to_graph
 
 BOXES = 8
 POINTS = 6  # in each box
@@ -71,7 +71,10 @@ def scatter(method, mode):
 
 MODES = ("clip", "fill")
 OPERATIONS = {
-    **{name: unary(getattr(lax, name)) for name in (*sorted(UNARY), "neg", "sqrt", "rsqrt", "square", "stop_gradient")},
+    **{
+        name: unary(getattr(lax, name))
+        for name in (*sorted(UNARY_PRIMITIVES), "neg", "sqrt", "rsqrt", "square", "stop_gradient")
+    },
     **{name: binary(getattr(lax, name)) for name in ("add", "sub", "mul", "div", "max", "min", "rem", "pow", "atan2")},
     **{name: binary(getattr(lax, name)) for name in ("eq", "ne", "lt", "le", "gt", "ge")},
     **{f"power {y}": unary(lax.integer_pow, y=y) for y in (-2, 0, 3)},
@@ -172,7 +175,7 @@ def judge_program(number, seed=0, pool=None):
     boxes = Interval(lower, lower + widths)
     points = lower + widths * rng.random((POINTS, BOXES, 4))
     try:
-        translation = translate(functools.partial(program, traced), jax.ShapeDtypeStruct((4,), np.float64))
+        translation = translate_to_graph(functools.partial(program, traced), jax.ShapeDtypeStruct((4,), np.float64))
         if number < len(BLOCKS):  # once for each block; the other enclosures are tested without this safeguard
             compare_with_jax(translation, Interval(np.full(4, -1.0), np.full(4, 2.0)))
     except Untranslatable as error:
@@ -190,13 +193,13 @@ def is_enclosed(translation, boxes, points, values):
     """Whether each value is in its range and its Taylor model, and the last ones also meet the bounds of their box."""
     nodes = [node for result in translation.results for node in result]
     schedule = Schedule(translation.graph, nodes)
-    models = enclose(schedule.steps, boxes)
+    models = enclose_steps(schedule.steps, boxes)
     midpoint, radius = boxes.midpoint_and_radius()
     d = (points - midpoint) / radius
     slack = 1e-9 * (1 + np.abs(values))  # for JAX's own rounding errors
     holds = []
     for node, value, error in zip(nodes, values, slack, strict=True):
-        model = gather(models, schedule.group_rows([node])[0][0])
+        model = gather_operand_models(models, schedule.group_rows([node])[0][0])
         polynomial = model.center
         for monomial, term in model.terms.items():
             product = d[..., list(monomial)].prod(axis=-1)
@@ -204,7 +207,7 @@ def is_enclosed(translation, boxes, points, values):
         in_range = (model.range.lower <= value + error) & (value - error <= model.range.upper)
         holds.append(in_range & (np.abs(value - polynomial) <= model.error + error) & (model.defined != NOWHERE))
     cutoff = float(np.median(np.nan_to_num(values[-1], posinf=0, neginf=0)))
-    bounds = Bounder(translation.graph, nodes[-1], [], Interval(np.zeros(0), np.zeros(0)))(boxes, cutoff)
-    is_kept = ((bounds.narrowed.lower <= points) & (points <= bounds.narrowed.upper)).all(axis=-1)
+    bounds = IntervalBounder(translation.graph, nodes[-1], [], Interval(np.zeros(0), np.zeros(0)))(boxes, cutoff)
+    is_kept = ((bounds.narrowed_boxes.lower <= points) & (points <= bounds.narrowed_boxes.upper)).all(axis=-1)
     holds[-1] &= (bounds.lower <= values[-1] + slack[-1]) & (is_kept | (values[-1] + slack[-1] > cutoff))
     return np.array(holds)

@@ -12,14 +12,14 @@ import pytest
 from jax import lax
 from jax.scipy import special
 
-from fallline._global.proof.bounds import Bounder
-from fallline._global.proof.enclose import enclose
+from fallline._global.proof.bounds import IntervalBounder
+from fallline._global.proof.enclose import enclose_steps
 from fallline._global.proof.intervals import Interval
 from fallline._global.proof.schedule import Schedule
 from fallline._global.proof.taylor import EVERYWHERE, NOWHERE
 from fallline.core.tracing._expression_graph import Untranslatable
 from fallline.core.tracing._scalar_program import expression_graph
-from fallline.core.tracing.primitives import names
+from fallline.core.tracing.primitives import name_set
 
 BOXES = int(os.environ.get("FALLLINE_BOXES", 24))  # for each rule; raise it after changing one
 NO_LIMITS = Interval(np.zeros(0), np.zeros(0))
@@ -40,7 +40,7 @@ def real(function, largest=1e6):
     return wrapped
 
 
-SMOOTH = names("exp expm1 log log1p sqrt sin cos tan asin acos atan sinh cosh tanh asinh acosh atanh")
+SMOOTH = name_set("exp expm1 log log1p sqrt sin cos tan asin acos atan sinh cosh tanh asinh acosh atanh")
 FAST_GROWING = ("exp", "expm1", "sinh", "cosh", "tanh")
 EXACT = types.SimpleNamespace(
     **{name: real(getattr(mpmath, name), 1e6 if name in FAST_GROWING else math.inf) for name in SMOOTH},
@@ -68,7 +68,7 @@ TRACED = types.SimpleNamespace(
     sigmoid=jax.nn.sigmoid,
     softplus=jax.nn.softplus,
 )
-UNARY = sorted(SMOOTH | names("erf erfc exp2 cbrt rsqrt sigmoid softplus floor ceil round sign"))
+UNARY = sorted(SMOOTH | name_set("erf erfc exp2 cbrt rsqrt sigmoid softplus floor ceil round sign"))
 RULES = {
     **{name: lambda m, x, y, name=name: getattr(m, name)(x) for name in UNARY},
     **{f"{name} of a curve": lambda m, x, y, name=name: getattr(m, name)(x * y + 0.3 * x) for name in UNARY},
@@ -152,7 +152,7 @@ def test_a_rule_encloses_the_exact_value(name):
     boxes, anchors = random_boxes(random)
     schedule = Schedule(graph, [root])
     with np.errstate(all="ignore"):
-        model = enclose(schedule.steps, boxes)[schedule.locations[root][0]]
+        model = enclose_steps(schedule.steps, boxes)[schedule.locations[root][0]]
     model = model.map(lambda a: a if len(a) == 1 else a[[schedule.locations[root][1]]])
 
     finite = []
@@ -168,7 +168,7 @@ def test_a_rule_encloses_the_exact_value(name):
                 finite.append((i, point, value))
     assert len(finite) > BOXES / 2
 
-    bounder = Bounder(graph, root, [], NO_LIMITS)
+    bounder = IntervalBounder(graph, root, [], NO_LIMITS)
     midpoint, radius = boxes.midpoint_and_radius()
     for cutoff in np.quantile([float(min(max(value, -1e300), 1e300)) for *_, value in finite], [0.2, 0.5, 0.9]):
         with np.errstate(all="ignore"):
@@ -176,8 +176,14 @@ def test_a_rule_encloses_the_exact_value(name):
         for i, point, value in finite:
             d = np.divide(point - midpoint[i], radius[i], out=np.zeros(2), where=radius[i] > 0)
             assert found.lower[i] <= value, (i, point)
-            assert found.at_corner[i] + mpmath.mpf(found.gradient[i] @ d + np.abs(found.gradient[i]).sum()) <= value
-            assert value > cutoff or np.all((found.narrowed.lower[i] <= point) & (point <= found.narrowed.upper[i])), (
+            assert (
+                found.affine_minimum[i]
+                + mpmath.mpf(found.affine_gradient[i] @ d + np.abs(found.affine_gradient[i]).sum())
+                <= value
+            )
+            assert value > cutoff or np.all(
+                (found.narrowed_boxes.lower[i] <= point) & (point <= found.narrowed_boxes.upper[i])
+            ), (
                 i,
                 point,
             )
@@ -187,9 +193,9 @@ def test_the_error_of_a_model_is_of_third_order():
     graph, ((root,),) = graph_of(lambda x: [jnp.exp(x[0]) * jnp.sin(x[0] + x[1]) / (2 + x[1])])
     radii = np.array([[1e-2], [1e-3]])
     with np.errstate(all="ignore"):
-        error = enclose(Schedule(graph, [root]).steps, Interval(0.3 - radii + [0, 0], 0.3 + radii + [0, 0]))[-1].error[
-            0
-        ]
+        error = enclose_steps(Schedule(graph, [root]).steps, Interval(0.3 - radii + [0, 0], 0.3 + radii + [0, 0]))[
+            -1
+        ].error[0]
     assert error[0] / error[1] == pytest.approx(1000, rel=0.1)
 
 
@@ -257,17 +263,19 @@ def test_a_program_is_translated_entry_by_entry(name):
     schedule = Schedule(graph, nodes)
     points = np.random.default_rng(0).uniform(-1, 1, (5, 4))
     with np.errstate(all="ignore"), jax.enable_x64(True):
-        models = enclose(schedule.steps, Interval(points, points))
+        models = enclose_steps(schedule.steps, Interval(points, points))
         expected = np.hstack([np.reshape(a, (5, -1)) for a in jax.jit(jax.vmap(function))(points)])
     for node, column in zip(nodes, expected.T, strict=True):
         step, row = schedule.locations[node]
         for bound in models[step].range:
-            np.testing.assert_allclose(np.broadcast_to(bound, (schedule.steps[step].size, 5))[row], column, 1e-6, 1e-11)
+            np.testing.assert_allclose(
+                np.broadcast_to(bound, (schedule.steps[step].num_nodes, 5))[row], column, 1e-6, 1e-11
+            )
 
 
 def test_a_constant_of_a_float32_program_is_the_rounded_one():
     graph, ((root,),) = graph_of(lambda x: [0.1 * x[0] + np.float64(0.7)], 1, np.float32)
-    lower, upper = Bounder(graph, root, [], NO_LIMITS).value_range(np.ones(1))
+    lower, upper = IntervalBounder(graph, root, [], NO_LIMITS).value_range(np.ones(1))
     assert lower <= float(np.float32(0.1)) + float(np.float32(0.7)) <= upper < lower + 1e-14
 
 

@@ -143,15 +143,15 @@ def test_a_limit_leaves_the_best_point_and_the_bound(limit, monkeypatch):
     shown = []
 
     def pressing(self, cutoff):
-        if self.examined > 20:
+        if self.num_examined > 20:
             signal.raise_signal(signal.SIGINT)
         return step(self, cutoff)
 
     if limit == "Ctrl-C":
         monkeypatch.setattr(BranchAndBound, "step", pressing)
     if limit == "memory":
-        monkeypatch.setattr(open_boxes, "MAX_BYTES", 2**20)
-    monkeypatch.setattr(progress.Bar, "update", lambda self, step, words: shown.append(words))
+        monkeypatch.setattr(open_boxes, "MAX_TABLE_BYTES", 2**20)
+    monkeypatch.setattr(progress.ProgressBar, "update", lambda self, step, words: shown.append(words))
     found = fl.global_minimize(rana, [-500] * 12, 500, seconds=1.5 if limit == "time" else 600)
     assert {"time": "time limit of 1.5 s", "memory": "of memory", "Ctrl-C": "interrupted"}[limit] in str(found)
     assert found.lower_bound < found.value < 0

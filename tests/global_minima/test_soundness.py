@@ -16,7 +16,7 @@ from fallline._global.proof.comparison import compare_with_jax
 from fallline._global.proof.intervals import Interval
 from fallline.core.tracing._expression_graph import ExpressionGraph, Untranslatable
 from fallline.core.tracing._rule_parameters import check_parameters
-from fallline.core.tracing._scalar_program import translate
+from fallline.core.tracing._scalar_program import translate_to_graph
 
 GENERATOR = runpy.run_path(str(Path(__file__).with_name("generated_programs.py")))
 SAMPLE = np.random.default_rng(0).choice(len(GENERATOR["BLOCKS"]), 24, replace=False).tolist()
@@ -30,7 +30,7 @@ def test_a_generated_program_is_enclosed(number):
 
 
 def compare(function):
-    translation = translate(lambda x: [function(x)], jax.ShapeDtypeStruct((2,), np.float32))
+    translation = translate_to_graph(lambda x: [function(x)], jax.ShapeDtypeStruct((2,), np.float32))
     compare_with_jax(translation, Interval(np.zeros(2), np.ones(2)))
 
 

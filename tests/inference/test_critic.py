@@ -5,7 +5,7 @@ import pytest
 
 from conformance.checks import chunks_of
 from fallline import RunError
-from fallline.inference.critic import Game, play
+from fallline.inference.critic import Game, train_players
 
 
 class Pursuit(Game):
@@ -16,7 +16,7 @@ class Pursuit(Game):
 
 def run(rate=0.1, steps=10, **options):
     start = np.array(2, np.float32), np.array(3, np.float32)
-    return play(Pursuit(), start, rate, steps, np.random.default_rng(0), options, (2, 3))
+    return train_players(Pursuit(), start, rate, steps, np.random.default_rng(0), options, (2, 3))
 
 
 @pytest.mark.slow

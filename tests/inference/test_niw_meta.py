@@ -12,7 +12,7 @@ from conformance.checks import compilations
 from fallline import optimizer
 from fallline.core.errors import InputError
 from fallline.inference import langevin, niw_meta
-from fallline.inference.local_posterior import Gaussian, laplace
+from fallline.inference.local_posterior import Gaussian, fit_laplace_quadratic
 
 X = np.array([[1.0, 0.5], [1.0, 2.0], [1.0, 1.0]])
 Y = np.array([1.0, 3.0, 1.5])
@@ -75,7 +75,9 @@ def test_the_diagonal_form_overstates_the_spread_by_a_known_amount(sleep, x32):
 
 def test_newtons_method_finds_the_mode_where_full_steps_would_not(x64):
     def found():
-        return laplace(lambda x: jnp.logaddexp(x[0] - 4, 4 - x[0]), Gaussian(jnp.zeros(1), jnp.full(1, 10.0)), True)
+        return fit_laplace_quadratic(
+            lambda x: jnp.logaddexp(x[0] - 4, 4 - x[0]), Gaussian(jnp.zeros(1), jnp.full(1, 10.0)), True
+        )
 
     mode = brentq(lambda x: np.tanh(x - 4) + x / 100, 0, 5)
     quadratic = jax.jit(found)()

@@ -21,7 +21,7 @@ from conformance.checks import compilations
 from fallline import optimizer
 from fallline.core.errors import InputError
 from fallline.inference import elbo, expectation, fit, iwelbo, marginal, p_wake, q_wake, strategy
-from fallline.inference.choices import Run
+from fallline.inference.choices import ProgramRun
 from fallline.inference.objectives import add_cost, importance, log_density, resample, simulate
 
 pytestmark = pytest.mark.usefixtures("x64")
@@ -309,7 +309,7 @@ def test_a_minibatch_of_a_large_plate_is_uniform_and_never_lists_all_rows():
             return rows
 
     def draw(key):
-        return Run(key, {})(program)
+        return ProgramRun(key, {})(program)
 
     assert "[20000]" not in str(jax.make_jaxpr(draw)(jax.random.key(0)))
     rows = np.asarray(jax.jit(jax.vmap(draw))(jax.random.split(jax.random.key(0), 100)))

@@ -17,13 +17,13 @@ from fallline.landscape.deep_linear_width import (
     DeepLinear,
     WidthSweep,
     certified_rate,
+    compute_gram_eigenvalues,
+    compute_theorem_step_size,
     deep_linear_width,
-    eigenvalues,
-    end_to_end,
+    draw_initial_weights,
     infinite_width_factor,
-    initial_weights,
+    multiply_scaled_layers,
     required_width,
-    step_size,
 )
 
 module = importlib.import_module("fallline.landscape.deep_linear_width")  # its room has a function of this name
@@ -39,8 +39,8 @@ FLAT = np.stack([X[0], X[1], X[0] - 2 * X[1]])  # of rank 2
 
 
 def weights(width, depth, seed=0, dtype=np.float64):
-    """What `initial_weights` draws, as NumPy arrays."""
-    return [np.asarray(w, dtype) for w in initial_weights(seed, D_IN, width, depth, D_OUT, dtype)]
+    """What `draw_initial_weights` draws, as NumPy arrays."""
+    return [np.asarray(w, dtype) for w in draw_initial_weights(seed, D_IN, width, depth, D_OUT, dtype)]
 
 
 def product(matrices, size):
@@ -91,7 +91,7 @@ def test_value_and_gradient_are_those_of_the_formula(depth, dtype):
     for ours, theirs in zip(found, gradient(wide, X, NOISY), strict=True):
         assert ours.dtype == dtype
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=rtol * np.abs(theirs).max())
-    np.testing.assert_allclose(end_to_end(x), scale(wide) * product(wide, D_IN), rtol=0, atol=rtol)
+    np.testing.assert_allclose(multiply_scaled_layers(x), scale(wide) * product(wide, D_IN), rtol=0, atol=rtol)
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_any_solver_reaches_the_global_minimum(x64):
 @pytest.mark.parametrize("depth", [16, 34])
 def test_nothing_overflows_in_float32(depth, x32):
     """At depth 34 the plain product does; at 16 its square is within 2⁸ of the largest number."""
-    x = [np.asarray(w) for w in initial_weights(0, D_IN, 256, depth, D_OUT)]
+    x = [np.asarray(w) for w in draw_initial_weights(0, D_IN, 256, depth, D_OUT)]
     value, found = DeepLinear(X.astype(np.float32), Y.astype(np.float32)).value_and_gradient(x)
     total = np.eye(D_IN)
     for w in x:
@@ -143,15 +143,15 @@ def test_nothing_overflows_in_float32(depth, x32):
 
 @pytest.mark.slow
 def test_the_start_is_standard_normal_and_has_the_layers_of_the_network(x64):
-    x = initial_weights(7, D_IN, 200, 3, D_OUT)
+    x = draw_initial_weights(7, D_IN, 200, 3, D_OUT)
     assert [w.shape for w in x] == [(200, D_IN), (200, 200), (D_OUT, 200)]
-    assert [w.shape for w in initial_weights(7, D_IN, 200, 1, D_OUT)] == [(D_OUT, D_IN)]
+    assert [w.shape for w in draw_initial_weights(7, D_IN, 200, 1, D_OUT)] == [(D_OUT, D_IN)]
     entries = np.concatenate([np.ravel(w) for w in x])
     error = 5 / np.sqrt(len(entries))  # five standard errors of a mean of unit variance
     assert abs(entries.mean()) < error
     assert abs(entries.var() - 1) < np.sqrt(2) * error
     assert abs((entries**4).mean() - 3) < np.sqrt(96) * error
-    again = initial_weights(jax.random.key(7), D_IN, 200, 3, D_OUT)
+    again = draw_initial_weights(jax.random.key(7), D_IN, 200, 3, D_OUT)
     assert all(np.array_equal(a, b) for a, b in zip(x, again, strict=True))
 
 
@@ -161,7 +161,7 @@ def test_the_first_loss_has_one_mean_at_every_width(x64):
     problem = DeepLinear(X, Y)
     exact = 0.5 * (np.sum(X**2) + np.sum(Y**2))
     for width in (4, 32):
-        first = jax.jit(jax.vmap(lambda key, m=width: problem.value(initial_weights(key, D_IN, m, 3, D_OUT))))
+        first = jax.jit(jax.vmap(lambda key, m=width: problem.value(draw_initial_weights(key, D_IN, m, 3, D_OUT))))
         losses = np.asarray(first(jax.random.split(jax.random.key(0), 600)))
         error = losses.std() / np.sqrt(len(losses))
         assert error < 0.05 * exact
@@ -174,8 +174,8 @@ DIAGONAL = np.pad(np.diag([1.0, 3.0, 2.0]), ((0, 0), (0, 2)))
 
 
 def test_step_size_rate_and_limit_by_hand():
-    np.testing.assert_allclose(eigenvalues(DIAGONAL), [9, 4, 1], rtol=1e-14)
-    eta = step_size(DIAGONAL, 5, 2)
+    np.testing.assert_allclose(compute_gram_eigenvalues(DIAGONAL), [9, 4, 1], rtol=1e-14)
+    eta = compute_theorem_step_size(DIAGONAL, 5, 2)
     assert eta == pytest.approx(2 / (3 * 5 * 9))
     assert certified_rate(DIAGONAL, 5, 2, eta) == pytest.approx(1 - 1 / (12 * 9))
     assert certified_rate(DIAGONAL, 5, 2, eta / 2) == pytest.approx(1 - 1 / (24 * 9))
@@ -185,7 +185,7 @@ def test_step_size_rate_and_limit_by_hand():
 
 
 def test_eigenvalues_are_those_that_are_not_zero(dtype):
-    found = eigenvalues(FLAT.astype(dtype))
+    found = compute_gram_eigenvalues(FLAT.astype(dtype))
     assert len(found) == 2
     np.testing.assert_allclose(found, np.linalg.eigvalsh(FLAT.T @ FLAT)[:-3:-1], rtol=100 * np.finfo(dtype).eps)
 
@@ -205,7 +205,7 @@ def test_required_width_by_hand(arguments, expected):
 
 @pytest.mark.slow
 def test_a_step_above_the_rule_warns():
-    eta = step_size(DIAGONAL, 5, 2)
+    eta = compute_theorem_step_size(DIAGONAL, 5, 2)
     with pytest.warns(UserWarning, match=r"step_size: .* is 1\.5 times the theorem's"):
         assert certified_rate(DIAGONAL, 5, 2, 1.5 * eta) == pytest.approx(1 - 1 / 72)
     with pytest.warns(UserWarning, match=r"is 1\.1 times the theorem's"):
@@ -266,7 +266,9 @@ def test_a_run_that_diverges_is_infinite_from_there(x64):
     with pytest.warns(UserWarning, match="times the theorem's"):
         found = deep_linear_width(X, Y, depths=[3], widths=[2], seeds=[0, 3], steps=40, step_scale=30)
     with np.errstate(over="ignore", invalid="ignore"):
-        by_hand = [descent(weights(2, 3, seed), X, Y, 30 * step_size(X, 3, D_OUT), 40)[0] for seed in (0, 3)]
+        by_hand = [
+            descent(weights(2, 3, seed), X, Y, 30 * compute_theorem_step_size(X, 3, D_OUT), 40)[0] for seed in (0, 3)
+        ]
     for gaps, losses in zip(found.gaps[0, 0], by_hand, strict=True):
         finite = np.isfinite(losses)
         assert 0 < finite.sum() < 40
@@ -289,7 +291,7 @@ def test_a_run_of_more_steps_than_records(x64, monkeypatch):
     """Every fourth loss is left, and the last one."""
     run = functools.partial(deep_linear_width, X, NOISY, depths=[1], widths=[1], seeds=[0, 1], steps=61)
     whole = run().gaps
-    monkeypatch.setattr(pacing, "ROWS", 16)
+    monkeypatch.setattr(pacing, "MAX_RECORDS_PER_CHUNK", 16)
     monkeypatch.setattr(sweeps, "_HISTORY_ENTRIES", 1)
     at = [*np.arange(61) // 4 * 4, 61]
     np.testing.assert_array_equal(run().gaps, whole[..., at])
@@ -404,7 +406,7 @@ def test_weights_that_do_not_fit_are_refused(start, x64):
 def test_sizes_below_one_are_refused(name):
     sizes = {"d_in": 3, "width": 3, "depth": 3, "d_out": 3, name: 0}
     with pytest.raises(fl.InputError, match=f"{name}: got 0"):
-        initial_weights(0, **sizes)
+        draw_initial_weights(0, **sizes)
 
 
 @pytest.mark.parametrize("bad", [0.0, -1.0, np.nan, np.inf])
@@ -414,7 +416,9 @@ def test_step_sizes_that_are_not_positive_are_refused(bad):
             function(DIAGONAL, 2, 2, bad)
 
 
-@pytest.mark.parametrize("function", [step_size, lambda X, depth, d_out: certified_rate(X, depth, d_out, 1e-3)])
+@pytest.mark.parametrize(
+    "function", [compute_theorem_step_size, lambda X, depth, d_out: certified_rate(X, depth, d_out, 1e-3)]
+)
 def test_depths_and_outputs_below_one_are_refused(function):
     with pytest.raises(fl.InputError, match="depth: got 0"):
         function(DIAGONAL, 0, 2)

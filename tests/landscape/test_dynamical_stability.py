@@ -12,7 +12,7 @@ from fallline.landscape.dynamical_stability import (
     Condition,
     dynamical_stability,
     largest_stable_step,
-    moment_map,
+    propagate_second_moment,
 )
 
 N = 6
@@ -107,7 +107,7 @@ def test_a_direction_that_no_example_sees_is_left_out(x64):
 @pytest.mark.parametrize("share", [0.0, 0.3, 1.0])
 def test_the_map_is_that_of_the_kronecker_products(x64, share):
     moment = np.random.default_rng(2).normal(size=(P, P))  # not symmetric
-    moved = moment_map(jnp.asarray(ROWS), jnp.asarray(moment), 0.17, share)
+    moved = propagate_second_moment(jnp.asarray(ROWS), jnp.asarray(moment), 0.17, share)
     np.testing.assert_allclose(np.ravel(moved), dense_map(ROWS, 0.17, share) @ moment.ravel(), rtol=1e-12)
 
 
@@ -121,7 +121,7 @@ def test_the_map_is_the_mean_over_all_batches_of_sgd(x64, replacement):
     expected = np.mean([np.outer(m, m) for m in moved], axis=0)
     share = 1 / 2 if replacement else (N - 2) / (2 * (N - 1))
     np.testing.assert_allclose(
-        moment_map(jnp.asarray(ROWS), jnp.asarray(np.outer(d, d)), eta, share), expected, rtol=1e-12
+        propagate_second_moment(jnp.asarray(ROWS), jnp.asarray(np.outer(d, d)), eta, share), expected, rtol=1e-12
     )
 
 

@@ -6,7 +6,7 @@ import pytest
 
 import fallline as fl
 from fallline.landscape import linear_floor, local_minima_search
-from fallline.landscape.local_minima_search import _gradient, _value
+from fallline.landscape.local_minima_search import _teacher_student_gradient, _teacher_student_loss
 
 RNG = np.random.default_rng(0)
 
@@ -17,9 +17,11 @@ def test_value_and_gradient_are_those_of_the_population_loss(x64):
     inputs = RNG.standard_normal((400_000, 4))
     residual = np.maximum(inputs @ weights.T, 0).sum(1) - np.maximum(inputs, 0).sum(1)
     slope = np.einsum("r,rn,rd->nd", residual, inputs @ weights.T > 0, inputs) / len(inputs)
-    assert float(_value(weights)) == pytest.approx(np.mean(residual**2) / 2, rel=1e-2)
-    assert np.asarray(_gradient(weights)) == pytest.approx(slope, abs=2e-2)
-    assert np.asarray(jax.grad(_value)(weights)) == pytest.approx(np.asarray(_gradient(weights)), abs=1e-12)
+    assert float(_teacher_student_loss(weights)) == pytest.approx(np.mean(residual**2) / 2, rel=1e-2)
+    assert np.asarray(_teacher_student_gradient(weights)) == pytest.approx(slope, abs=2e-2)
+    assert np.asarray(jax.grad(_teacher_student_loss)(weights)) == pytest.approx(
+        np.asarray(_teacher_student_gradient(weights)), abs=1e-12
+    )
 
 
 @pytest.fixture(scope="module")

@@ -16,8 +16,8 @@ from fallline.landscape import (
     training_complexity,
 )
 from fallline.landscape.arc_cosine import arc_cosine_kernel
-from fallline.landscape.harmonics import multiplicities, zonal
-from fallline.landscape.training_complexity import _descend
+from fallline.landscape.harmonics import count_harmonics_by_degree, evaluate_legendre_polynomials
+from fallline.landscape.training_complexity import _descend_in_stages
 
 RNG = np.random.default_rng(0)
 COSINES = np.linspace(-1, 1, 9)
@@ -27,14 +27,14 @@ POINTS = INPUTS / np.linalg.norm(INPUTS, axis=1, keepdims=True)
 
 @pytest.mark.parametrize("n", [2, 3, 5, 40])
 def test_the_polynomials_are_those_of_gegenbauer(n):
-    found = np.stack(zonal(COSINES, n, 6))
+    found = np.stack(evaluate_legendre_polynomials(COSINES, n, 6))
     order = (n - 2) / 2
     for k in range(7):
         known = eval_gegenbauer(k, order, COSINES) / eval_gegenbauer(k, order, 1.0) if n > 2 else None
         expected = np.cos(k * np.arccos(COSINES)) if n == 2 else known
         assert found[k] == pytest.approx(expected, abs=1e-12)
     if n == 3:
-        assert multiplicities(n, 4) == pytest.approx([1, 3, 5, 7, 9])
+        assert count_harmonics_by_degree(n, 4) == pytest.approx([1, 3, 5, 7, 9])
 
 
 def test_the_coefficients_of_relu():
@@ -45,10 +45,12 @@ def test_the_coefficients_of_relu():
 @pytest.mark.slow
 def test_the_coefficients_sum_up_to_the_kernel(x64):
     a = activation_spectrum(jax.nn.relu, 5, 39)
-    sizes = multiplicities(5, 39)
+    sizes = count_harmonics_by_degree(5, 39)
     rows = np.stack([COSINES, np.sqrt(1 - COSINES**2)], 1)
     kernel = np.asarray(jax.jit(arc_cosine_kernel, static_argnums=2)(rows, rows[-1:], 1))[:, 0] / 5
-    assert np.einsum("k,kt->t", a**2 * sizes, np.stack(zonal(COSINES, 5, 39))) == pytest.approx(kernel, abs=1e-5)
+    assert np.einsum("k,kt->t", a**2 * sizes, np.stack(evaluate_legendre_polynomials(COSINES, 5, 39))) == pytest.approx(
+        kernel, abs=1e-5
+    )
 
 
 def test_descent_is_that_on_the_output_weights(x64):
@@ -57,7 +59,7 @@ def test_descent_is_that_on_the_output_weights(x64):
     b = np.zeros(30)
     for _ in range(7):
         b += 3.0 / 20 * features.T @ (target - features @ b / 30)
-    found = _descend(jnp.asarray(features), jnp.asarray(target), 3.0, np.array([0, 2, 5]))
+    found = _descend_in_stages(jnp.asarray(features), jnp.asarray(target), 3.0, np.array([0, 2, 5]))
     assert found[0] == pytest.approx(target)
     assert found[2] == pytest.approx(target - features @ b / 30, abs=1e-12)
 
@@ -83,7 +85,7 @@ def test_the_spectrum_is_the_least_squares_fit_over_all_pairs():
     left /= np.linalg.norm(left, axis=1, keepdims=True)
     pairs = np.triu_indices(400, 1)
     products = np.outer(residual, residual)[pairs] / np.mean(residual**2)
-    expected = np.linalg.lstsq(np.stack(zonal((left @ left.T)[pairs], 4, 3), 1), products)[0]
+    expected = np.linalg.lstsq(np.stack(evaluate_legendre_polynomials((left @ left.T)[pairs], 4, 3), 1), products)[0]
     assert found.energy == pytest.approx(expected, abs=1e-9)
     assert found.mean_square == pytest.approx(np.mean(residual**2))
 

@@ -8,7 +8,7 @@ from flax import nnx
 
 from fallline.networks import prune
 from fallline.networks._pruning.jax_network import JaxNetwork
-from fallline.networks._pruning.layer_solver import LayerProblem, Sample, measure_moments
+from fallline.networks._pruning.layer_solver import CalibrationSample, LayerProblem, measure_moments
 
 
 def normal(*shape):
@@ -17,7 +17,9 @@ def normal(*shape):
 
 def problem(weights, dense, inputs):
     return LayerProblem(
-        np, weights[None], measure_moments(np, weights[None], [Sample(dense[None], inputs[None])], center=False)
+        np,
+        weights[None],
+        measure_moments(np, weights[None], [CalibrationSample(dense[None], inputs[None])], center=False),
     )
 
 
@@ -26,7 +28,10 @@ def test_moments_are_covariances_also_far_from_the_origin(outputs):
     dense, inputs = normal(2, 1, 50, 400) + 1000
     weights = normal(1, outputs, 400)
     found = measure_moments(
-        np, weights, [Sample(dense[:, :9], inputs[:, :9]), Sample(dense[:, 9:], inputs[:, 9:])], center=True
+        np,
+        weights,
+        [CalibrationSample(dense[:, :9], inputs[:, :9]), CalibrationSample(dense[:, 9:], inputs[:, 9:])],
+        center=True,
     )
     covariance = np.cov(inputs[0].T, (dense - inputs)[0].T, bias=True)
     np.testing.assert_allclose(found.gram[0], covariance[:400, :400], atol=1e-5)
@@ -97,8 +102,8 @@ def test_the_patches_times_the_matrix_are_the_convolution():
     model = eqx.nn.Conv2d(4, 6, (3, 2), 2, 1, groups=2, use_bias=False, key=jax.random.key(0))
     x = normal(2, 4, 5, 5)
     network = JaxNetwork(model, [x])
-    (layer,) = network.graph.uses
-    product = next(network.read_inputs(None, 0, layer, 0)) @ layer.matrix(np, network.arrays["weight"]).mT
+    (layer,) = network.graph.nodes_by_layer
+    product = next(network.read_layer_inputs(None, 0, layer, 0)) @ layer.matrix(np, network.arrays["weight"]).mT
     np.testing.assert_allclose(
         product.swapaxes(0, 1).ravel(), np.moveaxis(jax.vmap(model)(x), 1, -1).ravel(), atol=1e-5
     )

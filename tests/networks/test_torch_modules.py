@@ -7,7 +7,7 @@ import pytest
 
 import fallline as fl
 import fallline.compat.torch as ft
-from fallline.landscape.attention_inputs import read_scores
+from fallline.landscape.attention_inputs import read_score_matrix
 from fallline.parts.dense import as_network
 from tiny_torch_models import bert, gpt2, loss, resnet, seeded, sentences, torch, train, transformers  # noqa: F401
 
@@ -207,7 +207,7 @@ def test_the_scores_of_attention_layers_are_their_own():
         for name, p in layer.eval().named_parameters():
             p.data.normal_() if name.endswith("bias") else None
         weights = (run() if run else layer(x))[1][0, 1, -1].detach()
-        scores = x[0].numpy() @ read_scores(layer, 1).matrix @ np.append(x[0, -1], 1)
+        scores = x[0].numpy() @ read_score_matrix(layer, 1).matrix @ np.append(x[0, -1], 1)
         np.testing.assert_allclose(jax.nn.softmax(scores), weights, atol=1e-5)
         assert fl.landscape.attention_margin(x, x[:, -1], layer, head=1).selected[0] == weights.argmax()
     config = transformers.LlamaConfig(

@@ -108,8 +108,8 @@ def test_it_beats_weights_times_activations_and_reports_the_change():
 def test_the_patches_times_the_matrix_are_the_convolution(layer):
     x = torch.randn(2, 4, *[5] * len(layer.kernel_size))
     network = TorchNetwork(layer, [x])
-    (found,) = network.graph.uses
-    product = next(network.read_inputs(None, 0, found, 0)) @ found.matrix(torch, layer.weight.data).mT
+    (found,) = network.graph.nodes_by_layer
+    product = next(network.read_layer_inputs(None, 0, found, 0)) @ found.matrix(torch, layer.weight.data).mT
     torch.testing.assert_close(product.transpose(0, 1).flatten(), layer(x).movedim(1, -1).flatten())
 
 
@@ -183,7 +183,7 @@ def test_stored_activations_change_no_bit_and_leave_no_file(pattern, monkeypatch
     batches = torch.randn(120, 3, 6, 6).split(40)
     expected = prune(model, 0.25, data=batches, pattern=pattern).model
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(replay, "_IN_MEMORY", 0)
+    monkeypatch.setattr(replay, "_MAX_IN_MEMORY_BYTES", 0)
     assert_same(prune(model, 0.25, data=batches, pattern=pattern).model, expected)
     assert not list(tmp_path.iterdir())
     monkeypatch.setattr(TorchGraph, "plan_skips", lambda self, settled: {})

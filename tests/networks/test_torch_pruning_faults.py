@@ -10,8 +10,8 @@ import fallline as fl
 import fallline.compat.torch as ft
 from fallline.networks import prune
 from fallline.networks._pruning import layer_solver, replay
-from fallline.networks._pruning.fidelity import judge
-from fallline.networks._pruning.network import Output, Role
+from fallline.networks._pruning.fidelity import judge_fidelity
+from fallline.networks._pruning.network import ModelOutput, OutputRole
 from tiny_torch_models import seeded, torch, transformers  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -43,7 +43,7 @@ def test_a_few_huge_rows_do_not_take_the_refit(monkeypatch):
             return (prune(model, 0.5, data=x.split(128), pattern="units").model(ordinary) - model(ordinary)).norm()
 
     error = measure_error()
-    monkeypatch.setattr(layer_solver, "_MAX_ROW_NORM", 1e6)
+    monkeypatch.setattr(layer_solver, "_MAX_RELATIVE_ROW_NORM", 1e6)
     assert error < measure_error() / 2
 
 
@@ -65,20 +65,27 @@ def test_a_refit_that_loses_on_the_held_out_rows_is_dropped():
 
 def test_predictions_next_tokens_and_embeddings_are_judged_as_such():
     logits = 5 * torch.eye(4).repeat(10, 1)
-    sharper = judge([(Output(logits, Role.CLASSES), Output(3 * logits, Role.CLASSES))])
-    assert sharper.change > 1 and sharper.objection is None
+    sharper = judge_fidelity([(ModelOutput(logits, OutputRole.CLASSES), ModelOutput(3 * logits, OutputRole.CLASSES))])
+    assert sharper.relative_output_change > 1 and sharper.failing_metric is None
     assert (sharper.quality.value, sharper.quality.baseline) == (1, 0.25)
 
     # The likely token changes, which the hundreds of unlikely ones hide from the change of the logits.
     dense = torch.cat([2 * logits, 10 * torch.randn(40, 400) - 60], 1)
     pruned = torch.cat([2 * logits.roll(1, 1), dense[:, 4:]], 1)
-    verdict = judge([(Output(dense, Role.TOKENS), Output(pruned, Role.TOKENS))])
-    assert verdict.change < 0.1 and verdict.objection == verdict.quality
+    verdict = judge_fidelity([(ModelOutput(dense, OutputRole.TOKENS), ModelOutput(pruned, OutputRole.TOKENS))])
+    assert verdict.relative_output_change < 0.1 and verdict.failing_metric == verdict.quality
     assert verdict.quality.value == pytest.approx(10, abs=0.01)
     assert verdict.quality.baseline == pytest.approx(np.log(4), abs=0.01)
 
-    longer = judge([(Output(logits, Role.EMBEDDINGS, logits), Output(3 * logits, Role.EMBEDDINGS, 3 * logits))])
-    assert longer.objection is None and (longer.quality.value, longer.quality.baseline) == pytest.approx((1, 0.5))
+    longer = judge_fidelity(
+        [
+            (
+                ModelOutput(logits, OutputRole.EMBEDDINGS, logits),
+                ModelOutput(3 * logits, OutputRole.EMBEDDINGS, 3 * logits),
+            )
+        ]
+    )
+    assert longer.failing_metric is None and (longer.quality.value, longer.quality.baseline) == pytest.approx((1, 0.5))
 
 
 def test_too_little_data_for_the_decoder_is_named():
@@ -271,7 +278,7 @@ def test_a_full_disk_is_not_blamed_on_the_data(monkeypatch, tmp_path):
         raise RuntimeError("unexpected pos 704 vs 598")  # what PyTorch says
 
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(replay, "_IN_MEMORY", 0)
+    monkeypatch.setattr(replay, "_MAX_IN_MEMORY_BYTES", 0)
     monkeypatch.setattr(torch, "save", fail)
     with pytest.raises(OSError, match=f"disk of {tmp_path}, which may be full"):
         prune(perceptron(), 0.5, data=torch.randn(256, 8))

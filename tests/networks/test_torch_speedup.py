@@ -10,9 +10,9 @@ import pytest
 import fallline as fl
 from fallline.networks import prune
 from fallline.networks._pruning import timing
-from fallline.networks._pruning.allocation import Curve, Forecast, allocate
-from fallline.networks._pruning.network import Role
-from fallline.networks._pruning.torch_runner import Runner
+from fallline.networks._pruning.allocation import TradeoffCurve, TradeoffModel, choose_pruning_levels
+from fallline.networks._pruning.network import OutputRole
+from fallline.networks._pruning.torch_runner import BatchRunner
 from tiny_torch_models import gpt2, seeded, simulated_clock, torch, transformers  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -222,7 +222,7 @@ def test_a_distillation_that_harms_is_dropped(monkeypatch):
     model = gpt2().to(torch.bfloat16)
     batches = torch.randint(0, 32, (48, 8)).split(16)
     assert prune(model, 0.5, data=batches, distill=4).model.dtype == torch.bfloat16
-    monkeypatch.setattr("fallline.networks._pruning.distillation._RELATIVE_RATES", dict.fromkeys(Role, 10.0))
+    monkeypatch.setattr("fallline.networks._pruning.distillation._RELATIVE_RATES", dict.fromkeys(OutputRole, 10.0))
     assert_same(prune(model, 0.5, data=batches, distill=4).model, prune(model, 0.5, data=batches).model)
 
 
@@ -237,17 +237,17 @@ def test_the_timing_ignores_passes_that_other_work_has_delayed(monkeypatch):
 
     monkeypatch.setattr(timing, "time", types.SimpleNamespace(thread_time=lambda: now[0]))
     dense = make_model(3)
-    assert timing.measure_speedup(Runner(dense, [torch.ones(1, 2)]), dense, make_model(1), [0], rounds=3) == 3
+    assert timing.measure_speedup(BatchRunner(dense, [torch.ones(1, 2)]), dense, make_model(1), [0], min_rounds=3) == 3
 
 
 def test_the_allocation_is_the_best_of_all_combinations():
     generator = np.random.default_rng(0)
     for _ in range(20):
-        curves = [Curve(generator.uniform(0.1, 1) * np.arange(n) ** 2, np.linspace(0, 0.6, n)) for n in (12, 5)]
-        forecast = Forecast(curves[:1], curves[1:], np.array([[0.2]]))
-        harms, times = forecast.predict(np.meshgrid(range(12), range(5)))
-        assert allocate(forecast, 0.5)[1] == harms[times <= 0.5].min()
-    assert allocate(forecast, 0.01) == ([11, 4], np.inf)
+        curves = [TradeoffCurve(generator.uniform(0.1, 1) * np.arange(n) ** 2, np.linspace(0, 0.6, n)) for n in (12, 5)]
+        forecast = TradeoffModel(curves[:1], curves[1:], np.array([[0.2]]))
+        harms, times = forecast.predict_error_and_time(np.meshgrid(range(12), range(5)))
+        assert choose_pruning_levels(forecast, 0.5)[1] == harms[times <= 0.5].min()
+    assert choose_pruning_levels(forecast, 0.01) == ([11, 4], np.inf)
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from scipy.optimize import brentq, minimize
 from fallline import InputError
 from fallline.online import optimistic_omd, play_stream
 from fallline.online._hindsight import _minimize_mean_loss
-from fallline.online.exp_concave_omd import project_in_norm
-from fallline.online.stream import _play_few
+from fallline.online.exp_concave_omd import project_in_matrix_norm
+from fallline.online.stream import _play_chunk_quick_compile
 from fallline.parts.prox import L1, Ball, Box, Simplex
 
 RNG = np.random.default_rng(0)
@@ -146,9 +146,9 @@ def test_an_own_loop_gives_the_same_and_numbers_do_not_compile_again(x64):
         state = UPDATE(learner, state, slope(points[-1], target))
     run = play_stream(squares, np.zeros(3), (TARGETS, ONE), learner)
     np.testing.assert_allclose(run.points[:5], points, rtol=1e-12)
-    compiled = _play_few._cache_size()
+    compiled = _play_chunk_quick_compile._cache_size()
     play_stream(squares, np.ones(3), (TARGETS + 1, 2 * ONE), optimistic_omd(3.0, gradient_bound=2.0, smoothness=1.0))
-    assert _play_few._cache_size() == compiled
+    assert _play_chunk_quick_compile._cache_size() == compiled
 
 
 def test_with_hints_of_zero_it_is_projected_gradient_descent(x64):
@@ -207,7 +207,9 @@ def test_the_nearest_point_in_the_norm_of_a_matrix(x64):
     root = RNG.standard_normal((3, 3))
     scales, vectors = np.linalg.eigh(root @ root.T + 0.05 * np.eye(3))
     y = np.array([1.5, -0.4, 0.9])
-    found = project_in_norm(lambda x: jnp.clip(x, 0, 1), jnp.asarray(y), jnp.asarray(scales), jnp.asarray(vectors))
+    found = project_in_matrix_norm(
+        lambda x: jnp.clip(x, 0, 1), jnp.asarray(y), jnp.asarray(scales), jnp.asarray(vectors)
+    )
     h = (vectors * scales) @ vectors.T
     peer = minimize(lambda x: (x - y) @ h @ (x - y), np.zeros(3), bounds=[(0, 1)] * 3, tol=1e-14)
     np.testing.assert_allclose(found, peer.x, atol=1e-6)

@@ -503,7 +503,7 @@ def test_bad_input_of_the_quadrature(argument, bad):
 
 @pytest.mark.slow
 def test_a_basis_larger_than_memory_is_refused(monkeypatch):
-    monkeypatch.setattr(fallline.core.arrays.memory, "memory_size", lambda: 4.0 * 5 * N - 1)
+    monkeypatch.setattr(fallline.core.arrays.memory, "device_memory_bytes", lambda: 4.0 * 5 * N - 1)
     with pytest.raises(fl.InputError, match="steps: got 5, which takes 280 bytes"):
         lanczos_quadrature(unreachable, jnp.zeros(N, jnp.float32), jax.random.key(0), 5)
     # 4.0 is a whole number.

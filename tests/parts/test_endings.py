@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fallline import clustering, landscape, networks, recovery, transport
-from fallline.core.running.progress import Bar
+from fallline.core.running.progress import ProgressBar
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ def test_chunks(run, monkeypatch):
     assert chunked.success and int(chunked.steps) > 50
     np.testing.assert_allclose(chunked.x, whole.x, atol=1e-3)
 
-    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(ProgressBar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
     early = run()
     assert early.status.name == "interrupted" and 0 < int(early.steps) <= 50
     assert np.isfinite(early.x).all()
@@ -88,7 +88,7 @@ def test_chunks_that_follow_from_the_size_of_a_problem(run, chunk_size, first, f
     assert int(chunked.steps) == int(whole.steps) > first and chunked.status.name == whole.status.name
     assert float(getattr(chunked, figure)) == pytest.approx(float(getattr(whole, figure)), rel=1e-5)
 
-    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(ProgressBar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
     early = run()
     assert early.status.name == "interrupted" and int(early.steps) == first
     assert np.isfinite(float(getattr(early, figure)))
@@ -100,7 +100,7 @@ def test_chunks_that_follow_from_the_size_of_a_problem(run, chunk_size, first, f
 def test_a_plan_that_is_not_stored_ends_at_ctrl_c(monkeypatch):
     monkeypatch.setattr("fallline.transport.groups._GROUPS", 4)
     monkeypatch.setattr("fallline.transport.cost.ONE_BLOCK", 1)
-    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(ProgressBar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
     early = transport.sinkhorn_newton_sparse(POINTS[0], POINTS[1, :11])
     assert early.status.name == "interrupted" and int(early.steps) == 8 and np.isfinite(early.x).all()
 
@@ -109,7 +109,7 @@ def test_a_plan_that_is_not_stored_ends_at_ctrl_c(monkeypatch):
 def test_an_attention_path_keeps_the_radii_before_ctrl_c(monkeypatch):
     problem = POINTS.reshape(8, 3, 2), np.ones((8, 1)), np.ones(8), np.array([1.0, 0.0])
     whole = landscape.attention_path(*problem, radii=[1, 2, 4])
-    monkeypatch.setattr(Bar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(ProgressBar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
     early = landscape.attention_path(*problem, radii=[1, 2, 4])
     assert whole.success and early.status.name == "interrupted" and not early.success
     np.testing.assert_array_equal(early.weights, whole.weights[:1])

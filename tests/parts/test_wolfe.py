@@ -4,14 +4,16 @@ import jax
 import numpy as np
 import pytest
 
-from fallline.parts._wolfe import search_wolfe
+from fallline.parts._wolfe import wolfe_line_search
 
 
 def search(minimum, **options):
     def evaluate(length):
         return length, (length - minimum) ** 2, -2 * minimum * length
 
-    return search_wolfe(0 * minimum, minimum**2, evaluate, lambda t: (t, 2 * (t - minimum) * t), trials=20, **options)
+    return wolfe_line_search(
+        0 * minimum, minimum**2, evaluate, lambda t: (t, 2 * (t - minimum) * t), max_trials=20, **options
+    )
 
 
 @pytest.mark.parametrize("run", [search, jax.jit(search)], ids=["NumPy", "JAX"])

@@ -6,7 +6,7 @@ import pytest
 from fallline import InputError
 from fallline.policy import Environment, TeamPolicy, TeamProblem, aloha, point_mass, team_ppo
 from fallline.policy import bayesian_network_actor_critic as train
-from fallline.policy.baseline import advantages
+from fallline.policy.baseline import compute_gae_advantages
 
 
 def deal(key):
@@ -65,7 +65,7 @@ def test_advantages_are_the_discounted_sums_of_their_errors(x64):
     rewards, values = np.random.default_rng(0).normal(size=(2, 6, 3))
     errors = rewards + 0.9 * np.vstack([values[1:], np.zeros(3)]) - values
     expected = [0.45 ** np.arange(6 - h) @ errors[h:] for h in range(6)]
-    np.testing.assert_allclose(jax.jit(advantages)(rewards, values, 0.9, 0.5), expected)
+    np.testing.assert_allclose(jax.jit(compute_gae_advantages)(rewards, values, 0.9, 0.5), expected)
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 
 from fallline import InputError
 from fallline.policy import Policy, PolicyProblem, normalized_policy_gradient, point_mass, policy_gradient
-from fallline.policy.baseline import frame_of, normal_equations, weights_of
+from fallline.policy.baseline import build_normal_equations, compute_action_weights, compute_observation_statistics
 
 
 @pytest.mark.slow
@@ -24,8 +24,11 @@ def test_advantages_tend_to_the_unbiased_weights(x64):
     @jax.jit
     def weights(policy):
         played = problem.episodes(policy, jax.random.key(0), 8)
-        frame = frame_of(problem, played)
-        return [weights_of(problem, played, normal_equations(problem, played, frame), frame, a) for a in (None, 1, 0)]
+        frame = compute_observation_statistics(problem, played)
+        return [
+            compute_action_weights(problem, played, build_normal_equations(problem, played, frame), frame, a)
+            for a in (None, 1, 0)
+        ]
 
     unbiased, whole, one_step = weights(Policy(problem.environment))
     np.testing.assert_allclose(whole, unbiased, atol=1e-9)

@@ -10,8 +10,8 @@ import pytest
 from fallline import Ending, InputError
 from fallline.policy import Environment, Episodes, Policy, PolicyProblem, policy_gradient, tracked_gradient
 from fallline.policy import normalized_policy_gradient as train
-from fallline.policy.baseline import normal_equations
-from fallline.policy.normalized_policy_gradient import gradient_estimate
+from fallline.policy.baseline import build_normal_equations
+from fallline.policy.normalized_policy_gradient import make_gradient_estimator
 
 
 class Logistic(eqx.Module):
@@ -47,12 +47,12 @@ def test_gradient_and_hessian_product_are_unbiased_and_the_baseline_lowers_their
     every = Episodes(PLACES.T, ACTIONS.T, REWARDS.T, np.ones((3, 8), bool), None)
 
     def estimates(episode, moments):
-        estimate = gradient_estimate(problem, jax.tree.map(lambda a: a[:, None], episode), moments)
+        estimate = make_gradient_estimator(problem, jax.tree.map(lambda a: a[:, None], episode), moments)
         return jnp.concatenate(jax.tree.leaves(jax.jvp(estimate, (Logistic(THETA),), (Logistic(U),))))
 
     exact = np.concatenate([slope(THETA), (slope(THETA + 1e-5 * U) - slope(THETA - 1e-5 * U)) / 2e-5])
     variances = []
-    for moments in (None, eqx.filter_jit(normal_equations)(problem, every)):
+    for moments in (None, eqx.filter_jit(build_normal_equations)(problem, every)):
         found = np.asarray(jax.jit(jax.vmap(estimates, (1, None)))(every, moments))
         np.testing.assert_allclose(chances(THETA) @ found, exact, atol=1e-8)
         variances.append(chances(THETA) @ (found - exact) ** 2)

@@ -5,7 +5,7 @@ import pytest
 
 from fallline import Ending, InputError, minimize
 from fallline.problems import forecast
-from fallline.report.figures import views
+from fallline.report.figures import draw_views
 
 
 def table(folder, growth):
@@ -26,7 +26,7 @@ def test_plain_noise_gets_its_own_quantiles(tmp_path):
     made = forecast(table(tmp_path, 1), "sales", 2)
     ends = map(float, made.measure(None)["step 2"].partition("from ")[2].split(" to "))
     assert list(ends) == pytest.approx([98.355, 101.645], abs=0.25)
-    assert "90% by plug-in" in views(made.view(None, None))
+    assert "90% by plug-in" in draw_views(made.view(None, None))
     with pytest.raises(InputError, match="did you mean 'sales'"):
         forecast(table(tmp_path, 1), "sale")
 

@@ -8,11 +8,11 @@ import fallline as fl
 from fallline.core.results.solution import Solution
 from fallline.core.results.status import Ending, Status
 from fallline.problems import instance
-from fallline.problems.land_cover import few_labels, painted_scene
-from fallline.report.figures import photographs
+from fallline.problems.land_cover import generate_scene, subsample_labels
+from fallline.report.figures import draw_photographs
 
-IMAGE, TRUTH = painted_scene(1, side=24)
-LABELS = few_labels(TRUTH, 12, 0)
+IMAGE, TRUTH = generate_scene(1, side=24)
+LABELS = subsample_labels(TRUTH, 12, 0)
 NAMES = ["water", "oak wood", "grass", "corn", "soil", "town"]
 
 
@@ -43,7 +43,7 @@ def test_the_map_of_a_file_and_its_verdict(scene):
     assert judged(made, np.zeros_like(right)).ending is Ending.POOR_FIT
     pictures = made.view(right, right)
     np.testing.assert_array_equal(pictures["the map"].numbers, TRUTH)
-    assert "oak wood" in photographs(pictures)
+    assert "oak wood" in draw_photographs(pictures)
 
 
 def test_labels_in_a_file_of_their_own(scene):

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 import fallline as fl
-from fallline.federated.parties import Agreement, Server, answer
+from fallline.federated.parties import Agreement, Server, handle_message
 
 STORED_ROUNDS = 3
 ROUNDS = 6
@@ -39,7 +39,7 @@ def train_on_nodes(loss, start, clients, method, *, batch_size, rounds, checkpoi
     kept = [{} for _ in clients]
 
     def post(letters):
-        return {i: answer(agreed, clients[i], letter, kept[i], id) for i, letter in letters.items()}
+        return {i: handle_message(agreed, clients[i], letter, kept[i], id) for i, letter in letters.items()}
 
     return Server(agreed, range(len(clients)), post, print, checkpoint=checkpoint).train(lambda *_: None)
 

@@ -352,8 +352,8 @@ def test_a_box_is_two_bounds():
 
 
 def test_a_decorated_factory_has_the_settings_that_streamed_runs_stored():
-    from fallline.core.checkpoints.run_identity import _settings
+    from fallline.core.checkpoints.run_identity import _walk_settings
 
     solver = fl.optimizer(fl.descent.last_iterate, learning_rate=0.5, steps=4)
-    found = {s.path: s.text for s in _settings(solver) if s.path.startswith(".factory") and s.text is not None}
+    found = {s.path: s.text for s in _walk_settings(solver) if s.path.startswith(".factory") and s.text is not None}
     assert found == {".factory.adapter.name": "'last_iterate'", ".factory.adapter.renames.'eta'": "'learning_rate'"}

@@ -31,7 +31,7 @@ def record(value, steps=N, gradient_norm=None):
 def lines(svg):
     """The curves of a figure as arrays of points in SVG's coordinates, in the order of the panels."""
     paths = re.findall(r'<path d="([^"]+)" clip-path="[^"]+" style="fill: none; stroke: (#\w+)', svg)
-    curves = [d for d, color in paths if color in figures.INK]
+    curves = [d for d, color in paths if color in figures.LINE_COLORS]
     return [np.array(re.findall(r"[ML] (\S+) (\S+)", d), np.float64) for d in curves]
 
 
@@ -57,7 +57,7 @@ def lines(svg):
     ids=lambda x: "",
 )
 def test_the_axis_is_logarithmic_where_that_shows_more(value, bound, logarithmic):
-    svg = figures.history(record(value), bound)
+    svg = figures.draw_history(record(value), bound)
     ET.fromstring(svg)
     texts = labels(svg)
     assert any(r"10^{" in text for text in texts) == logarithmic
@@ -67,7 +67,7 @@ def test_the_axis_is_logarithmic_where_that_shows_more(value, bound, logarithmic
 
 @pytest.mark.slow
 def test_an_exponential_is_a_line_from_corner_to_corner():
-    svg = figures.history(record(np.exp(-N / 5.0)), 0.0)
+    svg = figures.draw_history(record(np.exp(-N / 5.0)), 0.0)
     curve = lines(svg)[0]
     across, down = curve[-1] - curve[0]  # SVG's y grows downwards
     assert across > 300 and down > 100
@@ -78,36 +78,36 @@ def test_an_exponential_is_a_line_from_corner_to_corner():
 @pytest.mark.slow
 def test_values_beyond_what_an_axis_can_hold_are_left_out():
     value = np.array([1.0, 1e20, 1e40, 1e200])
-    curve = lines(figures.history(record(value, N[:4]), None))[0]
+    curve = lines(figures.draw_history(record(value, N[:4]), None))[0]
     assert len(curve) >= 2
     third = (curve[-1, 0] - curve[0, 0]) / 2
-    panel = lines(figures.history(record(value, N[:4]), None))[1]
+    panel = lines(figures.draw_history(record(value, N[:4]), None))[1]
     assert panel[-1, 0] - curve[-1, 0] == pytest.approx(third, rel=1e-3)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rows", [1, 2])
 def test_few_records_are_marked(rows):
-    svg = figures.history(record(np.array([3.0, 1.0])[:rows], N[:rows]), None)
-    marks = re.findall(rf'<use [^>]*style="fill: {figures.INK[0]}', svg)
+    svg = figures.draw_history(record(np.array([3.0, 1.0])[:rows], N[:rows]), None)
+    marks = re.findall(rf'<use [^>]*style="fill: {figures.LINE_COLORS[0]}', svg)
     assert len(marks) == rows
 
 
 def test_ticks_are_at_whole_steps():
-    ticks = [text for text in labels(figures.history(record([3.0, 2.0, 2.0], N[:3]), None)) if text.isdigit()]
+    ticks = [text for text in labels(figures.draw_history(record([3.0, 2.0, 2.0], N[:3]), None)) if text.isdigit()]
     assert ticks == ["0", "1", "2"]
 
 
 @pytest.mark.slow
 def test_every_recorded_quantity_has_a_panel():
-    svg = figures.history({**record(np.exp(-N)), "since_noise": N % 7}, None)
+    svg = figures.draw_history({**record(np.exp(-N)), "since_noise": N % 7}, None)
     assert {"value", "gradient norm", "since noise"} <= set(labels(svg))
     assert len(lines(svg)) == 3
 
 
 @pytest.mark.slow
 def test_a_figure_is_the_same_bytes_again():
-    assert figures.history(record(np.exp(-N)), None) == figures.history(record(np.exp(-N)), None)
+    assert figures.draw_history(record(np.exp(-N)), None) == figures.draw_history(record(np.exp(-N)), None)
 
 
 # --- races -----------------------------------------------------------------------------------------
@@ -158,7 +158,7 @@ def value_at(svg, points):
 def test_a_race_shows_the_median_of_the_keys_and_their_spread():
     # f = ½x², x_t = (1 − η)ᵗ x0: in logarithms a straight line over the cost t + 1, whatever the start.
     result = fl.race(lambda x: 0.5 * x**2, start, {"fast": sgd(0.5), "slow": sgd(0.2)}, cost=30, keys=(0, 1, 2))
-    svg = figures.race(result, 0.0)
+    svg = figures.draw_race(result, 0.0)
     starts = sorted(float(start(jax.random.key(seed))) for seed in (0, 1, 2))
     for curve, rate in zip(lines(svg), (0.5, 0.2), strict=True):
         cost, value = value_at(svg, curve[[0, -1]])
@@ -172,20 +172,20 @@ def test_a_race_shows_the_median_of_the_keys_and_their_spread():
 @pytest.mark.slow
 def test_a_single_key_has_no_band():
     result = fl.race(lambda x: 0.5 * x**2, 1.0, {"a": sgd(0.5)}, cost=10)
-    assert "opacity: 0.25" not in figures.race(result, 0.0)
+    assert "opacity: 0.25" not in figures.draw_race(result, 0.0)
 
 
 @pytest.mark.slow
 def test_a_solver_that_ended_by_itself_has_a_dot_and_goes_on_dotted():
     solvers = {"ends": sgd(0.5), "goes on": sgd(0.01)}
     result = fl.race(lambda x: 0.5 * x**2, 1.0, solvers, cost=100, stop=fl.gradient_norm(2.0**-10))
-    svg = figures.race(result, 0.0)
+    svg = figures.draw_race(result, 0.0)
     (ends, goes_on) = lines(svg)
     (rest,) = dotted(svg)
     cost, value = value_at(svg, np.stack([ends[-1], rest[0], rest[-1], goes_on[-1]]))
     np.testing.assert_allclose(cost, [11, 12, 100, 100], atol=0.2)
     np.testing.assert_allclose(value[:3], 0.5 * 2.0**-20, rtol=0.05)
-    assert len(re.findall(rf'<use [^>]*style="fill: {figures.INK[0]}', svg)) == 1
+    assert len(re.findall(rf'<use [^>]*style="fill: {figures.LINE_COLORS[0]}', svg)) == 1
 
 
 @pytest.mark.slow
@@ -201,7 +201,7 @@ def test_a_solver_that_ended_by_itself_has_a_dot_and_goes_on_dotted():
     ids=lambda x: "",
 )
 def test_a_race_s_axis_is_logarithmic_where_that_shows_more(fn, bound, logarithmic):
-    svg = figures.race(fl.race(fn, 1.0, {"a": sgd(0.25)}, cost=25), bound)
+    svg = figures.draw_race(fl.race(fn, 1.0, {"a": sgd(0.25)}, cost=25), bound)
     ET.fromstring(svg)
     assert any("10^{" in text for text in labels(svg)) == logarithmic
     assert ("lowest value so far − lower bound" in labels(svg)) == (bound is not None)
@@ -212,7 +212,7 @@ def test_what_reaches_its_bound_leaves_the_picture_downwards():
     def fn(x):
         return jnp.where(x > 0.1, x**2, 0.0)
 
-    svg = figures.race(fl.race(fn, 1.0, {"a": sgd(0.25), "b": sgd(0.01)}, cost=25), 0.0)
+    svg = figures.draw_race(fl.race(fn, 1.0, {"a": sgd(0.25), "b": sgd(0.01)}, cost=25), 0.0)
     falls, stays = lines(svg)
     assert falls[-1, 1] > max(ticks(svg, "y").values()) > stays[-1, 1]
 
@@ -229,7 +229,7 @@ def test_a_long_race_is_thinned_out():
 @pytest.mark.may_diverge
 def test_nobody_finite_is_a_picture_too():
     result = fl.race(lambda x: jnp.log(x), -1.0, {"a": sgd(0.1)}, cost=5)
-    ET.fromstring(figures.race(result, None))
+    ET.fromstring(figures.draw_race(result, None))
     assert np.isnan(result.table()[0].value)
 
 
@@ -238,7 +238,7 @@ def pixels(svg):
 
 
 def test_images_show_signs_in_red_and_blue_and_zero_in_white():
-    (shown,) = pixels(figures.images({"signs": np.tile([2.0, 0.0, -2.0], (3, 1))}))
+    (shown,) = pixels(figures.draw_images({"signs": np.tile([2.0, 0.0, -2.0], (3, 1))}))
     side = shown.shape[1]
     red, white, blue = (shown[10, int(side * middle), :3] for middle in (1 / 6, 1 / 2, 5 / 6))
     assert red[0] > 2 * red[2] and blue[2] > 2 * blue[0] and white == pytest.approx(white[0], abs=0.01)
@@ -247,7 +247,7 @@ def test_images_show_signs_in_red_and_blue_and_zero_in_white():
 
 @pytest.mark.slow
 def test_images_stand_side_by_side_under_their_titles():
-    svg = figures.images({"first": np.eye(2), "all zero": np.zeros((2, 2))})
+    svg = figures.draw_images({"first": np.eye(2), "all zero": np.zeros((2, 2))})
     assert [text for text in labels(svg) if text in ("first", "all zero")] == ["first", "all zero"]
     assert len(pixels(svg)) == 2
     assert pixels(svg)[1][..., :3] == pytest.approx(pixels(svg)[1][0, 0, 0], abs=0.01)
@@ -260,7 +260,7 @@ def test_photographs_have_a_scale_that_outliers_do_not_wash_out():
     spoilt = slope.copy()
     spoilt.reshape(-1)[::199] = 1000
     spoilt[:, 25] = np.nan
-    svg = figures.photographs({"clean": slope, "spoilt": spoilt, "flat": np.zeros((50, 50))})
+    svg = figures.draw_photographs({"clean": slope, "spoilt": spoilt, "flat": np.zeros((50, 50))})
     assert {"clean", "spoilt", "flat", "0.2", "0.8"} <= set(labels(svg)) and "1000" not in labels(svg)
     greys = [np.median(shown[..., 0], axis=0) for shown in pixels(svg) if shown.shape[1] > 50]
     assert len(greys) >= 2

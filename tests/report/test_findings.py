@@ -12,7 +12,7 @@ from fallline.claims.claim import Check, Claim, Scale, run
 from fallline.claims.evidence import evidence
 from fallline.claims.registry import catalog
 from fallline.report import findings
-from fallline.report.findings import check_in_words, figure_of, write_findings
+from fallline.report.findings import describe_check, draw_claim_figure, write_findings
 
 ROW = catalog()["diffgrad"]
 ROW = dataclasses.replace(ROW, headline=dataclasses.replace(ROW.headline, claims=()))
@@ -110,10 +110,10 @@ def test_a_figure_is_drawn_from_the_evidence_alone(written):
     ET.fromstring(svg)
     assert "second panel" in svg and svg in (written / "index.html").read_text()
     found = json.loads((written / "evidence.json").read_text())
-    assert figure_of(ROW, found["claims"][0]) == svg
-    assert figure_of(ROW, found["claims"][1]) is None
-    assert figure_of(ROW, {**found["claims"][0], "measured": {}}) is None
-    assert figure_of(ROW, {**found["claims"][0], "name": "gone"}) is None
+    assert draw_claim_figure(ROW, found["claims"][0]) == svg
+    assert draw_claim_figure(ROW, found["claims"][1]) is None
+    assert draw_claim_figure(ROW, {**found["claims"][0], "measured": {}}) is None
+    assert draw_claim_figure(ROW, {**found["claims"][0], "name": "gone"}) is None
 
 
 @pytest.mark.parametrize(
@@ -126,4 +126,4 @@ def test_a_figure_is_drawn_from_the_evidence_alone(written):
 )
 def test_a_check_of_the_evidence_in_words(check, words):
     names = ("value", "relation", "threshold", "interval", "met")
-    assert check_in_words({"name": "c", **dict(zip(names, check, strict=True))}) == words
+    assert describe_check({"name": "c", **dict(zip(names, check, strict=True))}) == words

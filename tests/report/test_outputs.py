@@ -5,7 +5,7 @@ import csv
 import numpy as np
 import pytest
 
-from fallline.problems.instance import Sheet
+from fallline.problems.instance import OutputTable
 from fallline.report import figures
 from fallline.report import fit as fits
 from fallline.report.outputs import write_sheet
@@ -13,7 +13,7 @@ from fallline.report.outputs import write_sheet
 
 def test_a_spreadsheet_runs_no_cell(tmp_path):
     texts = ["=1+1", "+A1", "-A1", "@SUM(A1)", " =1", "-1.5", "Größe"]
-    write_sheet(tmp_path / "a.csv", Sheet(["=name", "y"], [texts, np.array([-1, np.nan, 0.1, 0, 0, 0, 1 / 3])]))
+    write_sheet(tmp_path / "a.csv", OutputTable(["=name", "y"], [texts, np.array([-1, np.nan, 0.1, 0, 0, 0, 1 / 3])]))
     assert (tmp_path / "a.csv").read_bytes().startswith(b"\xef\xbb\xbf")
     with open(tmp_path / "a.csv", newline="", encoding="utf-8-sig") as file:
         names, numbers = zip(*csv.reader(file), strict=True)
@@ -22,8 +22,8 @@ def test_a_spreadsheet_runs_no_cell(tmp_path):
 
 
 def picture(x, y):
-    line = fits.line_over(x)
-    return fits.Picture(("dose (µM)", "response (%)"), x, y, np.ones_like(x), y, line, np.interp(line, x, y), None)
+    line = fits.choose_curve_points(x)
+    return fits.FitPlot(("dose (µM)", "response (%)"), x, y, np.ones_like(x), y, line, np.interp(line, x, y), None)
 
 
 DECADES = np.geomspace(1e-3, 1e3, 13)
@@ -51,4 +51,4 @@ def test_pictures_of_many_points_are_small():
     steps = np.arange(100_000.0)
     noise = np.random.default_rng(0).normal(size=100_000)
     assert len(picture(steps, noise).draw()) < 500_000
-    assert len(figures.history({"step": steps, "value": noise}, None)) < 500_000
+    assert len(figures.draw_history({"step": steps, "value": noise}, None)) < 500_000

@@ -8,7 +8,7 @@ from matplotlib.image import imread
 
 from fallline import InputError
 from fallline.recovery import PhaseDiagram
-from fallline.report.figures import INK, new_figure
+from fallline.report.figures import LINE_COLORS, new_figure
 from fallline.report.phase_diagram import draw_phase_diagram, save_phase_diagram
 
 RATES = np.array([[0.0, 0.0, 0.1], [0.6, 0.0, 0.2], [1.0, 0.3, 0.5], [1.0, 0.9, 0.4]])
@@ -54,7 +54,7 @@ def test_the_axes_say_what_they_are():
     assert (axes.get_xlabel(), axes.get_ylabel()) == ("m / n", "noise")
     bar = figure.axes[1]
     assert bar.get_ylabel() == "success rate of 10 trials"
-    assert [line.get_ydata()[0] for line in bar.lines if line.get_color() == INK[1]] == [0.5]
+    assert [line.get_ydata()[0] for line in bar.lines if line.get_color() == LINE_COLORS[1]] == [0.5]
 
 
 def test_a_single_row_is_a_band():

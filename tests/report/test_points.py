@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.report.points import load_point, names, save_point
+from fallline.report.points import load_point, name_leaves, save_point
 
 RANDOM = np.random.default_rng(0)
 POINTS = {
@@ -59,7 +59,7 @@ def test_a_model_keeps_what_is_no_parameter(tmp_path):
     back = load_point(tmp_path / "x.npz", other)
     assert back.activation is other.activation
     assert np.array_equal(back(jnp.ones(2)), model(jnp.ones(2)))
-    assert "layers/0/weight" in names(eqx.filter(model, eqx.is_array))
+    assert "layers/0/weight" in name_leaves(eqx.filter(model, eqx.is_array))
 
 
 def test_integers_are_read_as_the_numbers_they_are(tmp_path):
@@ -78,6 +78,6 @@ def test_a_file_is_replaced_whole(tmp_path):
 def test_what_does_not_fit_is_refused_by_name(tmp_path):
     save_point(tmp_path / "x.npz", {"a": np.zeros(2), "b": np.zeros(3)})
     with pytest.raises(fl.InputError, match=r"start: got .*x.npz with a, b; expected the arrays a, c"):
-        load_point(tmp_path / "x.npz", {"a": np.zeros(2), "c": np.zeros(3)}, argument="start")
+        load_point(tmp_path / "x.npz", {"a": np.zeros(2), "c": np.zeros(3)}, argument_name="start")
     with pytest.raises(fl.InputError, match=r"start: got .*x.npz with b of shape \(3,\); expected shape \(4,\)"):
-        load_point(tmp_path / "x.npz", {"a": np.zeros(2), "b": np.zeros(4)}, argument="start")
+        load_point(tmp_path / "x.npz", {"a": np.zeros(2), "b": np.zeros(4)}, argument_name="start")

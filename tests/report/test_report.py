@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.results.records import plain
+from fallline.core.results.records import to_json_values
 from fallline.problems import instance
 from fallline.report import folder as reports
 from fallline.report.page import Section, write_page
@@ -193,11 +193,11 @@ def test_a_folder_without_a_run_is_refused(tmp_path, content):
 
 
 def test_only_a_new_or_empty_folder_is_written_to(tmp_path):
-    reports.check_folder(tmp_path / "a" / "b")
+    reports.check_report_folder(tmp_path / "a" / "b")
     assert (tmp_path / "a" / "b").is_dir()
-    reports.check_folder(tmp_path / "a" / "b")
+    reports.check_report_folder(tmp_path / "a" / "b")
     with pytest.raises(fl.InputError, match=r"--out: got .*; expected a new or an empty folder"):
-        reports.check_folder(tmp_path / "a")
+        reports.check_report_folder(tmp_path / "a")
 
 
 @pytest.mark.slow
@@ -208,10 +208,10 @@ def test_the_report_of_the_same_kept_run_may_be_written_again(solved, certificat
     solution, start, about = solved
     reports.write_run(folder, solution, start, {**about, "checkpoint": str(kept)})
     reports.write_certificate(folder, certificate, {**about, **reports.environment()}, {"a": np.eye(2)})
-    reports.check_folder(folder, checkpoint=kept)
+    reports.check_report_folder(folder, checkpoint=kept)
     for other in (None, tmp_path / "other"):
         with pytest.raises(fl.InputError, match="a new or an empty folder"):
-            reports.check_folder(folder, checkpoint=other)
+            reports.check_report_folder(folder, checkpoint=other)
     reports.write_run(folder, solution, start, {**about, "checkpoint": str(kept)})
     # The certificate was of the point before.
     names = {path.name for path in folder.iterdir()}
@@ -220,11 +220,11 @@ def test_the_report_of_the_same_kept_run_may_be_written_again(solved, certificat
     assert page.rows["What was run", "checkpoint"] == str(kept) and "Certificate" not in page.text
     (folder / "run.json").write_text("cut")
     with pytest.raises(fl.InputError, match="a new or an empty folder"):
-        reports.check_folder(folder, checkpoint=kept)
+        reports.check_report_folder(folder, checkpoint=kept)
 
 
 def test_plain_values_are_json_s():
-    found = plain(
+    found = to_json_values(
         {"a": np.float64(1.5), "b": jax.numpy.int32(3), "c": [float("inf"), np.nan], "d": (True, None, "x"), 5: {1}}
     )
     assert found == {"a": 1.5, "b": 3, "c": [None, None], "d": [True, None, "x"], "5": "{1}"}
@@ -258,6 +258,8 @@ def test_other_oracles_cost_what_the_problem_says():
     rows = np.linspace(-1, 1, 20, dtype=np.float32).reshape(10, 2)
     problem = fl.FiniteSum(lambda x, batch: (batch @ x - 1) ** 2, rows)
     solver = fl.descent.rapgrad_rapdual(problem, mu=0.1, smoothness=2.0)
-    found = reports.summary(fl.minimize(problem, np.zeros(2, np.float32), solver, steps=1, key=0), problem.prices)
+    found = reports.summarize_solution(
+        fl.minimize(problem, np.zeros(2, np.float32), solver, steps=1, key=0), problem.prices
+    )
     assert found["calls"].keys() == {"component"}
     assert found["cost"] == pytest.approx(found["calls"]["component"] / 10)

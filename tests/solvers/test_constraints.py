@@ -77,7 +77,7 @@ def test_second_derivatives_follow_too():
 def test_a_derivative_at_a_bound_that_is_only_just_met_warns(x64, monkeypatch):
     """The second share of (1, 2 + t, 3, 0) is max(t, 0) / 2. A point of the simplex presses on none of its bounds."""
     said = []
-    monkeypatch.setattr("fallline._engine.implicit_function.warn", said.append)
+    monkeypatch.setattr("fallline._engine.implicit_function.warn_user", said.append)
     slope = jax.jit(jax.grad(lambda a: _on_the_simplex(a).x[1]))
     np.testing.assert_allclose([slope(np.array([1, 2 + t, 3, 0]))[1] for t in (-1e-3, 1e-3)], [0, 0.5], atol=1e-9)
     for count, a in enumerate(([1.0, 2, 3, 0], [0.5, 0, 0.25, 0.25]), 1):

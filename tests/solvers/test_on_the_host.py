@@ -10,7 +10,7 @@ from scipy import optimize, sparse, special
 from scipy.sparse.linalg import spsolve
 
 import fallline as fl
-from fallline.core.tracing.sparsity_library import sparsity_library
+from fallline.core.tracing.sparsity_library import import_asdex
 
 pytestmark = pytest.mark.usefixtures("x32")
 
@@ -113,7 +113,7 @@ def test_many_columns_in_their_own_units():
 
 @pytest.mark.slow
 def test_too_many_columns_for_a_matrix(monkeypatch):
-    monkeypatch.setattr("fallline._engine.problem.compiled._MAX_FACTORIZED", 100)
+    monkeypatch.setattr("fallline._engine.problem.compiled._MAX_FACTORIZED_VARIABLES", 100)
     random = np.random.default_rng(0)
     scales = np.logspace(-2, 3, 300)
     a = random.normal(size=(1500, 300)) * scales
@@ -168,8 +168,8 @@ def test_a_long_chain_of_nearly_dependent_constraints():
 
 
 def test_without_the_library_for_sparsity_matrices_are_dense(monkeypatch, request):
-    request.addfinalizer(sparsity_library.cache_clear)
-    sparsity_library.cache_clear()
+    request.addfinalizer(import_asdex.cache_clear)
+    import_asdex.cache_clear()
     monkeypatch.setitem(sys.modules, "asdex", None)
     with pytest.warns(UserWarning, match="sparsity is not used"):
         found = fl.minimize(lambda x: jnp.sum(jnp.cosh(x - 0.25)), np.zeros(213))

@@ -12,7 +12,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.results.history import MOST_RECORDS
+from fallline.core.results.history import MAX_RECORDS
 
 A = np.array([1.0, 2.0, 0.5])
 START = np.array([0.3, -1.7, 2.0])
@@ -397,11 +397,11 @@ def test_the_bar_counts_runs(x64, monkeypatch):
 
     shown = []
 
-    class Seen(progress.Bar):
-        def update(self, step, words):
-            shown.append((self._steps, step, words))
+    class Seen(progress.ProgressBar):
+        def update(self, step, text):
+            shown.append((self._steps, step, text))
 
-    monkeypatch.setattr(race, "Bar", Seen)
+    monkeypatch.setattr(race, "ProgressBar", Seen)
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0.0)
     fl.race(wells, start, PAIR, cost=6, keys=(0, 1))
     assert {total for total, _, _ in shown} == {4}
@@ -497,7 +497,7 @@ def test_weights_that_make_everything_free_are_no_weights(x64):
 
 def test_a_long_race_knows_its_lowest_value_and_its_end(x32):
     """Each step of size 1 adds 1 to `x`; the value is lowest at one of the records that would go."""
-    steps = 2 * MOST_RECORDS + 77
+    steps = 2 * MAX_RECORDS + 77
     low = 150_001
 
     def climb(x):
@@ -505,6 +505,6 @@ def test_a_long_race_knows_its_lowest_value_and_its_end(x32):
 
     found = fl.race(climb, np.float32(0), {"sgd": fl.optimizer(optax.sgd, learning_rate=1.0)}, cost=steps + 1)
     curve = found.curves["sgd"][0]
-    assert len(curve.step) < MOST_RECORDS and curve.step[-1] == steps
+    assert len(curve.step) < MAX_RECORDS and curve.step[-1] == steps
     np.testing.assert_array_equal(curve.cost, curve.step + 1)
     assert found.at(steps + 1)["sgd"] == low - 1e6 and found.at(low)["sgd"] == 0

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.solvers.nearby import Nearby
+from fallline.solvers.nearby import NearbySearch
 
 ROWS = np.random.default_rng(0).normal(size=(40, 2))
 Y = 30 * (ROWS @ [1.0, -2.0] + np.sin(np.arange(40.0)))
@@ -21,7 +21,7 @@ def in_years(w):
 
 def is_least(function, x):
     x = np.array(x, float)
-    return Nearby(function, x, function(x), 0.03 * abs(function(x))).is_least()
+    return NearbySearch(function, x, function(x), 0.03 * abs(function(x))).finds_no_lower_point()
 
 
 def test_the_search_follows_a_valley_in_which_no_coordinate_gains():
@@ -89,7 +89,7 @@ def test_the_floor_of_a_bent_valley_is_not_least(size, steepness):
 
     for first, expected in (-0.5, False), (0.0, False), (0.5, False), (1.0, True):
         x = first ** (2.0 ** np.arange(size))
-        assert Nearby(valley, x, valley(x), 0.03 * valley(x)).is_least() is expected
+        assert NearbySearch(valley, x, valley(x), 0.03 * valley(x)).finds_no_lower_point() is expected
 
 
 @pytest.mark.slow

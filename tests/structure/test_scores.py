@@ -6,7 +6,7 @@ from sklearn.linear_model import Lasso as LassoRegression
 from sklearn.linear_model import LogisticRegression
 
 from fallline.structure.order import Move
-from fallline.structure.scores import Lasso, Logistic, Networks
+from fallline.structure.scores import LassoScore, LogisticScore, NetworkScore
 
 RNG = np.random.default_rng(0)
 TABLE = RNG.standard_normal((200, 5)) @ (np.eye(5) + np.triu(RNG.standard_normal((5, 5)), 1))
@@ -16,7 +16,7 @@ OTHERS = np.arange(5) != 4
 
 
 def test_lasso():
-    score = Lasso(TABLE.T @ TABLE / 200, 0.3)
+    score = LassoScore(TABLE.T @ TABLE / 200, 0.3)
     expected = LassoRegression(0.3, fit_intercept=False, tol=1e-10).fit(TABLE[:, OTHERS], TABLE[:, 4]).coef_
     found = score.fit(4, OTHERS)
     np.testing.assert_allclose(found.weights[OTHERS], expected, atol=1e-6)
@@ -26,7 +26,7 @@ def test_lasso():
 
 @pytest.mark.slow
 def test_logistic():
-    found = Logistic(BITS).fit(4, OTHERS)
+    found = LogisticScore(BITS).fit(4, OTHERS)
     model = LogisticRegression(C=1 / (200 * 1e-3), tol=1e-8).fit(BITS[:, OTHERS], BITS[:, 4])
     np.testing.assert_allclose(found.weights[OTHERS], model.coef_[0], atol=1e-4)
     chances = model.predict_proba(BITS[:, OTHERS])[np.arange(200), BITS[:, 4].astype(int)]
@@ -37,14 +37,14 @@ def test_logistic():
 def test_networks_see_what_lines_do_not():
     x = np.linspace(-2, 2, 100)
     table = np.stack([x, x**2 - np.mean(x**2)], axis=1)
-    alone, pair = (Networks(table).fit(1, np.array([linked, False])) for linked in (False, True))
+    alone, pair = (NetworkScore(table).fit(1, np.array([linked, False])) for linked in (False, True))
     assert alone.error == pytest.approx(np.var(table[:, 1]) / 2, rel=0.01)
     assert pair.error < 0.15 * alone.error and pair.weights[0] > 1 and pair.weights[1] == 0
 
 
 @pytest.mark.slow
 def test_the_sum_over_an_order():
-    score = Lasso(TABLE.T @ TABLE / 200, 0.3)
+    score = LassoScore(TABLE.T @ TABLE / 200, 0.3)
     order = np.array([2, 0, 4, 1, 3])
     others = order[order != 4]
     expected = [score.loss(np.insert(others, place, 4)) for place in range(5)]

@@ -11,14 +11,14 @@ from jaxtyping import ArrayLike, PyTree
 
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import SavedRun
-from ..core.errors import is_traced, is_transformed
+from ..core.errors import is_inside_jax_transform, is_traced
 from ..core.objectives.constrained import Constrained
-from ..core.objectives.prepared import Prepared
+from ..core.objectives.prepared import PreparedProblem
 from ..core.results.solution import Solution
-from ..core.results.status import OWN_TEST, Ending
+from ..core.results.status import SOLVER_TEST_INDEX, Ending
 from ..core.running import loop
 from .constrained.interior_point import InteriorPoint
-from .implicit_derivatives import followed
+from .implicit_derivatives import attach_implicit_derivatives
 from .loop import RunOptions
 from .trust_region.compiled import TrustRegion
 
@@ -34,7 +34,7 @@ class CompiledSolver:
     `lower` and `upper` are flat bounds, or both None. `steps` is the limit on the number of iterations.
     """
 
-    prepared: Prepared
+    prepared: PreparedProblem
     lower: ArrayLike | None
     upper: ArrayLike | None
     steps: int
@@ -45,7 +45,9 @@ class CompiledSolver:
         """The interior-point method if the problem has constraints, and otherwise the trust-region method."""
         if isinstance(self.prepared.problem, Constrained):
             return InteriorPoint(self.lower, self.upper)
-        return TrustRegion(self.lower, self.upper, leaves_saddles=is_transformed(), is_in_batch=is_transformed())
+        return TrustRegion(
+            self.lower, self.upper, leaves_saddles=is_inside_jax_transform(), is_in_batch=is_inside_jax_transform()
+        )
 
     def resume(self, start: PyTree, checkpoint: Checkpoint, saved: SavedRun) -> Solution:
         """Finish a stored run by the method that it began with. The solution has no certificate."""
@@ -55,32 +57,32 @@ class CompiledSolver:
         method = Equations(falls_back=True) if began_with_equations else self.method
         return loop.run(self.prepared, start, method, steps=self.steps, checkpoint=checkpoint, **vars(self.options))
 
-    def differentiable(self, checkpoint: Checkpoint | str | Path | None) -> Solution:
+    def solve_differentiably(self, checkpoint: Checkpoint | str | Path | None) -> Solution:
         """Solve the problem inside `jit`, `vmap` or a derivative, and return a solution that JAX can differentiate.
 
-        The iterations run on a copy of the problem without gradients. `followed` then gives the solution its derivative
+        The iterations run on a copy of the problem without gradients. `attach_implicit_derivatives` then gives the solution its derivative
         with respect to the problem's data, by the implicit function theorem.
         """
         prepared = self.prepared
         method = self.method
         problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
-        detached = Prepared(problem, start, lambda x: x, problem)
+        detached = PreparedProblem(problem, start, lambda x: x, problem)
 
         # In a batch, histories of the length of the step limit would fill the memory, so the default records none.
         has_history = self.options.record is not None
         options = self.options if has_history else dataclasses.replace(self.options, record=())
         solution = loop.run(detached, start, method, steps=self.steps, checkpoint=checkpoint, **vars(options))
 
-        # No certificate can run in traced code, so cheap tests correct the status. `falls_beyond` finds lower values
+        # No certificate can run in traced code, so cheap tests correct the status. `falls_beyond_newton_step` finds lower values
         # past a point where the method's own test has converged, as at an inflection point.
         if isinstance(method, InteriorPoint):
             solution = _mark_infeasible(solution)
         else:
-            has_converged = (solution.status.code == Ending.CONVERGED) & (solution.status.test == OWN_TEST)
-            is_no_minimum = has_converged & method.falls_beyond(problem, solution.state)
-            solution = _set_ending_where(solution, is_no_minimum, Ending.UNCERTIFIED)
+            has_converged = (solution.status.code == Ending.CONVERGED) & (solution.status.test == SOLVER_TEST_INDEX)
+            is_no_minimum = has_converged & method.falls_beyond_newton_step(problem, solution.state)
+            solution = _set_termination_where(solution, is_no_minimum, Ending.UNCERTIFIED)
 
-        solution = followed(prepared.problem, solution, method)
+        solution = attach_implicit_derivatives(prepared.problem, solution, method)
         history = solution.history if has_history else {}
         return dataclasses.replace(solution, x=prepared.rebuild(solution.x), history=history)
 
@@ -93,9 +95,9 @@ def _mark_infeasible(solution: Solution) -> Solution:
     """Set the status to *infeasible* where the method has ended at a point that violates the constraints."""
     state = solution.state
     is_infeasible = state.done & ~state.is_feasible & (solution.status.code != Ending.DIVERGED)
-    return _set_ending_where(solution, is_infeasible, Ending.INFEASIBLE)
+    return _set_termination_where(solution, is_infeasible, Ending.INFEASIBLE)
 
 
-def _set_ending_where(solution: Solution, condition: ArrayLike, ending: Ending) -> Solution:
+def _set_termination_where(solution: Solution, condition: ArrayLike, ending: Ending) -> Solution:
     code = jnp.where(condition, jnp.int32(ending), solution.status.code)
     return dataclasses.replace(solution, status=dataclasses.replace(solution.status, code=code))

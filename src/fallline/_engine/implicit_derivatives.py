@@ -18,9 +18,11 @@ from .constrained.interior_point import InteriorPoint
 from .implicit_function import solution_of
 from .trust_region.compiled import TrustRegion
 
-__all__ = ["followed"]
+__all__ = ["attach_implicit_derivatives"]
 
-_BORDERLINE = 10.0  # within this factor of the distance at which a bound counts as active, it is only weakly active
+_WEAKLY_ACTIVE_FACTOR = (
+    10.0  # within this factor of the distance at which a bound counts as active, it is only weakly active
+)
 
 
 class _OptimalityConditions(NamedTuple):
@@ -31,7 +33,7 @@ class _OptimalityConditions(NamedTuple):
     is_weakly_active: Array
 
 
-def followed(problem: Problem, solution: Solution, solver: TrustRegion | InteriorPoint) -> Solution:
+def attach_implicit_derivatives(problem: Problem, solution: Solution, solver: TrustRegion | InteriorPoint) -> Solution:
     """Make the point and the value of a solution differentiable with respect to the data of `problem`.
 
     The implicit function theorem is applied to the first-order conditions, with the active set held fixed. At a weakly
@@ -70,14 +72,14 @@ def _conditions_with_constraints(
     # A bound is weakly active if its multiplier vanishes too. Distance times multiplier equals the last barrier
     # parameter, a rounding error, so each is then about the square root of that.
     small_beside_others = tolerance * jnp.max(bound_multiplier)
-    small_beside_value = (_BORDERLINE * tolerance) ** 2 * jnp.abs(solution.state.first_value) / sizes
+    small_beside_value = (_WEAKLY_ACTIVE_FACTOR * tolerance) ** 2 * jnp.abs(solution.state.first_value) / sizes
     has_small_multiplier = bound_multiplier <= jnp.maximum(small_beside_others, small_beside_value)
-    is_borderline = (tolerance / _BORDERLINE < distance) & (distance < _BORDERLINE * tolerance)
+    is_borderline = (tolerance / _WEAKLY_ACTIVE_FACTOR < distance) & (distance < _WEAKLY_ACTIVE_FACTOR * tolerance)
     is_weakly_active = ((is_active & has_small_multiplier) | is_borderline) & (lower < upper)
 
     def equations(z: Array, problem: Constrained) -> Array:
         other_v, other_multipliers = z[: v.size], z[v.size :]
-        gradient, violation = solver.lagrangian(problem, other_v, other_multipliers, solution.x)
+        gradient, violation = solver.lagrangian_gradient_and_violation(problem, other_v, other_multipliers, solution.x)
         return jnp.concatenate([jnp.where(is_active, other_v - v, gradient), violation])
 
     return _OptimalityConditions(equations, jnp.concatenate([v, multipliers]), is_weakly_active)

@@ -9,14 +9,14 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree
 
-from ..core.errors import warn
+from ..core.errors import warn_user
 
 __all__ = ["solution_of"]
 
 
 def _warn_if_one_sided(is_one_sided: Bool[Array, ...]) -> None:
     if is_one_sided.any():
-        warn("a bound is only just active at this solution: its derivative holds on one side alone")
+        warn_user("a bound is only just active at this solution: its derivative holds on one side alone")
 
 
 def solution_of(

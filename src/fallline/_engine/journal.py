@@ -19,43 +19,43 @@ from ..core.arrays import trees
 from ..core.checkpoints import checkpoint as files
 from ..core.checkpoints._identity import (
     as_array,
+    checkpoint_mismatch_error,
     describe_software,
-    first_difference,
+    first_differing_part,
     has_replaced_array,
-    other_run_error,
     reproduces_values,
     summarize_arrays,
 )
-from ..core.checkpoints._state_files import run_header, run_tree, stored_arrays
-from ..core.checkpoints.array_file import decoding
+from ..core.checkpoints._state_files import build_checkpoint_tree, build_run_header, stored_arrays
+from ..core.checkpoints.array_file import reporting_damaged_file
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.results.status import Ending
-from ..core.running.chunk import encode
-from ..core.running.setup import check_rules
+from ..core.running.chunk import encode_status
+from ..core.running.setup import parse_stopping_rules
 from ..core.tracing.fingerprint import fingerprint
-from .kinks.relaxation import nearby
-from .loop import Restart, Run, RunOptions, measures_of
-from .named_arrays import Arrays, joined, section
-from .problem.active_set import sizes_of
+from .kinks.relaxation import draw_nearby_points
+from .loop import Restart, Run, RunOptions, metric_names_of
+from .named_arrays import NamedArrays, extract_section, join_sections
+from .problem.active_set import variable_sizes_of
 from .problem.compiled import Compiled
 from .problem.functions import Linear
 from .problem.matrices import entries
 from .problem.problem import HostProblem
 
-__all__ = ["Journal", "is_from_host"]
+__all__ = ["Journal", "is_host_journal"]
 
-_SOLVER = "default solver on the host"
-_LAYOUT = "1"  # of the restart points, so that a later version can tell which arrays they have
+_SOLVER_NAME = "default solver on the host"
+_LAYOUT_VERSION = "1"  # of the restart points, so that a later version can tell which arrays they have
 
 
-def is_from_host(saved: SavedRun) -> bool:
+def is_host_journal(saved: SavedRun) -> bool:
     """Whether a checkpoint is a journal. Releases up to 0.2.0 stored the state of the compiled solver."""
-    return saved.about["solver"] == _SOLVER
+    return saved.about["solver"] == _SOLVER_NAME
 
 
 @dataclasses.dataclass
-class _Entry:
-    """The journal's record of one run: its initial point and its last restart point. It is the run's `Keeper`."""
+class _JournalEntry:
+    """The journal's record of one run: its initial point and its last restart point. It is the run's `CheckpointManager`."""
 
     start: np.ndarray
     restart: Restart | None = None
@@ -89,48 +89,48 @@ class Journal:
         """
         self._problem = problem
         self._folder = Path(checkpoint.folder)
-        self._every = options.every or 1  # the interval of the history's rows
+        self._record_interval = options.every or 1  # the interval of the history's rows
         self._start_time = time.perf_counter()
         self._start = start
 
         # The values of the functions at these points identify the problem when a call is resumed.
-        self._first_points = _first_points(problem, start)
-        self._first_values = _summarize_values(problem, self._first_points)
+        self._identifying_points = _choose_identifying_points(problem, start)
+        self._identifying_values = _summarize_values(problem, self._identifying_points)
 
-        self._writer = files.Keeper(checkpoint, _header(problem, start, options))
-        self._entries: list[_Entry] = []  # one for each run of the solver in this call
+        self._writer = files.CheckpointManager(checkpoint, _checkpoint_header(problem, start, options))
+        self._entries: list[_JournalEntry] = []  # one for each run of the solver in this call
         self._next_index = 0
         self._file_number = 0
         self.steps = 0  # the iterations in the loaded checkpoint
         if saved is not None:
-            self._continue(saved)
+            self._load_checkpoint(saved)
 
-    def _continue(self, saved: SavedRun) -> None:
+    def _load_checkpoint(self, saved: SavedRun) -> None:
         """Load the restart points of a `saved` checkpoint, with its steps and its time so far.
 
         Raise an `InputError` if it belongs to another call. `difference` then names the argument that differs.
         """
-        with decoding(saved.path):
+        with reporting_damaged_file(saved.path):
             arrays = stored_arrays(saved)
-            difference = self._find_difference(saved, section(arrays, "identity"))
+            difference = self._find_difference(saved, extract_section(arrays, "identity"))
 
             # The runs are stored in the sections "0", "1", and so on. One without rows of history has no restart point
             # yet.
-            while run := section(arrays, str(len(self._entries))):
+            while run := extract_section(arrays, str(len(self._entries))):
                 rows = run.get("rows")
-                restart = None if rows is None else Restart(section(run, "restart"), list(rows), len(rows))
-                self._entries.append(_Entry(run["start"], restart))
+                restart = None if rows is None else Restart(extract_section(run, "restart"), list(rows), len(rows))
+                self._entries.append(_JournalEntry(run["start"], restart))
             self._file_number = int(saved.path.stem)
 
         if difference is not None:
-            raise other_run_error(self._folder, difference)
+            raise checkpoint_mismatch_error(self._folder, difference)
         self.steps = saved.steps
         self._start_time -= saved.seconds  # so that the elapsed time includes the earlier call
 
-    def _find_difference(self, saved: SavedRun, identity: Arrays) -> str | None:
+    def _find_difference(self, saved: SavedRun, identity: NamedArrays) -> str | None:
         """Name the argument in which this call differs from that of the checkpoint, or return None if there is none."""
-        header = self._writer.about
-        if argument := first_difference(saved.about, header, ("start", "stop", "record", "every", "problem")):
+        header = self._writer.run_header
+        if argument := first_differing_part(saved.about, header, ("start", "stop", "record", "every", "problem")):
             return argument
 
         # Other software may trace other arrays, so their fingerprints are comparable only with the same software.
@@ -141,7 +141,7 @@ class Journal:
             return "problem"
         return None if self._reproduces_stored_values(identity) else "problem"
 
-    def _reproduces_stored_values(self, identity: Arrays) -> bool:
+    def _reproduces_stored_values(self, identity: NamedArrays) -> bool:
         """Return whether the problem's functions still have the values that a checkpoint stored to identify them.
 
         `identity` holds the "points", and sums of each function's outputs there, from `_summarize_values`: two sums of
@@ -151,7 +151,7 @@ class Journal:
         problem = self._problem
 
         # Release 0.4.0 and earlier stored no points, but the noise of their values.
-        points = identity["points"] if "points" in identity else _released_points(problem, self._start)
+        points = identity["points"] if "points" in identity else _legacy_identifying_points(problem, self._start)
         noise = identity.get("noise", 0.0)
 
         # Earlier checkpoints have only the two sums of magnitudes, and not the signed sum.
@@ -171,12 +171,12 @@ class Journal:
 
         return reproduces_values(stored_sums, evaluate, problem.rounding, errors[:, :num_sums])
 
-    def next_run(self, start: np.ndarray, before: Run | None, *, is_tentative: bool) -> _Entry:
-        """Return the journal's entry for the solver's next run, which begins at `start` and continues the run `before`.
+    def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
+        """Return the journal's entry for the solver's next run, which begins at `start` and continues the run `previous_run`.
 
         If a loaded checkpoint has this run, its entry has the restart point. The entry gets a callback that writes a
         checkpoint whenever one is due. A tentative run may be discarded, so its checkpoints show the point and the
-        history of `before` instead.
+        history of `previous_run` instead.
         """
         index = self._next_index
         self._next_index += 1
@@ -184,11 +184,11 @@ class Journal:
         is_stored = index < len(self._entries) and np.array_equal(self._entries[index].start, start)
         if not is_stored:
             # If a higher step limit has let an earlier run go further, the later entries belong to other runs.
-            self._entries[index:] = [_Entry(start)]
+            self._entries[index:] = [_JournalEntry(start)]
 
         def save_if_due(run_so_far: Callable[[], Run]) -> None:
             if self._writer.is_due():
-                self.save(before if is_tentative and before else run_so_far().after(before))
+                self.save(previous_run if is_tentative and previous_run else run_so_far().appended_to(previous_run))
 
         self._entries[index].on_tick = save_if_due
         return self._entries[index]
@@ -204,44 +204,46 @@ class Journal:
 
         # Sums of the functions' values, at the first points and at the last one, identify the problem on resuming. The
         # first two columns are sums of magnitudes, and the third is the signed sum.
-        sums = np.vstack([self._first_values, _summarize_values(self._problem, [run.x])])
-        points = np.array([*self._first_points, run.x])
+        sums = np.vstack([self._identifying_values, _summarize_values(self._problem, [run.x])])
+        points = np.array([*self._identifying_points, run.x])
         identity = {"points": points, "values": sums[:, :2].ravel(), "signed": sums[:, 2]}
-        entries = {str(index): _arrays_of(entry) for index, entry in enumerate(self._entries)}
-        journal = joined({**entries, "identity": identity})
+        entries = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
+        journal = join_sections({**entries, "identity": identity})
 
-        # Keep only the recorded names, and every `_every`-th row.
-        history = {name: run.history[name][:: self._every] for name in self._writer.about["record"]}
-        history["step"] = run.history["step"][:: self._every] // self._every
+        # Keep only the recorded names, and every `_record_interval`-th row.
+        history = {name: run.history[name][:: self._record_interval] for name in self._writer.run_header["record"]}
+        history["step"] = run.history["step"][:: self._record_interval] // self._record_interval
 
-        status_code = encode(run.status.ending, int(run.status.test))
+        status_code = encode_status(run.status.ending, int(run.status.test))
         seconds = time.perf_counter() - self._start_time
-        tree = run_tree(run.steps, self._problem.tree(run.x), status_code, journal, history, seconds, calls)
+        tree = build_checkpoint_tree(
+            run.steps, self._problem.tree(run.x), status_code, journal, history, seconds, calls
+        )
         self._file_number = max(self._file_number, run.steps)  # the newest file must be the last by name
         self._writer.save(self._file_number, tree)
 
 
-def _arrays_of(entry: _Entry) -> dict[str, np.ndarray]:
+def _entry_arrays(entry: _JournalEntry) -> dict[str, np.ndarray]:
     """Return the arrays that a checkpoint stores for one run."""
     if entry.restart is None:
         return {"start": entry.start}
     rows = np.array(entry.restart.rows[: entry.restart.num_rows], np.float64)
-    return {"start": entry.start, "rows": rows, **joined({"restart": entry.restart.arrays})}
+    return {"start": entry.start, "rows": rows, **join_sections({"restart": entry.restart.arrays})}
 
 
-def _first_points(problem: HostProblem, start: np.ndarray) -> list[np.ndarray]:
+def _choose_identifying_points(problem: HostProblem, start: np.ndarray) -> list[np.ndarray]:
     """Return the start and a generic point beside it. At a start such as 0, many data have no effect on the value."""
     start = problem.inside(start)
     if problem.constraints is not None and problem.constraints.kept.any():  # the objective is not defined beyond them
         return [start]
-    return [start, next(nearby(problem, start, 0.1 * sizes_of(start)))]
+    return [start, next(draw_nearby_points(problem, start, 0.1 * variable_sizes_of(start)))]
 
 
-def _released_points(problem: HostProblem, start: np.ndarray) -> list[np.ndarray]:
+def _legacy_identifying_points(problem: HostProblem, start: np.ndarray) -> list[np.ndarray]:
     """Return the points at which release 0.4.0 and earlier stored values."""
     start = problem.inside(start)
-    beside = problem.inside(start + 0.1 * sizes_of(start) * np.cos(np.arange(len(start)) ** 2))
-    return [start, beside][: len(_first_points(problem, start))]
+    beside = problem.inside(start + 0.1 * variable_sizes_of(start) * np.cos(np.arange(len(start)) ** 2))
+    return [start, beside][: len(_choose_identifying_points(problem, start))]
 
 
 def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray]) -> np.ndarray:
@@ -254,24 +256,24 @@ def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray]) -> np.
         return np.array([(np.abs(row).sum(), np.abs(row) @ np.arange(len(row)), row.sum()) for row in rows])
 
 
-def _visible_data(problem: HostProblem) -> list[np.ndarray]:
+def _collect_data_arrays(problem: HostProblem) -> list[np.ndarray]:
     """Return the arrays that the traced functions hold, and those that NumPy functions were given as arguments."""
-    traced = [part.data for part in problem.parts if isinstance(part, Compiled)]
-    matrices = [entries(part.matrix) for part in problem.parts if isinstance(part, Linear)]
+    traced = [part.data for part in problem.unstacked_functions if isinstance(part, Compiled)]
+    matrices = [entries(part.matrix) for part in problem.unstacked_functions if isinstance(part, Linear)]
     leaves = jax.tree.leaves([traced, matrices, problem.data])
-    arrays = [as_array(leaf) for leaf in leaves if hasattr(leaf, "__array__") and not trees.is_key(leaf)]
+    arrays = [as_array(leaf) for leaf in leaves if hasattr(leaf, "__array__") and not trees.is_random_key(leaf)]
     return [np.asarray(array) for array in arrays if array.dtype.kind in "biufc"]
 
 
-def _header(problem: HostProblem, start: np.ndarray, options: RunOptions) -> dict[str, object]:
+def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOptions) -> dict[str, object]:
     """Return the header of a checkpoint: the options, and the fingerprints by which a resumed call is recognized.
 
     The fingerprints cover the bounds, the constraints' limits, the loss, the `start`, and the arrays of data that the
     problem's functions expose.
     """
-    measures = measures_of(problem)
-    rules = check_rules(options.stop, None, measures, problem.lower_bound, "the problem")
-    data = _visible_data(problem)
+    measures = metric_names_of(problem)
+    rules = parse_stopping_rules(options.stop, None, measures, problem.lower_bound, "the problem")
+    data = _collect_data_arrays(problem)
 
     limits = () if problem.constraints is None else (problem.constraints.least, problem.constraints.most)
     loss = getattr(problem.objective, "loss", None)
@@ -279,14 +281,14 @@ def _header(problem: HostProblem, start: np.ndarray, options: RunOptions) -> dic
     # A robust loss is a function, so its value ρ(1) stands for it. The loss returns ρ, ρ' and ρ''.
     loss_at_one = None if loss is None else loss(np.ones(1))[0].astype(np.float32)
 
-    return run_header(
-        _SOLVER,
+    return build_run_header(
+        _SOLVER_NAME,
         measures if options.record is None else options.record,
         problem=fingerprint(problem.lower, problem.upper, *limits, loss_at_one),
         start=fingerprint(start.astype(problem.dtype)),
         stop=[*(rule.describe() for rule in rules), ""],
         every=options.every or 1,
-        software={"journal": _LAYOUT, **describe_software()},
+        software={"journal": _LAYOUT_VERSION, **describe_software()},
         data=fingerprint(*data),
         summaries={"data": summarize_arrays(data), "x0": []},
     )

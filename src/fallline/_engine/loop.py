@@ -14,34 +14,34 @@ from jaxtyping import Array
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_count
-from ..core.results.calls import COST, Calls
-from ..core.results.status import OWN_TEST, Ending, Status
-from ..core.running._host_loop import HostLoop, View
-from ..core.running.progress import Progress, check_progress
-from ..core.running.setup import check_rules
-from ..core.running.stopping import Seen, StoppingRule
-from .named_arrays import Arrays, joined, section
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.running._host_loop import HostLoop, ProgressView
+from ..core.running.progress import Progress, check_progress_option
+from ..core.running.setup import parse_stopping_rules
+from ..core.running.stopping import RunObservation, StoppingRule
+from .named_arrays import NamedArrays, extract_section, join_sections
 from .problem.problem import HostProblem
 
 __all__ = [
+    "HostMethod",
     "HostState",
     "IterationMonitor",
-    "Keeper",
-    "Method",
     "Restart",
+    "RestartStore",
     "Run",
     "RunOptions",
     "StepCallback",
-    "measures_of",
+    "metric_names_of",
     "run_on_host",
 ]
 
 _STALL_WINDOW = 50  # iterations; a Newton method that converges does so within a few of them
 _STALL_CHANGE = 1e-5  # relative change of the value in that window that is no progress
-_STALL_REJECTIONS = 0.3  # share of rejected steps in that window; a smooth function has a tenth or so
+_STALL_REJECTED_FRACTION = 0.3  # share of rejected steps in that window; a smooth function has a tenth or so
 _HOVERING_RANGE = 1e-2  # relative range of the value in a window, for a filter method that zigzags across a kink
 _WINDOWS_WITHOUT_PROGRESS = 2  # without a point nearer stationary, after which a wider range counts as hovering too
-_PRICES = {**COST, "tangent": 1.0, "constraint": 1.0}
+_ORACLE_COSTS = {**DEFAULT_ORACLE_COSTS, "tangent": 1.0, "constraint": 1.0}
 # The scalars of the methods that `record` may name. One that the running method does not have is recorded as NaN.
 _UNCONSTRAINED_SCALARS = ("radius", "is_new", "first_value", "first_gradient")
 _CONSTRAINED_SCALARS = (
@@ -101,26 +101,28 @@ class Run(NamedTuple):
         """Number of iterations."""
         return int(self.status.step)
 
-    def after(self, before: Run | None) -> Run:
-        """Return this run as the continuation of `before`, with their histories joined and their steps added."""
-        if before is None:
+    def appended_to(self, previous_run: Run | None) -> Run:
+        """Return this run as the continuation of `previous_run`, with their histories joined and their steps added."""
+        if previous_run is None:
             return self
-        renumbered = self.history | {"step": self.history["step"] + before.steps}
+        renumbered = self.history | {"step": self.history["step"] + previous_run.steps}
         # The first row of this run is its initial point, which is no iteration.
-        history = {name: np.concatenate([rows, renumbered[name][1:]]) for name, rows in before.history.items()}
-        status = dataclasses.replace(self.status, step=np.int32(self.steps + before.steps))
-        return self._replace(status=status, history=history, start=before.start, first_value=before.first_value)
+        history = {name: np.concatenate([rows, renumbered[name][1:]]) for name, rows in previous_run.history.items()}
+        status = dataclasses.replace(self.status, step=np.int32(self.steps + previous_run.steps))
+        return self._replace(
+            status=status, history=history, start=previous_run.start, first_value=previous_run.first_value
+        )
 
 
 class Restart(NamedTuple):
     """All that a run needs to continue bit for bit: its state, and the first `num_rows` of its history `rows`."""
 
-    arrays: Arrays
+    arrays: NamedArrays
     rows: Sequence[Sequence[Scalar]]
     num_rows: int
 
 
-class Keeper(Protocol):
+class RestartStore(Protocol):
     """The store in which one run finds its restart point, and leaves new ones."""
 
     restart: Restart | None
@@ -129,7 +131,7 @@ class Keeper(Protocol):
         """Called after each iteration; writes a checkpoint if one is due."""
 
 
-def measures_of(problem: HostProblem) -> tuple[str, ...]:
+def metric_names_of(problem: HostProblem) -> tuple[str, ...]:
     """Names of the scalars by which a point is judged."""
     return ("value", "stationarity", "infeasibility") if problem.constraints else ("value", "gradient_norm")
 
@@ -140,17 +142,17 @@ def _recorded_names(problem: HostProblem, record: object) -> tuple[str, ...]:
     The default is the problem's measures, such as the value and the gradient's norm. The method's own scalars and the
     counts of calls, such as "calls.gradient", may be named too. Anything else raises an `InputError`.
     """
-    measures = measures_of(problem)
+    measures = metric_names_of(problem)
     if record is None:
         return measures
     if not isinstance(record, list | tuple) or not all(isinstance(name, str) for name in record):
-        raise InputError("record", repr(record), "a tuple of names, such as ('value', 'gradient_norm')")
+        raise InputError("record", got=repr(record), expected="a tuple of names, such as ('value', 'gradient_norm')")
 
     scalars = _CONSTRAINED_SCALARS if problem.constraints else _UNCONSTRAINED_SCALARS
-    valid_names = {*measures, *scalars, *(f"calls.{oracle}" for oracle in _PRICES)}
+    valid_names = {*measures, *scalars, *(f"calls.{oracle}" for oracle in _ORACLE_COSTS)}
     for name in record:
         if name not in valid_names:
-            raise InputError("record", repr(name), f"one of {', '.join(sorted(valid_names))}")
+            raise InputError("record", got=repr(name), expected=f"one of {', '.join(sorted(valid_names))}")
     return tuple(record)
 
 
@@ -158,7 +160,7 @@ class IterationMonitor:
     """Records the iterations of one run, and decides when it ends.
 
     A method calls the monitor with its initial point and after each iteration, and returns if the answer is true.
-    If it finds a `restart_state`, it continues from that. Wherever its state is complete, it calls `mark`.
+    If it finds a `restart_state`, it continues from that. Wherever its state is complete, it calls `mark_restart_point`.
     """
 
     def __init__(
@@ -167,82 +169,87 @@ class IterationMonitor:
         problem: HostProblem,
         max_steps: int,
         options: RunOptions,
-        each_step: StepCallback | None = None,
-        keeper: Keeper | None = None,
+        step_callback: StepCallback | None = None,
+        restart_store: RestartStore | None = None,
     ):
-        """Begin a run of the method `name`, or resume it if the checkpoint store `keeper` has a restart point.
+        """Begin a run of the method `name`, or resume it if the checkpoint store `restart_store` has a restart point.
 
-        `each_step(x, value)` is called after each iteration, and ends the run by returning True. On resuming,
+        `step_callback(x, value)` is called after each iteration, and ends the run by returning True. On resuming,
         `restart_state` holds the arrays from which the method continues. Otherwise it is None.
         """
         check_count("steps", max_steps, 0)
         check_count("every", 1 if options.every is None else options.every, 1)
-        check_progress(options.progress)
+        check_progress_option(options.progress)
         self.name = name
         self.problem = problem
         self.max_steps = max_steps
         self.options = options
-        self.each_step = each_step
-        self.keeper = keeper
+        self.step_callback = step_callback
+        self.restart_store = restart_store
 
         # A row of the history has the measures, such as the value, and then the extra scalars that `record` names.
-        self.measure_names = measures_of(problem)
-        self.recorded = _recorded_names(problem, options.record)
-        self.extra_names = tuple(name for name in self.recorded if name not in self.measure_names)
-        self.rows = list[Sequence[Scalar]]()
+        self.metric_names = metric_names_of(problem)
+        self.recorded_names = _recorded_names(problem, options.record)
+        self.extra_names = tuple(name for name in self.recorded_names if name not in self.metric_names)
+        self.history_rows = list[Sequence[Scalar]]()
 
         # Each of the user's stopping rules has a memory of its own.
-        self.rules = check_rules(options.stop, None, self.measure_names, problem.lower_bound, "the problem")
-        self.rule_memories = [rule.init() for rule in self.rules]
+        self.stopping_rules = parse_stopping_rules(
+            options.stop, None, self.metric_names, problem.lower_bound, "the problem"
+        )
+        self.rule_states = [rule.init() for rule in self.stopping_rules]
         self.may_stall = True  # whether a run with finite differences ends when its value stagnates
         self.should_hand_over: Callable[[], bool] = lambda: False  # whether another method takes over now
 
         self.step = -1  # the initial point will be step 0
-        self.ending = Ending.RUNNING
-        self.test = OWN_TEST  # or the index of the stopping rule that ends the run
+        self.termination = Ending.RUNNING
+        self.stopping_test_index = SOLVER_TEST_INDEX  # or the index of the stopping rule that ends the run
         self.x = np.zeros(0)
-        self.scalars = dict[str, Scalar]()
+        self.method_scalars = dict[str, Scalar]()
         self.start_time = time.perf_counter()
 
         # The loop shows the progress, calls the user's callback, and watches for interrupts and the time limit.
         self.loop = HostLoop(
-            "minimize", max_steps, self._view, shown={"callback": options.callback, "progress": options.progress}
+            "minimize",
+            max_steps,
+            self._progress_view,
+            display_options={"callback": options.callback, "progress": options.progress},
         )
 
-        self.restart_state: Arrays | None = None
-        restart = None if keeper is None else keeper.restart
+        self.restart_state: NamedArrays | None = None
+        restart = None if restart_store is None else restart_store.restart
         if restart is not None and restart.num_rows <= max_steps:  # a restart point beyond the step limit is ignored
             self._restore(restart)
 
-    def __call__(self, x: np.ndarray, *measures: Scalar, done: Scalar = False, **scalars: Scalar) -> bool:
-        """Record an iteration at `x`, set `ending` if the run must end, and return whether it has ended.
+    def __call__(self, x: np.ndarray, *metrics: Scalar, done: Scalar = False, **scalars: Scalar) -> bool:
+        """Record an iteration at `x`, set `termination` if the run must end, and return whether it has ended.
 
-        `measures` are the value and the gradient's norm, or under constraints the value, the stationarity and the
+        `metrics` are the value and the gradient's norm, or under constraints the value, the stationarity and the
         infeasibility. `done` is the method's own test of convergence. `scalars` are further numbers of the method, such
         as its radius.
         """
         self.step += 1
         self.x = x
-        self.scalars = scalars
-        self.rows.append((*measures, *map(self._extra_value, self.extra_names)))
+        self.method_scalars = scalars
+        self.history_rows.append((*metrics, *map(self._extra_value, self.extra_names)))
 
         is_interrupted = False
-        if self.step > 0 and self.each_step is not None:
-            is_interrupted = bool(self.each_step(x.copy(), float(measures[0])))
+        if self.step > 0 and self.step_callback is not None:
+            is_interrupted = bool(self.step_callback(x.copy(), float(metrics[0])))
 
         # The first reason that applies decides. A stall or a handover to another method counts as convergence here.
-        if not np.isfinite(sum(map(float, measures))):
-            self.ending = Ending.DIVERGED
+        if not np.isfinite(sum(map(float, metrics))):
+            self.termination = Ending.DIVERGED
         elif is_interrupted:
-            self.ending = Ending.INTERRUPTED
+            self.termination = Ending.INTERRUPTED
         elif done or (self.may_stall and self._has_stalled()) or self.should_hand_over():
-            self.ending = Ending.CONVERGED
-        elif self.rules and self._meets_rule():
+            self.termination = Ending.CONVERGED
+        elif self.stopping_rules and self._meets_stopping_rule():
             pass  # the rule has set the ending
-        elif self._may_stop() and self.loop.poll():  # an interrupt, the callback or the time limit
-            self.ending = self.loop.stopped or Ending.INTERRUPTED
+        elif self._may_stop() and self.loop.report_and_check_stop():  # an interrupt, the callback or the time limit
+            self.termination = self.loop.stop_reason or Ending.INTERRUPTED
         elif self.step >= self.max_steps:
-            self.ending = Ending.STEP_LIMIT
+            self.termination = Ending.STEP_LIMIT
         return self.has_ended
 
     def _may_stop(self) -> bool:
@@ -252,87 +259,93 @@ class IterationMonitor:
         """
         job = self.loop.job
         is_waiting = job.checkpoint is not None and not job.has_advanced and job.reason_to_stop() is Ending.BUDGET
-        return job.stopped is not None or (self.step > 0 and not is_waiting)
+        return job.stop_reason is not None or (self.step > 0 and not is_waiting)
 
     @property
     def has_ended(self) -> bool:
         """Whether the method must return."""
-        return self.ending is not Ending.RUNNING
+        return self.termination is not Ending.RUNNING
 
     def reopen(self) -> bool:
         """Let another method continue a run that has ended by its own test. Return whether it may."""
-        if self.ending is Ending.CONVERGED and self.test == OWN_TEST:
-            self.ending = Ending.RUNNING if self.step < self.max_steps else Ending.STEP_LIMIT
+        if self.termination is Ending.CONVERGED and self.stopping_test_index == SOLVER_TEST_INDEX:
+            self.termination = Ending.RUNNING if self.step < self.max_steps else Ending.STEP_LIMIT
         return not self.has_ended
 
     @property
     def first_value(self) -> float:
         """Objective at the initial point."""
-        return float(self.rows[0][0])
+        return float(self.history_rows[0][0])
 
     @property
-    def measures(self) -> dict[str, np.floating]:
+    def metrics(self) -> dict[str, np.floating]:
         """Measures of the last point, by name."""
-        return {name: self.problem.dtype.type(a) for name, a in zip(self.measure_names, self.rows[-1], strict=False)}
+        return {
+            name: self.problem.dtype.type(a) for name, a in zip(self.metric_names, self.history_rows[-1], strict=False)
+        }
 
     def _extra_value(self, name: str) -> Scalar:
         """Return the current value of a recorded scalar that is no measure; NaN if the method does not have it."""
         if name.startswith("calls."):
             return self.problem.objective.calls[name.removeprefix("calls.")]
-        if name == "first_value" and self.rows:
+        if name == "first_value" and self.history_rows:
             return self.first_value
-        return self.scalars.get(name, np.nan)
+        return self.method_scalars.get(name, np.nan)
 
-    def run(self, multipliers: np.ndarray | None = None) -> Run:
+    def build_run(self, multipliers: np.ndarray | None = None) -> Run:
         """Return the run so far: its last point, its status, and its history, with an array for each recorded name.
 
         `multipliers` are those of the constraints, if the method knows them.
         """
-        table = np.array(self.rows, self.problem.dtype)  # a row for each iteration
-        columns = (*self.measure_names, *self.extra_names)
-        history = {name: table[:, columns.index(name)] for name in self.recorded}
+        table = np.array(self.history_rows, self.problem.dtype)  # a row for each iteration
+        columns = (*self.metric_names, *self.extra_names)
+        history = {name: table[:, columns.index(name)] for name in self.recorded_names}
         history["step"] = np.arange(self.step + 1)
 
-        rules = tuple(rule.describe() for rule in self.rules)
-        status = Status(np.int32(self.ending), np.int32(self.step), np.int32(self.test), rules, self.name)
+        rules = tuple(rule.describe() for rule in self.stopping_rules)
+        status = Status(
+            np.int32(self.termination), np.int32(self.step), np.int32(self.stopping_test_index), rules, self.name
+        )
         return Run(
             x=self.x,
-            measures=self.measures,
+            measures=self.metrics,
             status=status,
             history=history,
             multipliers=multipliers,
-            scalars=self.scalars,
+            scalars=self.method_scalars,
             first_value=self.first_value,
         )
 
     # ---- checkpoints -------------------------------------------------------------------------------
 
-    def mark(self, state: Callable[[], Mapping[str, np.ndarray | np.generic | float]]) -> None:
-        """Make the last iteration a restart point, with the method's `state()`.
+    def mark_restart_point(self, get_state: Callable[[], Mapping[str, np.ndarray | np.generic | float]]) -> None:
+        """Make the last iteration a restart point, with the method's `get_state()`.
 
         The last first derivatives that were computed must be those at its point. A resumed run repeats the iterations
         after its restart point.
         """
-        if self.keeper is None:
+        if self.restart_store is None:
             return
-        rules = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_memories))}
+        rules = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_states))}
         monitor = {"x": self.x, "seconds": time.perf_counter() - self.start_time}
-        arrays = joined({"method": state(), "monitor": monitor, "rules": rules, "problem": self.problem.memory()})
-        self.keeper.restart = Restart(arrays, self.rows, len(self.rows))
+        arrays = join_sections(
+            {"method": get_state(), "monitor": monitor, "rules": rules, "problem": self.problem.export_state()}
+        )
+        self.restart_store.restart = Restart(arrays, self.history_rows, len(self.history_rows))
         self.loop.job.has_advanced = True
-        self.keeper.tick(self.run)
+        self.restart_store.tick(self.build_run)
 
     def _restore(self, restart: Restart) -> None:
         """Return the monitor and the problem to their state at a restart point."""
-        self.rows = list(restart.rows[: restart.num_rows])
+        self.history_rows = list(restart.rows[: restart.num_rows])
         self.step = restart.num_rows - 1
         self.x = restart.arrays["monitor/x"]
-        self.restart_state = section(restart.arrays, "method")
+        self.restart_state = extract_section(restart.arrays, "method")
         self.start_time -= float(restart.arrays["monitor/seconds"])
-        tree = jax.tree.structure(self.rule_memories)
-        self.rule_memories = tree.unflatten([restart.arrays[f"rules/{i}"] for i in range(tree.num_leaves)])
+        tree = jax.tree.structure(self.rule_states)
+        self.rule_states = tree.unflatten([restart.arrays[f"rules/{i}"] for i in range(tree.num_leaves)])
         with np.errstate(all="ignore"):
-            self.problem.recall(section(restart.arrays, "problem"), self.x)
+            self.problem.restore_state(extract_section(restart.arrays, "problem"), self.x)
 
     # ---- reasons to end ----------------------------------------------------------------------------
 
@@ -343,30 +356,32 @@ class IterationMonitor:
         and neither the gradient's norm nor the infeasibility has halved. A constrained run may also oscillate instead.
         """
         uses_differences = any(function.is_approximate for function in self.problem.functions)
-        if len(self.rows) <= _STALL_WINDOW or not uses_differences:
+        if len(self.history_rows) <= _STALL_WINDOW or not uses_differences:
             return False
 
-        window = np.array(self.rows[-_STALL_WINDOW:])[:, : len(self.measure_names)]
+        window = np.array(self.history_rows[-_STALL_WINDOW:])[:, : len(self.metric_names)]
         values = window[:, 0]
         residuals = window[:, 1:]  # the gradient's norm, or the stationarity and the infeasibility
         has_halved_residual = np.any(residuals[-1] < 0.5 * residuals[0])
         is_stagnant = np.ptp(values) <= _STALL_CHANGE * abs(values[-1])
-        rejects_many_steps = np.mean(np.diff(values) == 0) >= _STALL_REJECTIONS  # a rejected step repeats the value
+        rejects_many_steps = (
+            np.mean(np.diff(values) == 0) >= _STALL_REJECTED_FRACTION
+        )  # a rejected step repeats the value
         if (is_stagnant or rejects_many_steps) and not has_halved_residual:
             return True
-        return self._is_hovering()
+        return self._is_oscillating()
 
-    def _is_hovering(self) -> bool:
+    def _is_oscillating(self) -> bool:
         """Return whether a constrained run has oscillated about one value, without getting nearer stationary.
 
         The test is made at the end of each window of `_STALL_WINDOW` iterations, from the second one on. A row of
-        `self.rows` begins with an iteration's value and its stationarity, the norm of the Lagrangian's gradient.
+        `self.history_rows` begins with an iteration's value and its stationarity, the norm of the Lagrangian's gradient.
         """
         ends_later_window = self.step % _STALL_WINDOW == 0 and self.step >= 2 * _STALL_WINDOW
         if self.problem.constraints is None or not ends_later_window:
             return False
 
-        rows = np.array(self.rows)
+        rows = np.array(self.history_rows)
         stationarity = rows[:, 1]
         values = rows[-_STALL_WINDOW:, 0]
         previous_values = rows[-2 * _STALL_WINDOW : -_STALL_WINDOW, 0]
@@ -379,26 +394,26 @@ class IterationMonitor:
         lacks_progress = stationarity[-_STALL_WINDOW:].min() >= 0.5 * stationarity[:-_STALL_WINDOW].min()
         return bool(is_hovering and lacks_progress)
 
-    def _meets_rule(self) -> bool:
+    def _meets_stopping_rule(self) -> bool:
         """Update the user's stopping rules. If one is met, set the ending and return True."""
         calls = self.problem.calls()
         seconds = np.float64(time.perf_counter() - self.start_time)
-        record = Seen(self.measures, self.problem.lower_bound, calls, calls, _PRICES, seconds)  # type: ignore[arg-type]
-        for index, rule in enumerate(self.rules):
-            is_met, self.rule_memories[index] = rule(record, self.rule_memories[index])
+        record = RunObservation(self.metrics, self.problem.lower_bound, calls, calls, _ORACLE_COSTS, seconds)  # type: ignore[arg-type]
+        for index, rule in enumerate(self.stopping_rules):
+            is_met, self.rule_states[index] = rule(record, self.rule_states[index])
             if is_met:
-                self.ending = Ending.CONVERGED if rule.converges else Ending.BUDGET
-                self.test = index
+                self.termination = Ending.CONVERGED if rule.converges else Ending.BUDGET
+                self.stopping_test_index = index
                 return True
         return False
 
-    def _view(self) -> View:
+    def _progress_view(self) -> ProgressView:
         """Return the last iteration as the progress bar and the user's callback see it."""
         problem = self.problem
         x = self.x.copy()
-        measures = {name: float(a) for name, a in self.measures.items()}
+        measures = {name: float(a) for name, a in self.metrics.items()}
         prepared = None if self.options.callback is None else problem.traced()
-        return View(
+        return ProgressView(
             self.step,
             measures,
             lambda: problem.rebuild(problem.tree(x)),
@@ -407,29 +422,29 @@ class IterationMonitor:
         )
 
 
-Method = Callable[[HostProblem, np.ndarray, IterationMonitor], np.ndarray | None]
+HostMethod = Callable[[HostProblem, np.ndarray, IterationMonitor], np.ndarray | None]
 """Runs from a point until the monitor ends it, and returns the multipliers of the constraints, if it knows them."""
 
 
 def run_on_host(
     name: str,
-    method: Method,
+    method: HostMethod,
     problem: HostProblem,
     x: np.ndarray,
     steps: int,
     options: RunOptions,
-    each_step: StepCallback | None = None,
-    keeper: Keeper | None = None,
+    step_callback: StepCallback | None = None,
+    restart_store: RestartStore | None = None,
 ) -> Run:
     """Run a `method` from `x` for at most `steps` iterations. The status shows it under this `name`.
 
     Far trial points may overflow, which is no reason to warn.
     """
-    monitor = IterationMonitor(name, problem, steps, options, each_step, keeper)
+    monitor = IterationMonitor(name, problem, steps, options, step_callback, restart_store)
     with monitor.loop, np.errstate(all="ignore"):
         multipliers = method(problem, x, monitor)
-        monitor.loop.finish()
-        return monitor.run(multipliers)._replace(start=x)
+        monitor.loop.report_final_progress()
+        return monitor.build_run(multipliers)._replace(start=x)
 
 
 serve_old_names(__name__)

@@ -14,17 +14,17 @@ from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count
 from ..core.results.certificate import Certificate
 from ..core.results.status import Ending
-from ..core.running._host_loop import HostLoop, View
+from ..core.running._host_loop import HostLoop, ProgressView
 from ..core.running.sweep import sweep
 from .problem.problem import HostProblem
-from .solver import LOWER, SEARCH_STEPS, DefaultSolver, Solved
+from .solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
 
-__all__ = ["MAX_MINIMA", "drawn_starts", "flat_starts", "list_minima", "multistart"]
+__all__ = ["MAX_MINIMA", "draw_starts", "flatten_starts", "list_minima", "solve_from_starts"]
 
 MAX_MINIMA = 10  # that are finished and certified
-_SAME_POINT = 1e-4  # how close, in every coordinate, two points are that count as one
-_FAR_ORIGIN = 100.0  # a coordinate that is so many times larger than the range of the starts has a far origin
-_MIN_SWEPT = 500  # starts from which one compiled sweep is quicker than a run for each
+_SAME_POINT_TOLERANCE = 1e-4  # how close, in every coordinate, two points are that count as one
+_FAR_ORIGIN_RATIO = 100.0  # a coordinate that is so many times larger than the range of the starts has a far origin
+_MIN_STARTS_FOR_SWEEP = 500  # starts from which one compiled sweep is quicker than a run for each
 _MIN_VIOLATION = 1e-6  # that counts as infeasible: the tolerance of a certificate
 
 
@@ -36,7 +36,7 @@ class _Endpoints(NamedTuple):
     is_infeasible: np.ndarray
 
 
-def multistart(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved, tuple[Certificate, ...]]:
+def solve_from_starts(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved, tuple[Certificate, ...]]:
     """Minimize from each row of `starts`. Return the lowest feasible solution, and certificates of the distinct minima.
 
     Each start gets a short run, and the best distinct endpoints get a full run with a certificate. If no run is
@@ -46,34 +46,34 @@ def multistart(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved, tuple
     # multiple of their range is used instead.
     sizes = np.max(np.abs(starts), axis=0)
     ranges = np.ptp(starts, axis=0)
-    has_far_origin = (ranges > 0) & (sizes > _FAR_ORIGIN * ranges)
+    has_far_origin = (ranges > 0) & (sizes > _FAR_ORIGIN_RATIO * ranges)
 
     def is_same(point: np.ndarray, other: np.ndarray) -> bool:
         lengths = np.maximum(np.abs(point), np.where(sizes > 0, sizes, 1))
-        lengths = np.where(has_far_origin, _FAR_ORIGIN * ranges, lengths)
-        return not np.any(np.abs(point - other) > _SAME_POINT * lengths)
+        lengths = np.where(has_far_origin, _FAR_ORIGIN_RATIO * ranges, lengths)
+        return not np.any(np.abs(point - other) > _SAME_POINT_TOLERANCE * lengths)
 
     # Many short runs are quicker as one compiled sweep, which returns None if JAX cannot trace the problem.
-    endpoints = _explore_in_one_sweep(solver, starts) if len(starts) >= _MIN_SWEPT else None
+    endpoints = _explore_in_one_sweep(solver, starts) if len(starts) >= _MIN_STARTS_FOR_SWEEP else None
     if endpoints is None:
         endpoints = _explore_one_by_one(solver, starts)
 
     # Finish the distinct endpoints, or else, if none has a finite value, solve from the first start.
-    solutions = _finish_distinct(solver, endpoints, is_same) or [solver.solve(starts[0])]
-    solutions.sort(key=lambda solved: (solved.ending is Ending.INFEASIBLE, solved.run.value))
+    solutions = _finish_distinct_endpoints(solver, endpoints, is_same) or [solver.solve(starts[0])]
+    solutions.sort(key=lambda solved: (solved.termination is Ending.INFEASIBLE, solved.run.value))
     minima = list_minima(solutions, is_same)
 
     # Among the solutions that tie with the lowest, prefer one that has converged.
     lowest = solutions[0]
-    max_tied_value = lowest.run.value + LOWER * abs(lowest.run.value)
+    max_tied_value = lowest.run.value + MIN_RELATIVE_DECREASE * abs(lowest.run.value)
     for solved in solutions:
-        if solved.ending is Ending.CONVERGED and solved.run.value <= max_tied_value:
+        if solved.termination is Ending.CONVERGED and solved.run.value <= max_tied_value:
             return solved, minima
     return lowest, minima
 
 
-def _finish_distinct(
-    solver: DefaultSolver, endpoints: _Endpoints, is_same: Callable[[np.ndarray, np.ndarray], bool]
+def _finish_distinct_endpoints(
+    solver: DefaultSolver, endpoints: _Endpoints, is_same_point: Callable[[np.ndarray, np.ndarray], bool]
 ) -> list[Solved]:
     """Run the full solver from the best distinct endpoints of the short runs, the feasible ones first."""
     points, values, is_infeasible = endpoints
@@ -81,15 +81,17 @@ def _finish_distinct(
     for index in np.lexsort((values, is_infeasible)).tolist():
         if len(solutions) == MAX_MINIMA or not np.isfinite(values[index]):
             continue
-        repeats_point = any(is_same(points[index], points[other]) for other in solutions)
-        repeats_flat_minimum = any(solved.covers(float(values[index])) for solved in solutions.values())
+        repeats_point = any(is_same_point(points[index], points[other]) for other in solutions)
+        repeats_flat_minimum = any(
+            solved.is_flat_minimum_with_value(float(values[index])) for solved in solutions.values()
+        )
         if not (repeats_point or repeats_flat_minimum):
             solutions[index] = solver.solve(points[index])
     return list(solutions.values())
 
 
 def list_minima(
-    solutions: Iterable[Solved], is_same: Callable[[np.ndarray, np.ndarray], bool]
+    solutions: Iterable[Solved], is_same_point: Callable[[np.ndarray, np.ndarray], bool]
 ) -> tuple[Certificate, ...]:
     """Return the certificates of the first distinct minima. Minima with flat directions count once for each value."""
     minima: list[Solved] = []
@@ -97,13 +99,16 @@ def list_minima(
         is_minimum = solved.is_flat_minimum or (solved.certificate is not None and solved.certificate.is_minimum)
         if not is_minimum:
             continue
-        is_repeated = any(other.covers(solved.run.value) or is_same(solved.run.x, other.run.x) for other in minima)
+        is_repeated = any(
+            other.is_flat_minimum_with_value(solved.run.value) or is_same_point(solved.run.x, other.run.x)
+            for other in minima
+        )
         if not is_repeated:
             minima.append(solved)
     return tuple(solved.certificate for solved in minima[:MAX_MINIMA] if solved.certificate is not None)
 
 
-def drawn_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
+def draw_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
     """Return the problem's initial point and `count` random ones, as flat rows.
 
     A variable with two bounds is drawn between them, from a Latin hypercube. Any other is drawn around its initial
@@ -128,17 +133,21 @@ def drawn_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
     return np.vstack([point, np.where(np.isfinite(between), between, reflected)])
 
 
-def flat_starts(point: PyTree, starts: PyTree) -> np.ndarray:
+def flatten_starts(point: PyTree, starts: PyTree) -> np.ndarray:
     """Return the initial `point` and the user's `starts`, a pytree with a leading axis, as flat rows."""
     try:
-        batch, _ = inputs.split(inputs.without_integers(starts))
+        batch, _ = inputs.split_parameters(inputs.integers_to_floats(starts))
     except InputError as error:
-        raise InputError("starts", trees.describe(starts), "floating arrays in a pytree like x0") from error
+        raise InputError(
+            "starts", got=trees.describe_array(starts), expected="floating arrays in a pytree like x0"
+        ) from error
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(batch)]
     expected = [np.shape(leaf) for leaf in jax.tree.leaves(point)]
     count = shapes[0][0] if shapes and shapes[0] else 0
     if not count or shapes != [(count, *shape) for shape in expected]:
-        raise InputError("starts", f"shapes {shapes}", f"one more leading axis than x0, of shapes {expected}")
+        raise InputError(
+            "starts", got=f"shapes {shapes}", expected=f"one more leading axis than x0, of shapes {expected}"
+        )
     return np.vstack([trees.flatten(point), jax.vmap(trees.flatten)(batch)]).astype(np.float64)
 
 
@@ -151,9 +160,11 @@ def _explore_one_by_one(solver: DefaultSolver, starts: np.ndarray) -> _Endpoints
     runs = []
 
     def run_next() -> None:
-        runs.append(quiet_solver.run(starts[len(runs)], min(solver.steps, SEARCH_STEPS)))
+        runs.append(quiet_solver.run_algorithm(starts[len(runs)], min(solver.steps, SHORT_RUN_STEPS)))
 
-    with HostLoop("starts", len(starts), lambda: View(len(runs)), shown={"progress": solver.options.progress}) as loop:
+    with HostLoop(
+        "starts", len(starts), lambda: ProgressView(len(runs)), display_options={"progress": solver.options.progress}
+    ) as loop:
         run_next()
         loop.run(run_next, lambda: len(runs) < len(starts))
 
@@ -173,7 +184,7 @@ def _explore_in_one_sweep(solver: DefaultSolver, starts: np.ndarray) -> _Endpoin
     Return None if JAX cannot trace the problem. The calls of all runs are added to the problem's count.
     """
     problem = solver.problem
-    compiled = solver.compiled(solver.steps)
+    compiled = solver.to_compiled_solver(solver.steps)
     if compiled is None:
         return None
 
@@ -184,7 +195,7 @@ def _explore_in_one_sweep(solver: DefaultSolver, starts: np.ndarray) -> _Endpoin
         lambda _: problem.tree(problem.inside(next(remaining_starts))),
         compiled.method,
         range(len(starts)),
-        steps=min(solver.steps, SEARCH_STEPS),
+        steps=min(solver.steps, SHORT_RUN_STEPS),
         record=(),
         progress=solver.options.progress,
     )

@@ -7,17 +7,17 @@ from typing import TypeAlias
 
 import numpy as np
 
-__all__ = ["Arrays", "joined", "section"]
+__all__ = ["NamedArrays", "extract_section", "join_sections"]
 
-Arrays: TypeAlias = Mapping[str, np.ndarray]
+NamedArrays: TypeAlias = Mapping[str, np.ndarray]
 
 
-def joined(sections: Mapping[str, Mapping[str, np.ndarray | np.generic | float]]) -> dict[str, np.ndarray]:
+def join_sections(sections: Mapping[str, Mapping[str, np.ndarray | np.generic | float]]) -> dict[str, np.ndarray]:
     """Merge named dictionaries into one, whose keys are `"name/key"`."""
     return {f"{name}/{key}": np.asarray(array) for name, arrays in sections.items() for key, array in arrays.items()}
 
 
-def section(arrays: Arrays, name: str) -> dict[str, np.ndarray]:
-    """Return the dictionary of this name from the result of `joined`."""
+def extract_section(arrays: NamedArrays, name: str) -> dict[str, np.ndarray]:
+    """Return the dictionary of this name from the result of `join_sections`."""
     prefix = f"{name}/"
     return {key.removeprefix(prefix): array for key, array in arrays.items() if key.startswith(prefix)}

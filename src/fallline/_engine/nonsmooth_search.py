@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..parts._wolfe import Scalar, search_wolfe
+from ..parts._wolfe import Scalar, wolfe_line_search
 from .loop import IterationMonitor
-from .problem.active_set import sizes_of
+from .problem.active_set import variable_sizes_of
 from .problem.objectives import Squares
 from .problem.problem import HostProblem
 
@@ -22,21 +22,21 @@ _WOLFE_CURVATURE = 0.5  # c₂ of Lewis and Overton
 _DIFFERENCE_STEP = (
     1e-11  # of forward differences, relative; the search ends about so far from the kinks, and slopes keep 5 digits
 )
-_MAX_TRIALS = 40  # halvings or doublings of one line search
+_MAX_LINE_SEARCH_TRIALS = 40  # halvings or doublings of one line search
 _START_OFFSET = 1e-2  # relative distance of a start from the best point, which is on kinks
 _PROBE_DISTANCE = (
     1e-4  # relative distance over which the effect of a variable is measured, across the kinks at the point
 )
 _MAX_UNIT = 10.0  # of a variable with little effect, relative to its size
 _MAX_ROUNDS = 6  # each from the best point, with a new matrix or a higher penalty
-_MIN_DECREASE = 1e-9  # relative decrease of a round after which no other follows
+_MIN_ROUND_DECREASE = 1e-9  # relative decrease of a round after which no other follows
 _MAX_VIOLATION = 1e-8  # relative violation, a hundredth of a certificate's tolerance
 _PENALTY_MARGIN = 10  # ratio of a first penalty to the estimated multiplier, which an exact penalty must exceed
 _PENALTY_GROWTH = 30  # after a round that ends infeasible
 _MIN_MERIT_SCALE = 1e-3  # of the median effect of a variable; it replaces a merit near 0 as the scale
 
 
-class _Point(NamedTuple):
+class _MeritPoint(NamedTuple):
     """An iterate with the value of the merit function, and its gradient in the scaled variables."""
 
     x: np.ndarray
@@ -44,14 +44,14 @@ class _Point(NamedTuple):
     gradient: np.ndarray
 
 
-class _Search:
+class _PenaltyBFGS:
     """BFGS on the exact penalty function f + Σ ν |violation|, which is called the merit.
 
     Beyond the bounds, the functions are evaluated at the nearest point within them, and the distance is penalized.
 
     **Attributes:**
-    - `best`, `best_merit`: the lowest point so far, and its merit.
-    - `sizes`: the initial size of each variable; 0 for a fixed one.
+    - `best_point`, `best_merit`: the lowest point so far, and its merit.
+    - `variable_sizes`: the initial size of each variable; 0 for a fixed one.
     - `units`: BFGS works in the scaled variables x / units.
     - `difference_steps`: the step of each variable's forward difference, relative to its size.
     - `objective_change`: about the change of f if each variable moves by its size. It is the penalty of the bounds.
@@ -67,22 +67,22 @@ class _Search:
         """
         self.problem = problem
         self.monitor = monitor
-        self.sizes = sizes_of(x) * (problem.lower < problem.upper)  # 0 for a fixed variable
-        self.units = self.sizes
+        self.variable_sizes = variable_sizes_of(x) * (problem.lower < problem.upper)  # 0 for a fixed variable
+        self.units = self.variable_sizes
         self.difference_steps = np.full(len(x), _DIFFERENCE_STEP)
 
         nearby = self._perturb(x, seed=0)
-        effects = np.nan_to_num(np.abs(self._objective_gradient(nearby))) * self.sizes
+        effects = np.nan_to_num(np.abs(self._objective_gradient(nearby))) * self.variable_sizes
         self.objective_change = float(effects.sum()) or 1.0
 
         self.penalties = np.zeros(0)
         if problem.constraints is not None:
             jacobian = problem.constraints.function.rough_jacobian(nearby, _DIFFERENCE_STEP)
-            constraint_changes = abs(jacobian) @ self.sizes
+            constraint_changes = abs(jacobian) @ self.variable_sizes
             constraint_changes = np.where(constraint_changes > 0, constraint_changes, 1)
             self.penalties = _PENALTY_MARGIN * self.objective_change / constraint_changes
 
-        self.best = x
+        self.best_point = x
         self.best_merit = self.merit(x)
 
     def _choose_units(self) -> None:
@@ -92,10 +92,10 @@ class _Search:
         size, extrapolated from a short step to either side of the best point. Fits to raw columns of data need this
         scaling. The relative steps of the finite differences are adapted to the new units.
         """
-        x = self.best
-        sizes = sizes_of(x)
+        x = self.best_point
+        sizes = variable_sizes_of(x)
         effects = np.zeros(len(x))
-        for i in np.flatnonzero(self.sizes).tolist():
+        for i in np.flatnonzero(self.variable_sizes).tolist():
             step = _PROBE_DISTANCE * sizes[i] * np.eye(1, len(x), i)[0]
             forward_change = abs(self.merit(self.problem.inside(x + step)) - self.best_merit)
             backward_change = abs(self.merit(self.problem.inside(x - step)) - self.best_merit)
@@ -105,7 +105,7 @@ class _Search:
         # The floor on the effects keeps each unit below `_MAX_UNIT` times its variable's size.
         merit_scale = max(abs(self.best_merit), _MIN_MERIT_SCALE * float(np.median(effects))) or 1.0
         effects = np.maximum(effects, merit_scale / _MAX_UNIT)
-        is_free = self.sizes > 0
+        is_free = self.variable_sizes > 0
         self.units = sizes * merit_scale / effects * is_free
         self.difference_steps = _DIFFERENCE_STEP * np.maximum(self.units, np.abs(x)) / sizes
 
@@ -129,20 +129,22 @@ class _Search:
         """Return the objective plus the penalties for the constraints and the bounds."""
         problem = self.problem
         inside = problem.inside(x)
-        bound_violations = np.abs(x - np.clip(x, problem.lower, problem.upper)) / np.where(self.sizes, self.sizes, 1)
+        bound_violations = np.abs(x - np.clip(x, problem.lower, problem.upper)) / np.where(
+            self.variable_sizes, self.variable_sizes, 1
+        )
         penalty = self.penalties @ np.abs(self._violations(inside)) + self.objective_change * bound_violations.sum()
         return problem.objective.value(inside) + float(penalty)
 
-    def _differentiate(self, x: np.ndarray, merit: float) -> _Point:
+    def _with_merit_gradient(self, x: np.ndarray, merit: float) -> _MeritPoint:
         """Return the point `x` with its `merit` and the merit's gradient in the scaled variables x / units.
 
         The merit is the objective plus exact penalties for the constraints and the bounds. The functions are evaluated
-        at `x` clipped to the bounds. That point becomes `self.best` if its merit is the lowest so far.
+        at `x` clipped to the bounds. That point becomes `self.best_point` if its merit is the lowest so far.
         """
         problem = self.problem
         inside = problem.inside(x)
         if merit < self.best_merit:
-            self.best = inside
+            self.best_point = inside
             self.best_merit = merit
 
         gradient = self._objective_gradient(inside)
@@ -153,27 +155,27 @@ class _Search:
 
         # A variable beyond its bound changes only the penalty of that bound.
         violated_side = np.sign(x - np.clip(x, problem.lower, problem.upper))
-        bound_gradient = violated_side * self.objective_change / np.where(self.sizes, self.sizes, 1)
+        bound_gradient = violated_side * self.objective_change / np.where(self.variable_sizes, self.variable_sizes, 1)
         gradient = np.where(violated_side != 0, bound_gradient, gradient)
-        return _Point(x, merit, gradient * self.units)
+        return _MeritPoint(x, merit, gradient * self.units)
 
-    def report(self, gradient_norm: float, *, done: bool = False) -> bool:
+    def report_best_point(self, gradient_norm: float, *, done: bool = False) -> bool:
         """Record the best point as an iteration, and return whether the monitor ends the run."""
-        measures = [self.problem.objective.uncounted_value(self.best), gradient_norm]
+        measures = [self.problem.objective.uncounted_value(self.best_point), gradient_norm]
         if self.problem.constraints is not None:
-            measures.append(float(np.linalg.norm(self._violations(self.best))))
-        return self.monitor(self.best, *measures, done=done)
+            measures.append(float(np.linalg.norm(self._violations(self.best_point))))
+        return self.monitor(self.best_point, *measures, done=done)
 
     def run_round(self, seed: int) -> float:
         """Run BFGS from a random point near the best one until its line search fails.
 
-        Return the norm of its last gradient. BFGS works in the scaled variables x / units, and `self.best` is updated
+        Return the norm of its last gradient. BFGS works in the scaled variables x / units, and `self.best_point` is updated
         on the way. In the update of the inverse Hessian, s is the scaled step and y the change of the gradient (Nocedal
         and Wright, (6.17)).
         """
         self._choose_units()
-        x = self._perturb(self.best, seed)
-        current = self._differentiate(x, self.merit(x))
+        x = self._perturb(self.best_point, seed)
+        current = self._with_merit_gradient(x, self.merit(x))
 
         # This multiple of the identity gives the first step the length `_START_OFFSET`.
         inverse_hessian = np.eye(len(x)) * _START_OFFSET / (np.linalg.norm(current.gradient) or 1)
@@ -189,13 +191,13 @@ class _Search:
             inverse_hessian = projector @ inverse_hessian @ projector.T + np.outer(s, s) / (s @ y)
 
             current = accepted
-            self.report(float(np.linalg.norm(current.gradient)))
+            self.report_best_point(float(np.linalg.norm(current.gradient)))
         return float(np.nan_to_num(np.linalg.norm(current.gradient)))
 
-    def _line_search(self, current: _Point, direction: np.ndarray) -> _Point | None:
+    def _line_search(self, current: _MeritPoint, direction: np.ndarray) -> _MeritPoint | None:
         """Return a point along a direction in the scaled variables that meets the weak Wolfe conditions, or None.
 
-        The function is the merit: the objective plus its penalties. `search_wolfe` chooses the step lengths, and calls
+        The function is the merit: the objective plus its penalties. `wolfe_line_search` chooses the step lengths, and calls
         `differentiate` only on a trial whose value it accepts.
         """
         slope = float(current.gradient @ direction)
@@ -208,14 +210,14 @@ class _Search:
             merit = self.merit(x)
             return (x, merit, float(length)), merit, float(length) * slope
 
-        def differentiate(trial: tuple[np.ndarray, float, float]) -> tuple[_Point, float]:
+        def differentiate(trial: tuple[np.ndarray, float, float]) -> tuple[_MeritPoint, float]:
             """Return the trial point with its gradient, and the derivative there along the whole step."""
             x, merit, length = trial
-            point = self._differentiate(x, merit)
+            point = self._with_merit_gradient(x, merit)
             return point, length * float(point.gradient @ direction)
 
-        point, has_succeeded = search_wolfe(
-            None, current.merit, evaluate, differentiate, trials=_MAX_TRIALS, curvature=_WOLFE_CURVATURE
+        point, has_succeeded = wolfe_line_search(
+            None, current.merit, evaluate, differentiate, max_trials=_MAX_LINE_SEARCH_TRIALS, curvature=_WOLFE_CURVATURE
         )
         return point if has_succeeded else None
 
@@ -223,13 +225,13 @@ class _Search:
 def nonsmooth_search(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     """Run BFGS on an exact penalty function from `x`, with restarts until it is feasible and stops improving.
 
-    The `monitor` records the best point after each iteration and may end the run, in which case `search.report` returns
+    The `monitor` records the best point after each iteration and may end the run, in which case `search.report_best_point` returns
     True. After a round that ends infeasible, the penalties are raised.
     """
     monitor.may_stall = False  # the best value stagnates while the inverse Hessian learns the kinks
-    search = _Search(problem, x, monitor)
+    search = _PenaltyBFGS(problem, x, monitor)
     gradient_norm = search.objective_change  # only an estimate, for the first report
-    if search.report(gradient_norm):
+    if search.report_best_point(gradient_norm):
         return
 
     for seed in range(_MAX_ROUNDS):
@@ -238,10 +240,10 @@ def nonsmooth_search(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
         if monitor.has_ended:
             return
 
-        is_infeasible = problem.constraints is not None and problem.infeasibility(search.best) > _MAX_VIOLATION
+        is_infeasible = problem.constraints is not None and problem.infeasibility(search.best_point) > _MAX_VIOLATION
         if is_infeasible:
             search.penalties = _PENALTY_GROWTH * search.penalties
-            search.best_merit = search.merit(search.best)
-        elif previous_merit - search.best_merit <= _MIN_DECREASE * abs(previous_merit):
+            search.best_merit = search.merit(search.best_point)
+        elif previous_merit - search.best_merit <= _MIN_ROUND_DECREASE * abs(previous_merit):
             break
-    search.report(gradient_norm, done=True)
+    search.report_best_point(gradient_norm, done=True)

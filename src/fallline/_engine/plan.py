@@ -13,16 +13,28 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..core.errors import guard
+from ..core.errors import call_or_raise_input_error
 from ..core.objectives.oracles import Oracles
 from .problem.compiled import Compiled
-from .problem.functions import MAX_DENSE
+from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 
-__all__ = ["MAX_SMALL", "MAX_SPECTRUM", "PLANS", "Algorithm", "LinearAlgebra", "Plan", "Source", "Traits", "plan_for"]
+__all__ = [
+    "MAX_DENSE_SPECTRUM_SIZE",
+    "MAX_SMALL_PROBLEM_SIZE",
+    "PLANS",
+    "Algorithm",
+    "CurvatureSource",
+    "LinearAlgebra",
+    "Plan",
+    "ProblemTraits",
+    "choose_plan",
+]
 
-MAX_SMALL = 500  # variables and constraints up to which dense compiled derivatives of the constraints take seconds
-MAX_SPECTRUM = 2000  # variables up to which all eigenvalues take seconds
+MAX_SMALL_PROBLEM_SIZE = (
+    500  # variables and constraints up to which dense compiled derivatives of the constraints take seconds
+)
+MAX_DENSE_SPECTRUM_SIZE = 2000  # variables up to which all eigenvalues take seconds
 
 
 class Algorithm(enum.StrEnum):
@@ -42,14 +54,14 @@ class LinearAlgebra(enum.StrEnum):
     PRODUCTS = "conjugate gradients"
 
 
-class Source(enum.StrEnum):
-    """Where a certificate's curvature comes from. The spectrum is dense up to `MAX_SPECTRUM`, else from Lanczos."""
+class CurvatureSource(enum.StrEnum):
+    """Where a certificate's curvature comes from. The spectrum is dense up to `MAX_DENSE_SPECTRUM_SIZE`, else from Lanczos."""
 
     FACTORIZATION = "factorization"
     SPECTRUM = "spectrum"
 
 
-class Traits:
+class ProblemTraits:
     """The properties of a problem at a point by which its plan is chosen. Costly ones are computed on demand."""
 
     def __init__(self, problem: HostProblem, x: np.ndarray):
@@ -57,19 +69,21 @@ class Traits:
         self._x = x
         self.n = len(x)
         self.is_constrained = problem.constraints is not None
-        self.is_small = self.n + (len(problem.constraints.least) if problem.constraints else 0) <= MAX_SMALL
+        self.is_small = (
+            self.n + (len(problem.constraints.least) if problem.constraints else 0) <= MAX_SMALL_PROBLEM_SIZE
+        )
         self.is_float32 = problem.dtype != np.float64
         self.has_kinks = not all(function.is_smooth for function in problem.functions)
 
     @functools.cached_property
-    def has_matrices(self) -> bool:
+    def can_factorize(self) -> bool:
         """Whether the derivatives are few or sparse enough to be factorized."""
         return self._problem.objective.function.has_matrices(self._x)
 
     @functools.cached_property
-    def is_jax(self) -> bool:
+    def has_jax_hessians(self) -> bool:
         """Whether JAX has exact second derivatives of all functions, as far as is known."""
-        compiled = [part for part in self._problem.parts if isinstance(part, Compiled)]
+        compiled = [part for part in self._problem.unstacked_functions if isinstance(part, Compiled)]
         is_exact = isinstance(self._problem.objective.function, Compiled) and all(f.has_all_modes for f in compiled)
         return is_exact and self._problem.traced() is not None
 
@@ -77,15 +91,17 @@ class Traits:
     def has_symmetry(self) -> bool:
         """Whether the objective declares one, and its problem can be compiled."""
         prepared = self._problem.traced()
-        if prepared is None or not (self.is_jax or isinstance(prepared.declared, Oracles)):
+        if prepared is None or not (self.has_jax_hessians or isinstance(prepared.declared, Oracles)):
             return False
         point = prepared.rebuild(self._problem.tree(self._x))
-        return guard("symmetry", "a function", lambda: prepared.declared.symmetry(point)) is not None
+        return (
+            call_or_raise_input_error("symmetry", "a function", lambda: prepared.declared.symmetry(point)) is not None
+        )
 
     @functools.cached_property
-    def has_products(self) -> bool:
+    def has_hessian_products(self) -> bool:
         """Whether compiled code can have products with the Hessian, from JAX or from a gradient of the user's."""
-        if self.is_jax:
+        if self.has_jax_hessians:
             return True
         prepared = self._problem.traced()
         if prepared is None:
@@ -97,54 +113,63 @@ class Plan(NamedTuple):
     """A row of the table. A second algorithm runs if the first fails, and a second source if the first is unsure."""
 
     problem: str
-    applies: Callable[[Traits], bool]
+    applies: Callable[[ProblemTraits], bool]
     algorithms: tuple[Algorithm, ...]
     linear_algebra: LinearAlgebra
-    sources: tuple[Source, ...]
+    curvature_sources: tuple[CurvatureSource, ...]
 
 
 _TRUST_REGION, _BARRIER, _INTERIOR_POINT, _ = Algorithm
 _DENSE, _FACTORIZED, _PRODUCTS = LinearAlgebra
-_FACTORIZATION, _SPECTRUM = Source
+_FACTORIZATION, _SPECTRUM = CurvatureSource
 
 # The first row that applies counts.
 PLANS = (
     Plan(
-        f"constraints; JAX; up to {MAX_SMALL} variables and constraints; float32",
-        lambda p: p.is_constrained and p.is_small and p.is_float32 and p.is_jax,
+        f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32",
+        lambda p: p.is_constrained and p.is_small and p.is_float32 and p.has_jax_hessians,
         (_INTERIOR_POINT,),
         _DENSE,
         (_SPECTRUM,),
     ),
     Plan(
-        f"constraints; JAX; up to {MAX_SMALL} variables and constraints",
-        lambda p: p.is_constrained and p.is_small and p.is_jax,
+        f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints",
+        lambda p: p.is_constrained and p.is_small and p.has_jax_hessians,
         (_BARRIER, _INTERIOR_POINT),
         _FACTORIZED,
         (_FACTORIZATION, _SPECTRUM),
     ),
     Plan("other constraints", lambda p: p.is_constrained, (_BARRIER,), _FACTORIZED, (_FACTORIZATION,)),
     Plan(
-        f"JAX; up to {MAX_DENSE} variables; kinks or float32",
-        lambda p: p.n <= MAX_DENSE and (p.has_kinks or p.is_float32) and p.is_jax,
+        f"JAX; up to {MAX_DENSE_VARIABLES} variables; kinks or float32",
+        lambda p: p.n <= MAX_DENSE_VARIABLES and (p.has_kinks or p.is_float32) and p.has_jax_hessians,
         (_TRUST_REGION,),
         _DENSE,
         (_SPECTRUM,),
     ),
     Plan(
-        f"a sparse or small Hessian; a symmetry, or JAX with kinks, or JAX with up to {MAX_SPECTRUM:,} variables",
-        lambda p: p.has_matrices and ((p.is_jax and (p.n <= MAX_SPECTRUM or p.has_kinks)) or p.has_symmetry),
+        f"a sparse or small Hessian; a symmetry, or JAX with kinks, or JAX with up to {MAX_DENSE_SPECTRUM_SIZE:,} variables",
+        lambda p: (
+            p.has_matrices
+            and ((p.has_jax_hessians and (p.n <= MAX_DENSE_SPECTRUM_SIZE or p.has_kinks)) or p.has_symmetry)
+        ),
         (_TRUST_REGION,),
         _FACTORIZED,
         (_FACTORIZATION, _SPECTRUM),
     ),
     Plan("a sparse or small Hessian", lambda p: p.has_matrices, (_TRUST_REGION,), _FACTORIZED, (_FACTORIZATION,)),
-    Plan("a large dense Hessian; exact gradient", lambda p: p.has_products, (_TRUST_REGION,), _PRODUCTS, (_SPECTRUM,)),
+    Plan(
+        "a large dense Hessian; exact gradient",
+        lambda p: p.has_hessian_products,
+        (_TRUST_REGION,),
+        _PRODUCTS,
+        (_SPECTRUM,),
+    ),
     Plan("a large dense Hessian; no exact gradient", lambda p: True, (_TRUST_REGION,), _PRODUCTS, ()),
 )
 
 
-def plan_for(problem: HostProblem, x: np.ndarray) -> Plan:
+def choose_plan(problem: HostProblem, x: np.ndarray) -> Plan:
     """The row of the table for a problem at a point."""
-    traits = Traits(problem, x)
+    traits = ProblemTraits(problem, x)
     return next(plan for plan in PLANS if plan.applies(traits))

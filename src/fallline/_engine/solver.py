@@ -12,49 +12,49 @@ import jax
 import numpy as np
 
 from ..core.arrays import trees
-from ..core.arrays.memory import check_allocation
-from ..core.checkpoints._identity import other_run_error
+from ..core.arrays.memory import check_fits_in_memory
+from ..core.checkpoints._identity import checkpoint_mismatch_error
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
-from ..core.results.status import OWN_TEST, Ending
-from .certificate.examine import examine
-from .certificate.limits import Limits
+from ..core.results.status import SOLVER_TEST_INDEX, Ending
+from .certificate.examine import certify_point
+from .certificate.limits import CertificateLimits
 from .certificate.plateau import check_plateau
 from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.barrier import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host
-from .journal import Journal, is_from_host
+from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
-from .loop import Method, Run, RunOptions, StepCallback, run_on_host
+from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host
 from .nonsmooth_search import nonsmooth_search
-from .plan import MAX_SMALL, Algorithm, plan_for
-from .problem.active_set import ActiveSet, sizes_of
+from .plan import MAX_SMALL_PROBLEM_SIZE, Algorithm, choose_plan
+from .problem.active_set import ActiveSetModel, variable_sizes_of
 from .problem.differences import Numerical
-from .problem.functions import MAX_DENSE
+from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .trust_region.host import trust_region_on_host
 
-__all__ = ["DEFAULT_STEPS", "LOWER", "SEARCH_STEPS", "STEPS", "DefaultSolver", "Solved"]
+__all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
-STEPS = 1000  # the step limit of any other solver
-SEARCH_STEPS = 300  # of each run that only looks for a lower point
-LOWER = 1e-6  # relative difference by which a value counts as lower: the tolerance of a certificate
-_SAME_VALUE = 0.01  # of a certificate's tolerance: 1e-8, or ten units of rounding in float32
+GIVEN_SOLVER_STEPS = 1000  # the step limit of any other solver
+SHORT_RUN_STEPS = 300  # of each run that only looks for a lower point
+MIN_RELATIVE_DECREASE = 1e-6  # relative difference by which a value counts as lower: the tolerance of a certificate
+_SAME_VALUE_FRACTION = 0.01  # of a certificate's tolerance: 1e-8, or ten units of rounding in float32
 _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a minimum, or noise
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
-_SIDESTEP = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
-_PERTURBATIONS = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
+_ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
+_RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
 _MAX_PRODUCT_ERROR = 1e-2  # relative to the largest curvature; larger errors of differences can hide a saddle
 _SEARCH_STEPS_PER_VARIABLE = 200  # of BFGS across kinks, whose linear rate falls with the number of variables
 _FIRST_METHOD_STEPS = 500  # after which the plan's second algorithm takes over; the first needs a few dozen or fails
 _KKT_BYTES_PER_ENTRY = 48.0  # six copies of the dense matrix in float64, while it is factorized
-_SIDESTEP_FRACTIONS = 10.0 ** -np.arange(0, 12, 2)  # tried in turn, down to about the rounding of the step
-_FINAL_ENDINGS = (Ending.CONVERGED, Ending.INTERRUPTED, Ending.BUDGET)  # after which no other algorithm is tried
+_ESCAPE_NOISE_FRACTIONS = 10.0 ** -np.arange(0, 12, 2)  # tried in turn, down to about the rounding of the step
+_FINAL_TERMINATIONS = (Ending.CONVERGED, Ending.INTERRUPTED, Ending.BUDGET)  # after which no other algorithm is tried
 
-_METHODS: dict[Algorithm, tuple[str, Method]] = {
+_METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.TRUST_REGION: ("TrustRegion", functools.partial(solve_with_kinks, trust_region_on_host)),
     Algorithm.BARRIER: ("InteriorPoint", functools.partial(solve_with_kinks, barrier_on_host)),
     Algorithm.INTERIOR_POINT: ("InteriorPoint", interior_point_on_host),
@@ -67,24 +67,24 @@ class Solved(NamedTuple):
 
     run: Run
     certificate: Certificate | None = None
-    model: ActiveSet | None = None
+    model: ActiveSetModel | None = None
 
     @property
-    def ending(self) -> Ending:
+    def termination(self) -> Ending:
         """Status of the run."""
         return self.run.status.ending
 
     @property
     def is_flat_minimum(self) -> bool:
         """Whether the run has converged at a point with flat directions, as a continuous symmetry has them."""
-        return self.ending is Ending.CONVERGED and self.certificate is not None and not self.certificate.is_minimum
+        return self.termination is Ending.CONVERGED and self.certificate is not None and not self.certificate.is_minimum
 
-    def covers(self, value: float) -> bool:
+    def is_flat_minimum_with_value(self, value: float) -> bool:
         """Whether this is a minimum with flat directions and with this value.
 
         The images of such a minimum under a symmetry are different points, so only the value identifies them.
         """
-        tolerance = _SAME_VALUE * (self.certificate.tolerance if self.certificate else 0)
+        tolerance = _SAME_VALUE_FRACTION * (self.certificate.tolerance if self.certificate else 0)
         return self.is_flat_minimum and abs(value - self.run.value) <= tolerance * max(abs(value), tolerance)
 
 
@@ -95,7 +95,7 @@ class DefaultSolver:
     problem: HostProblem
     steps: int = DEFAULT_STEPS
     options: RunOptions = RunOptions(progress=False)
-    each_step: StepCallback | None = None
+    step_callback: StepCallback | None = None
     journal: Journal | None = None
 
     def solve(self, start: np.ndarray, checkpoint: Checkpoint | str | Path | None = None) -> Solved:
@@ -103,54 +103,56 @@ class DefaultSolver:
         check_count("steps", self.steps, 0)
         if checkpoint is not None:
             return self._solve_with_checkpoints(start, Checkpoint.of(checkpoint))
-        return self.finish(self.run(start, self._first_limit(start)))
+        return self.finish_and_certify(self.run_algorithm(start, self._first_algorithm_step_limit(start)))
 
-    def _first_limit(self, start: np.ndarray) -> int:
+    def _first_algorithm_step_limit(self, start: np.ndarray) -> int:
         """Return the step limit of the plan's first algorithm, which leaves room for a second one."""
-        has_second = len(plan_for(self.problem, start).algorithms) > 1
+        has_second = len(choose_plan(self.problem, start).algorithms) > 1
         return min(self.steps, _FIRST_METHOD_STEPS) if has_second else self.steps
 
-    def finish(self, run: Run) -> Solved:
+    def finish_and_certify(self, run: Run) -> Solved:
         """Complete a run: continue it if it was cut short, certify its end, and leave saddles. Return the result.
 
         If that neither converges nor is stopped by the user, the plan's second algorithm is tried with the remaining
-        steps. The first algorithm has a lower step limit for that reason. `self.run(start, steps, before)` continues
+        steps. The first algorithm has a lower step limit for that reason. `self.run_algorithm(start, steps, before)` continues
         the history of the run `before`.
         """
-        first_limit = self._first_limit(run.x)
+        first_limit = self._first_algorithm_step_limit(run.x)
         if run.status.ending is Ending.STEP_LIMIT and run.steps < first_limit:
-            run = self.run(run.x, first_limit - run.steps, run)
+            run = self.run_algorithm(run.x, first_limit - run.steps, run)
         solved = self._certify_and_escape(run)
 
-        algorithms = plan_for(self.problem, run.x).algorithms
+        algorithms = choose_plan(self.problem, run.x).algorithms
         remaining_steps = self.steps - solved.run.steps
-        has_met_stopping_rule = int(solved.run.status.test) != OWN_TEST  # one of the user's, not the method's own test
-        if solved.ending in _FINAL_ENDINGS or remaining_steps <= 0 or has_met_stopping_rule:
+        has_met_stopping_rule = (
+            int(solved.run.status.test) != SOLVER_TEST_INDEX
+        )  # one of the user's, not the method's own test
+        if solved.termination in _FINAL_TERMINATIONS or remaining_steps <= 0 or has_met_stopping_rule:
             return solved
 
         if len(algorithms) > 1 and run.start is not None:
             # A trust region may succeed from the initial point where a line search has failed.
-            second_run = self.run(run.start, remaining_steps, solved.run, algorithm=algorithms[1])
+            second_run = self.run_algorithm(run.start, remaining_steps, solved.run, algorithm=algorithms[1])
             second = self._certify_and_escape(second_run)
-            return second if second.ending in _FINAL_ENDINGS else solved
+            return second if second.termination in _FINAL_TERMINATIONS else solved
 
-        if solved.ending is Ending.STEP_LIMIT:
+        if solved.termination is Ending.STEP_LIMIT:
             # The first run has shown that JAX lacks a derivative for the second algorithm, so the first goes on.
-            return self._certify_and_escape(self.run(solved.run.x, remaining_steps, solved.run))
+            return self._certify_and_escape(self.run_algorithm(solved.run.x, remaining_steps, solved.run))
         return solved
 
-    def run(
+    def run_algorithm(
         self,
         start: np.ndarray,
         steps: int,
-        before: Run | None = None,
+        previous_run: Run | None = None,
         *,
         algorithm: Algorithm | None = None,
         is_tentative: bool = False,
     ) -> Run:
         """Run one algorithm from `start` for at most `steps` iterations, without a certificate.
 
-        The result continues the history and the step count of the run `before`. By default the problem's plan chooses
+        The result continues the history and the step count of the run `previous_run`. By default the problem's plan chooses
         the algorithm. A tentative run may be discarded, so the callback `each_step` and the checkpoints do not show it.
         """
         problem = self.problem
@@ -161,17 +163,21 @@ class DefaultSolver:
             num_constraints = len(problem.constraints.least)
             description = f"{len(start)} variables with dense derivatives and {num_constraints} constraints"
             num_bytes = _KKT_BYTES_PER_ENTRY * (len(start) + num_constraints) ** 2
-            check_allocation("x0", description, num_bytes, "fewer variables, or sparse derivatives")
+            check_fits_in_memory("x0", description, num_bytes, "fewer variables, or sparse derivatives")
 
-        name, method = _METHODS[algorithm or plan_for(problem, start).algorithms[0]]
+        name, method = _METHODS[algorithm or choose_plan(problem, start).algorithms[0]]
 
         # The keeper is the run's entry in the journal of checkpoints.
-        keeper = None if self.journal is None else self.journal.next_run(start, before, is_tentative=is_tentative)
-        each_step = None if is_tentative else self.each_step
+        keeper = (
+            None
+            if self.journal is None
+            else self.journal.open_next_entry(start, previous_run, is_tentative=is_tentative)
+        )
+        each_step = None if is_tentative else self.step_callback
         run = run_on_host(name, method, problem, start, steps, self.options, each_step, keeper)
-        return run.after(before)
+        return run.appended_to(previous_run)
 
-    def compiled(self, steps: int) -> CompiledSolver | None:
+    def to_compiled_solver(self, steps: int) -> CompiledSolver | None:
         """The compiled form of this solver; None unless JAX can trace the problem."""
         prepared = self.problem.traced()
         return prepared and CompiledSolver(prepared, *self.problem.traced_bounds, steps, self.options)
@@ -181,7 +187,7 @@ class DefaultSolver:
     def _solve_with_checkpoints(self, start: np.ndarray, checkpoint: Checkpoint) -> Solved:
         """Solve the problem with a journal of checkpoints, and continue a stored run if there is one."""
         saved = checkpoint.load()
-        if saved is not None and not is_from_host(saved):
+        if saved is not None and not is_host_journal(saved):
             return self._certify_and_escape(self._resume_compiled(start, checkpoint, saved))
         journal = Journal(checkpoint, self.problem, start, self.options, saved)
         solved = dataclasses.replace(self, steps=max(self.steps, journal.steps), journal=journal).solve(start)
@@ -194,9 +200,9 @@ class DefaultSolver:
         Return it as a run on the host, with a flat NumPy point. Raise an `InputError` if JAX cannot trace the problem,
         since the checkpoint then belongs to another one.
         """
-        solver = self.compiled(self.steps)
+        solver = self.to_compiled_solver(self.steps)
         if solver is None:
-            raise other_run_error(checkpoint.folder, "problem")
+            raise checkpoint_mismatch_error(checkpoint.folder, "problem")
         solution = solver.resume(self.problem.tree(start), checkpoint, saved)
         self.problem.objective.calls.update(solution.calls.as_dict())
 
@@ -213,8 +219,8 @@ class DefaultSolver:
 
     def certify(self, run: Run) -> Solved:
         """Certify the last point of a run. Around a flat point, also look for the edge of a plateau."""
-        limits = Limits(key=0, progress=self.options.progress)
-        certificate, model = examine(self.problem, run.x, run.multipliers, limits, time.perf_counter())
+        limits = CertificateLimits(key=0, progress=self.options.progress)
+        certificate, model = certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter())
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY or certificate.obstacle == "plateau"
         if is_flat and certificate.step is None:
             with np.errstate(all="ignore"):
@@ -241,7 +247,7 @@ class DefaultSolver:
                 break
 
             # The algorithm has ended by its own test, and not by a limit or a stopping rule of the user's.
-            has_converged = run.status.ending is Ending.CONVERGED and int(run.status.test) == OWN_TEST
+            has_converged = run.status.ending is Ending.CONVERGED and int(run.status.test) == SOLVER_TEST_INDEX
             has_descent_step = certificate.step is not None
 
             # The certificate's step comes first, until repeated stops suggest that the run is jammed on kinks.
@@ -253,23 +259,24 @@ class DefaultSolver:
                 has_searched_kinks = True
                 lower_run = self._search_across_kinks(run)
             if lower_run is None and has_descent_step:
-                lower_run = self.run(self._escape_point(run, certificate), remaining_steps, run)
+                lower_run = self.run_algorithm(self._choose_escape_point(run, certificate), remaining_steps, run)
             if lower_run is None and has_converged:
                 lower_run = self._restart_nearby(run, certificate.verdict)
             if lower_run is None:
                 break
             run = lower_run
-        return _update_status(solved, self.problem)
+        return _match_status_to_certificate(solved, self.problem)
 
     def _may_be_on_kink(self, certificate: Certificate) -> bool:
         """Whether a small problem may have stopped on a kink that the method of multipliers does not know."""
         problem = self.problem
         is_unresolved = certificate.verdict in (Verdict.INCONCLUSIVE, Verdict.NOT_STATIONARY)
         may_have_kinks = any(
-            isinstance(part, Numerical) or part.is_approximate or not part.is_smooth for part in problem.parts
+            isinstance(part, Numerical) or part.is_approximate or not part.is_smooth
+            for part in problem.unstacked_functions
         )
         must_stay_feasible = problem.constraints is not None and problem.constraints.kept.any()
-        return is_unresolved and may_have_kinks and not must_stay_feasible and len(problem.lower) <= MAX_DENSE
+        return is_unresolved and may_have_kinks and not must_stay_feasible and len(problem.lower) <= MAX_DENSE_VARIABLES
 
     def _search_across_kinks(self, run: Run) -> Run | None:
         """Continue a run by BFGS for nonsmooth functions, and return the continued run. Return None if it is no better.
@@ -279,7 +286,7 @@ class DefaultSolver:
         """
         problem = self.problem
         limit = min(self.steps - run.steps, _SEARCH_STEPS_PER_VARIABLE * (len(run.x) + 5))
-        search = self.run(run.x, limit, run, algorithm=Algorithm.NONSMOOTH_SEARCH)
+        search = self.run_algorithm(run.x, limit, run, algorithm=Algorithm.NONSMOOTH_SEARCH)
         if search.status.ending is Ending.STEP_LIMIT and search.steps < self.steps:
             # The search's own limit is its normal end; the user's limit was not reached.
             search = search._replace(status=dataclasses.replace(search.status, code=np.int32(Ending.CONVERGED)))
@@ -292,7 +299,7 @@ class DefaultSolver:
         was_stopped = search.status.ending is not Ending.CONVERGED
         return search if is_lower or has_become_feasible or was_stopped else None
 
-    def _escape_point(self, run: Run, certificate: Certificate) -> np.ndarray:
+    def _choose_escape_point(self, run: Run, certificate: Certificate) -> np.ndarray:
         """Return the lower point that a certificate has found near a run's end, moved a little at random.
 
         The certificate has a unit `direction`, a `step` along it, and the `decrease` there. The random move opens the
@@ -302,10 +309,10 @@ class DefaultSolver:
         step = certificate.step or 0.0
         decrease = certificate.decrease or 0.0
         x = run.x + step * np.asarray(trees.flatten(certificate.direction), np.float64)
-        sidestep = _SIDESTEP * abs(step) * sizes_of(x) * _random_direction(x.size)
+        sidestep = _ESCAPE_NOISE * abs(step) * variable_sizes_of(x) * _random_direction(x.size)
 
         with np.errstate(all="ignore"):
-            for fraction in _SIDESTEP_FRACTIONS:
+            for fraction in _ESCAPE_NOISE_FRACTIONS:
                 candidate = problem.inside(x + fraction * sidestep)
                 if problem.objective.value(candidate) < run.value - decrease / 2:
                     return candidate
@@ -319,25 +326,25 @@ class DefaultSolver:
         """
         constraints = self.problem.constraints
         num_constraints = 0 if constraints is None else len(constraints.least)
-        if verdict is Verdict.SECOND_ORDER_STATIONARY and len(run.x) + num_constraints <= MAX_SMALL:
-            distances = _PERTURBATIONS  # beside a flat point the way down may be curved
+        if verdict is Verdict.SECOND_ORDER_STATIONARY and len(run.x) + num_constraints <= MAX_SMALL_PROBLEM_SIZE:
+            distances = _RESTART_DISTANCES  # beside a flat point the way down may be curved
         elif verdict is Verdict.NOT_STATIONARY and constraints is None:
             distances = (0.0,)  # the same point, with a new radius and scale
         else:
             return None
 
         # This random direction moves each variable by about its size.
-        direction = np.sqrt(run.x.size) * sizes_of(run.x) * _random_direction(run.x.size)
+        direction = np.sqrt(run.x.size) * variable_sizes_of(run.x) * _random_direction(run.x.size)
         max_infeasibility = max(1e-9, float(run.measures.get("infeasibility", 0)))
-        limit = min(self.steps - run.steps, SEARCH_STEPS)
+        limit = min(self.steps - run.steps, SHORT_RUN_STEPS)
         for distance in distances:
-            restart = self.run(run.x + distance * direction, limit, run, is_tentative=True)
-            is_lower = restart.value < run.value - LOWER * abs(run.value)
+            restart = self.run_algorithm(run.x + distance * direction, limit, run, is_tentative=True)
+            is_lower = restart.value < run.value - MIN_RELATIVE_DECREASE * abs(run.value)
             is_feasible = restart.measures.get("infeasibility", 0) <= max_infeasibility
             if not (is_lower and is_feasible):
                 continue
             if restart.status.ending is Ending.STEP_LIMIT and restart.steps < self.steps:
-                return self.run(restart.x, self.steps - restart.steps, restart)
+                return self.run_algorithm(restart.x, self.steps - restart.steps, restart)
             return restart
         return None
 
@@ -354,7 +361,7 @@ def _began_feasible(run: Run, problem: HostProblem) -> bool:
     return run.start is not None and not problem.constraints.excess(run.start).any()
 
 
-def _update_status(solved: Solved, problem: HostProblem) -> Solved:
+def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved:
     """Return the result with a status that agrees with its certificate.
 
     The run has converged if the certificate proves a minimum, or if it ended by itself at a flat point without a way

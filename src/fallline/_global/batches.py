@@ -11,18 +11,20 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..core.errors import FalllineError, InputError, check_flag, in_one_line
+from ..core.errors import FalllineError, InputError, check_flag, summarize_error
 from .unit_cube import Point, Points, Values
 
-__all__ = ["Batches", "Workers", "called_with", "compiled_in_blocks", "parallel_map"]
+__all__ = ["BatchedFunction", "Workers", "call_with_args", "compile_in_blocks", "make_parallel_map"]
 
 Workers: TypeAlias = int | Callable[..., Iterable[object]]
 """A number of processes, −1 for one on each core, or a function like `map`."""
 
-_BLOCK = 16  # points in a call of compiled code; most batches of a search are smaller, and one size compiles once
+_POINTS_PER_BLOCK = (
+    16  # points in a call of compiled code; most batches of a search are smaller, and one size compiles once
+)
 
 
-def compiled_in_blocks(function: Callable[[Array], Array]) -> Callable[[Points], np.ndarray]:
+def compile_in_blocks(function: Callable[[Array], Array]) -> Callable[[Points], np.ndarray]:
     """Turn a JAX function of one point into a NumPy function of any number of points, given as rows.
 
     The points are evaluated in blocks of one fixed size, so that the function is compiled only once.
@@ -38,41 +40,44 @@ def compiled_in_blocks(function: Callable[[Array], Array]) -> Callable[[Points],
 
     def evaluate_rows(points: Points) -> np.ndarray:
         # Fill the last block with copies of the last point.
-        padded_length = math.ceil(len(points) / _BLOCK) * _BLOCK
+        padded_length = math.ceil(len(points) / _POINTS_PER_BLOCK) * _POINTS_PER_BLOCK
         padded = points[np.minimum(np.arange(padded_length), len(points) - 1)]
-        blocks = [evaluate_block(padded[start : start + _BLOCK]) for start in range(0, padded_length, _BLOCK)]
+        blocks = [
+            evaluate_block(padded[start : start + _POINTS_PER_BLOCK])
+            for start in range(0, padded_length, _POINTS_PER_BLOCK)
+        ]
         return np.concatenate(blocks, dtype=np.float64)[: len(points)]
 
     return evaluate_rows
 
 
-def called_with(function: Callable[..., object], args: tuple, x: PyTree) -> object:
+def call_with_args(function: Callable[..., object], args: tuple, x: PyTree) -> object:
     """Return `function(x, *args)`. Unlike a closure, a partial of this can be sent to any process pool."""
     return function(x, *args)
 
 
 def _name_function(function: Callable[..., object]) -> str:
-    """Return the name of a user's function for error messages, looking through a partial of `called_with`."""
-    if isinstance(function, functools.partial) and function.func is called_with:
+    """Return the name of a user's function for error messages, looking through a partial of `call_with_args`."""
+    if isinstance(function, functools.partial) and function.func is call_with_args:
         function = function.args[0]
     return getattr(function, "__name__", type(function).__name__)
 
 
-class Batches:
-    """Evaluates a function at rows of flat points. `calls` counts the points, and `undefined` those with NaN.
+class BatchedFunction:
+    """Evaluates a function at rows of flat points. `calls` counts the points, and `num_undefined` those with NaN.
 
     **Arguments:** `argument` — the name of the function's parameter in error messages; `point` — converts a flat point
-    to what the function takes; `vectorized` — whether it takes arrays with a last axis of points, as in SciPy; `stop` —
+    to what the function takes; `vectorized` — whether it takes arrays with a last axis of points, as in SciPy; `should_stop` —
     once true, a function that is called point by point is not called again, and its remaining values are infinite.
 
-    `answers_in_jax` says whether the last result was an array of JAX. The caller may then set `compiled`.
+    `has_returned_jax_array` says whether the last result was an array of JAX. The caller may then set `compiled_evaluation`.
     """
 
     def __init__(
         self,
         function: Callable[[PyTree], object],
-        argument: str,
-        point: Callable[[Point], PyTree] = np.array,
+        argument_name: str,
+        unflatten: Callable[[Point], PyTree] = np.array,
         *,
         workers: Workers = 1,
         vectorized: bool = False,
@@ -80,31 +85,33 @@ class Batches:
     ):
         """Store how to evaluate `function` at many points, and check that the options fit together.
 
-        `point` converts a flat point to what the function takes, and `argument` is the function's name among the
+        `unflatten` converts a flat point to what the function takes, and `argument_name` is the function's name among the
         caller's parameters, for error messages. `workers` evaluate points in parallel, while a `vectorized` function
         takes all in one call. Once `stop()` is true, calls point by point are skipped.
         """
         check_flag("vectorized", vectorized)
-        self._map = parallel_map(workers)
+        self._map = make_parallel_map(workers)
         if vectorized and self._map is not None:
-            raise InputError("workers", repr(workers), "1 with vectorized=True, where one call takes all points")
+            raise InputError(
+                "workers", got=repr(workers), expected="1 with vectorized=True, where one call takes all points"
+            )
 
         self._function = function
         self._function_name = _name_function(function)
-        self._argument = argument
-        self._unflatten = point
+        self._argument_name = argument_name
+        self._unflatten = unflatten
         self._is_vectorized = vectorized
 
-        self.stop = stop
-        self.answers_in_jax = False  # whether the last result was a JAX array
-        self.compiled: Callable[[Points], np.ndarray] | None = None  # the caller may set a faster evaluation
+        self.should_stop = stop
+        self.has_returned_jax_array = False  # whether the last result was a JAX array
+        self.compiled_evaluation: Callable[[Points], np.ndarray] | None = None  # the caller may set a faster evaluation
         self.calls = 0  # points that were evaluated
-        self.undefined = 0  # those with the value NaN
+        self.num_undefined = 0  # those with the value NaN
 
     def __call__(self, points: Points) -> Values:
         """Return the function's value at each row of `points`, and count the calls and the NaN values.
 
-        Once `self.stop()` is true, the remaining points may be skipped, and get infinity. An exception of the user's
+        Once `self.should_stop()` is true, the remaining points may be skipped, and get infinity. An exception of the user's
         function is raised as an `InputError`.
         """
         try:
@@ -112,18 +119,20 @@ class Batches:
         except FalllineError:
             raise
         except Exception as error:
-            got = f"{self._function_name}, which fails with {in_one_line(error)}"
-            raise InputError(self._argument, got, "a function that returns NaN where it is not defined") from error
+            got = f"{self._function_name}, which fails with {summarize_error(error)}"
+            raise InputError(
+                self._argument_name, got, expected="a function that returns NaN where it is not defined"
+            ) from error
 
         self.calls += len(values)
-        self.undefined += int(np.isnan(values).sum())
+        self.num_undefined += int(np.isnan(values).sum())
         skipped = np.full(len(points) - len(values), np.inf)
         return np.concatenate([values, skipped])
 
     def _evaluate(self, points: Points) -> Values:
-        """Call the function in the fastest way that it allows. After `stop`, there are fewer values than points."""
-        if self.compiled is not None:
-            return self.compiled(points)
+        """Call the function in the fastest way that it allows. After `should_stop`, there are fewer values than points."""
+        if self.compiled_evaluation is not None:
+            return self.compiled_evaluation(points)
         if self._is_vectorized:
             stacked = jax.tree.map(lambda *leaves: np.stack(leaves, axis=-1), *map(self._unflatten, points))
             return self._as_real_values(self._function(stacked), len(points))
@@ -131,29 +140,31 @@ class Batches:
         if self._map is not None and len(points) > 1:
             results = self._map(self._function, [self._unflatten(point) for point in points])
         else:
-            results = (self._function(self._unflatten(point)) for point in points if not self.stop())
+            results = (self._function(self._unflatten(point)) for point in points if not self.should_stop())
         return np.array([self._as_real_values(result, 1)[0] for result in results])
 
     def _as_real_values(self, result: object, count: int) -> Values:
         """Convert a result of the function to `count` numbers in float64, or raise `InputError`."""
-        self.answers_in_jax = isinstance(result, jax.Array)
+        self.has_returned_jax_array = isinstance(result, jax.Array)
         values = np.asarray(result)
-        is_jax_float = self.answers_in_jax and values.dtype.kind == "V"  # NumPy does not know bfloat16
+        is_jax_float = self.has_returned_jax_array and values.dtype.kind == "V"  # NumPy does not know bfloat16
         is_real = values.dtype.kind in "biuf" or is_jax_float
         if not is_real or values.size != count:
             got = f"{self._function_name} returning {values.dtype}{list(values.shape)}"
             expected = f"a real number for each of the {count} columns" if self._is_vectorized else "one real number"
-            raise InputError(self._argument, got, expected)
+            raise InputError(self._argument_name, got, expected)
         return values.astype(np.float64).ravel()
 
 
-def parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
+def make_parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
     """Return a function like `map` that runs on these workers, or None if this process works alone."""
     if callable(workers):
         return workers
     is_integer = isinstance(workers, int | np.integer) and not isinstance(workers, bool)
     if not is_integer or not (workers >= 1 or workers == -1):
-        raise InputError("workers", repr(workers), "a number of processes, -1 for all cores, or a function like map")
+        raise InputError(
+            "workers", got=repr(workers), expected="a number of processes, -1 for all cores, or a function like map"
+        )
     if workers == 1:
         return None
     return functools.partial(_map_in_processes, int(workers))

@@ -8,31 +8,31 @@ import numpy as np
 
 from .unit_cube import CubeObjective, Point
 
-__all__ = ["descend"]
+__all__ = ["run_local_descent"]
 
 _FIRST_STEP = 0.01  # of the box; a longer one leaves the basin that the start has found
-_MAX_MEMORY = 50  # pairs of L-BFGS; up to half as many variables it converges like BFGS
-_WINDOW = 3  # iterations over which the progress is judged
+_MAX_LBFGS_PAIRS = 50  # pairs of L-BFGS; up to half as many variables it converges like BFGS
+_PROGRESS_WINDOW = 3  # iterations over which the progress is judged
 _MIN_PROGRESS = 0.02  # of the way down to the best value; at a lower rate the descent ends in a worse minimum
-_MAX_LINE_SEARCH = 12  # trial points; more mean a kink or noise
+_MAX_LINE_SEARCH_TRIALS = 12  # trial points; more mean a kink or noise
 
 
 class _StopDescent(Exception):
     """Ends a descent from within SciPy's loop."""
 
 
-def descend(objective: CubeObjective, start: Point) -> None:
+def run_local_descent(objective: CubeObjective, start: Point) -> None:
     """Run L-BFGS-B from a point of the unit cube, and append its lowest (value, point) to `objective.local_minima`.
 
-    `_Descent` supplies the scaled values and the gradients by differences, and remembers the lowest point. It ends the
+    `_DescentObjective` supplies the scaled values and the gradients by differences, and remembers the lowest point. It ends the
     run by raising `_StopDescent`, for example when it stalls above the best value of the whole search.
     """
     from scipy import optimize
 
-    descent = _Descent(objective, start)
+    descent = _DescentObjective(objective, start)
     options = {
-        "maxcor": min(2 * len(start) + 6, _MAX_MEMORY),  # the pairs in memory
-        "maxls": _MAX_LINE_SEARCH,  # the trials of a line search
+        "maxcor": min(2 * len(start) + 6, _MAX_LBFGS_PAIRS),  # the pairs in memory
+        "maxls": _MAX_LINE_SEARCH_TRIALS,  # the trials of a line search
         # SciPy's own stopping tests are off; `stop_if_stalled` replaces them.
         "ftol": 0.0,
         "gtol": 0.0,
@@ -50,7 +50,7 @@ def descend(objective: CubeObjective, start: Point) -> None:
     objective.local_minima.append((descent.best_value, descent.best_point))
 
 
-class _Descent:
+class _DescentObjective:
     """The objective as L-BFGS-B sees it during one descent, and the descent's stopping rule."""
 
     def __init__(self, objective: CubeObjective, start: Point):
@@ -91,7 +91,7 @@ class _Descent:
     def _estimate_gradient(self, x: Point, value: float) -> Point:
         """Take one-sided differences toward the center of the cube. A difference that is not finite counts as 0."""
         # The usual step √ε is for variables of size 1; features of a function are smaller than its box.
-        step = np.sqrt(self._objective.epsilon) / 16
+        step = np.sqrt(self._objective.machine_epsilon) / 16
         steps = np.where(x > 0.5, -step, step)
         gradient = (self._objective(x + np.diag(steps)) - value) / steps
         return np.where(np.isfinite(gradient), gradient, 0)
@@ -99,13 +99,13 @@ class _Descent:
     def stop_if_stalled(self, _: Point) -> None:
         """End the descent if its last iterations gained only rounding errors, or too little to beat the best value."""
         self._history.append(self.best_value)
-        if len(self._history) <= _WINDOW:
+        if len(self._history) <= _PROGRESS_WINDOW:
             return
-        recent_decrease = self._history[-1 - _WINDOW] - self.best_value
+        recent_decrease = self._history[-1 - _PROGRESS_WINDOW] - self.best_value
         total_decrease = self._history[0] - self.best_value
 
         # A large constant in the objective inflates the first estimate of the noise, so the second one caps it.
-        noise = min(1000 * self._objective.epsilon * abs(self.best_value), 1e-6 * total_decrease)
+        noise = min(1000 * self._objective.machine_epsilon * abs(self.best_value), 1e-6 * total_decrease)
         required_decrease = _MIN_PROGRESS * (self.best_value - self._value_to_beat)
         if recent_decrease <= max(required_decrease, noise):
             raise _StopDescent

@@ -10,29 +10,29 @@ from collections.abc import Callable
 
 import numpy as np
 
-from .descent import descend
+from .descent import run_local_descent
 from .unit_cube import CubeObjective, Point, Points, Values, reflect_into_cube
 
-__all__ = ["EXPLORERS", "Explorer", "latin_hypercube", "polish"]
+__all__ = ["EXPLORERS", "Explorer", "latin_hypercube", "polish_by_cma_es"]
 
 Explorer = Callable[[CubeObjective, np.random.Generator, int], None]
 """Runs one episode. Its last argument is the number of earlier episodes of the same method."""
 
 # λΔt and σ√Δt, the defaults of `consensus_based_optimization`
-_DRIFT = 0.02
-_NOISE = 0.85
+_CONSENSUS_DRIFT = 0.02
+_CONSENSUS_NOISE = 0.85
 _CONSENSUS_STEPS = 12  # for each variable, and 20 more: the particles then share a basin
 
 _SCAN_POINTS = 24  # along an axis; later scans take more, for finer ripples
-_REFINED_MINIMA = 4  # of a scan; on a coarse grid the lowest sample is often not in the lowest basin
-_REFINEMENTS = 4  # each halves the bracket around a minimum of a scan
-_PARENTS = 8  # the lowest local minima that are recombined
+_NUM_REFINED_MINIMA = 4  # of a scan; on a coarse grid the lowest sample is often not in the lowest basin
+_NUM_REFINEMENTS = 4  # each halves the bracket around a minimum of a scan
+_NUM_PARENTS = 8  # the lowest local minima that are recombined
 
 _POLISH_DEVIATION = 1e-3  # of the box; CMA-ES widens or narrows it within a few dozen generations
 _MAX_POPULATION_DOUBLINGS = 7  # of CMA-ES; a larger population would spend a budget in a few generations
 _MAX_OFFSET = 1e30  # of a CMA-ES whose step size has exploded; its library refuses 1e32
-_MAX_DISTANCE = 100  # in widths of the cube; a CMA-ES so far out only wanders among mirror images
-_MIN_WIDTH = 1e-15  # of a population; that is the spacing of the numbers
+_MAX_DISTANCE_FROM_CUBE = 100  # in widths of the cube; a CMA-ES so far out only wanders among mirror images
+_MIN_POPULATION_WIDTH = 1e-15  # of a population; that is the spacing of the numbers
 
 
 def latin_hypercube(random: np.random.Generator, count: int, dimension: int) -> Points:
@@ -41,7 +41,7 @@ def latin_hypercube(random: np.random.Generator, count: int, dimension: int) -> 
     return (slices + random.random((count, dimension))) / count
 
 
-def _find_lowest(objective: CubeObjective, points: Points) -> Point:
+def _find_lowest_point(objective: CubeObjective, points: Points) -> Point:
     """Evaluate the points, and return the one with the lowest value."""
     return points[np.argmin(objective(points))]
 
@@ -50,7 +50,7 @@ def _run_multistart(objective: CubeObjective, random: np.random.Generator, episo
     """Descend from the best of a sample. Small samples also reach narrow basins whose surroundings are high."""
     sample_sizes = (10 * objective.dimension, 4, 1)
     points = latin_hypercube(random, sample_sizes[episode % len(sample_sizes)], objective.dimension)
-    descend(objective, _find_lowest(objective, points))
+    run_local_descent(objective, _find_lowest_point(objective, points))
 
 
 def _run_consensus(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
@@ -58,10 +58,10 @@ def _run_consensus(objective: CubeObjective, random: np.random.Generator, episod
     particles = latin_hypercube(random, 5 + 3 * episode, objective.dimension)
     consensus = particles[0]
     for _ in range(20 + _CONSENSUS_STEPS * objective.dimension):
-        consensus = _find_lowest(objective, particles)
-        stretch = 1 - _DRIFT + _NOISE * random.standard_normal(particles.shape)
+        consensus = _find_lowest_point(objective, particles)
+        stretch = 1 - _CONSENSUS_DRIFT + _CONSENSUS_NOISE * random.standard_normal(particles.shape)
         particles = reflect_into_cube(consensus + stretch * (particles - consensus))
-    descend(objective, consensus)
+    run_local_descent(objective, consensus)
 
 
 def _run_axis_scans(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
@@ -70,7 +70,7 @@ def _run_axis_scans(objective: CubeObjective, random: np.random.Generator, episo
     for axis in random.permutation(objective.dimension):
         _scan_axis(objective, random, int(axis), _SCAN_POINTS * (1 + episode))
     if objective.best_value < value_before:
-        descend(objective, objective.best_point)
+        run_local_descent(objective, objective.best_point)
 
 
 def _scan_axis(objective: CubeObjective, random: np.random.Generator, axis: int, count: int) -> None:
@@ -94,12 +94,12 @@ def _scan_axis(objective: CubeObjective, random: np.random.Generator, axis: int,
     minima = np.flatnonzero((values <= padded[:-2]) & (values < padded[2:]))
     if len(minima) == 0:
         return
-    lowest_minima = minima[np.argsort(values[minima])[:_REFINED_MINIMA]]
+    lowest_minima = minima[np.argsort(values[minima])[:_NUM_REFINED_MINIMA]]
     positions = positions[lowest_minima]
     values = values[lowest_minima]
 
     # Move each minimum to the best of itself and its two neighbors, at half the distance each time.
-    for step in 0.5 ** np.arange(1, 1 + _REFINEMENTS) / count:
+    for step in 0.5 ** np.arange(1, 1 + _NUM_REFINEMENTS) / count:
         candidates = np.stack([positions, positions - step, positions + step])
         candidate_values = np.vstack([values, evaluate_at(candidates[1:])])
         positions = np.choose(candidate_values.argmin(axis=0), candidates)
@@ -113,7 +113,7 @@ def _run_basin_hopping(objective: CubeObjective, random: np.random.Generator, ep
     directions = random.standard_normal((count, objective.dimension))
     lengths = np.linalg.norm(directions, axis=1, keepdims=True)
     points = reflect_into_cube(objective.best_point + distance * directions / lengths)
-    descend(objective, _find_lowest(objective, points))
+    run_local_descent(objective, _find_lowest_point(objective, points))
 
 
 def _run_recombination(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
@@ -122,7 +122,7 @@ def _run_recombination(objective: CubeObjective, random: np.random.Generator, ep
     `objective.local_minima` lists pairs (value, point) in the unit cube. `episode` counts the earlier runs of this
     method. If all combinations repeat known minima, basin hopping runs instead.
     """
-    lowest_minima = sorted(objective.local_minima, key=lambda minimum: minimum[0])[:_PARENTS]
+    lowest_minima = sorted(objective.local_minima, key=lambda minimum: minimum[0])[:_NUM_PARENTS]
     parents = np.array([point for _, point in lowest_minima])
     first, second = parents[random.integers(len(parents), size=(2, 4 * objective.dimension))]  # random pairs of parents
 
@@ -134,7 +134,7 @@ def _run_recombination(objective: CubeObjective, random: np.random.Generator, ep
     distance_to_parents = np.abs(children[:, None] - parents).max(axis=2).min(axis=1)
     new_children = children[distance_to_parents > _POLISH_DEVIATION]
     if len(new_children) > 0:
-        descend(objective, _find_lowest(objective, new_children))
+        run_local_descent(objective, _find_lowest_point(objective, new_children))
     else:
         _run_basin_hopping(objective, random, episode)
 
@@ -143,37 +143,37 @@ def _run_global_cma_es(objective: CubeObjective, random: np.random.Generator, ep
     """Run CMA-ES from a random point, with twice the population at each restart (Auger and Hansen 2005)."""
     start = random.uniform(0.2, 0.8, objective.dimension)
     growth = 2 ** min(episode, _MAX_POPULATION_DOUBLINGS)
-    descend(objective, _cma_es(objective, random, start, deviation=0.25, growth=growth))
+    run_local_descent(objective, _run_cma_es(objective, random, start, deviation=0.25, population_factor=growth))
 
 
 def _run_local_cma_es(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
     """Run CMA-ES around the best point at a random scale, which averages over smaller ripples."""
-    _cma_es(objective, random, objective.best_point, deviation=10 ** random.uniform(-3, -1))
+    _run_cma_es(objective, random, objective.best_point, deviation=10 ** random.uniform(-3, -1))
 
 
-def polish(objective: CubeObjective, random: np.random.Generator) -> None:
+def polish_by_cma_es(objective: CubeObjective, random: np.random.Generator) -> None:
     """Run CMA-ES close to the best point. It passes the kinks and jumps at which a descent stops."""
-    _cma_es(objective, random, objective.best_point, deviation=_POLISH_DEVIATION, is_final=True)
+    _run_cma_es(objective, random, objective.best_point, deviation=_POLISH_DEVIATION, is_final=True)
 
 
-def _cma_es(
+def _run_cma_es(
     objective: CubeObjective,
     random: np.random.Generator,
     start: Point,
     *,
     deviation: float,
-    growth: int = 1,
+    population_factor: int = 1,
     is_final: bool = False,
 ) -> Point:
     """Run CMA-ES from `start` with this initial standard deviation, and return the best point of its last generation.
 
-    The population is `growth` times the default one. The run ends when its values stall, or when the population has
+    The population is `population_factor` times the default one. The run ends when its values stall, or when the population has
     collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy.
     """
     from cmaes import CMA
 
     n = objective.dimension
-    population = growth * max(6, 4 + int(3 * np.log(n)))  # Hansen's default
+    population = population_factor * max(6, 4 + int(3 * np.log(n)))  # Hansen's default
 
     # The library samples offsets from `start` in units of `deviation`, without bounds. They are reflected into the
     # cube.
@@ -189,8 +189,8 @@ def _cma_es(
         strategy.tell(list(zip(offsets, values, strict=True)))
 
         has_stalled = progress.record_generation(values)
-        has_width = np.ptp(points, axis=0).max() > _MIN_WIDTH
-        is_near_cube = np.abs(offsets).max() * deviation < _MAX_DISTANCE
+        has_width = np.ptp(points, axis=0).max() > _MIN_POPULATION_WIDTH
+        is_near_cube = np.abs(offsets).max() * deviation < _MAX_DISTANCE_FROM_CUBE
         if has_stalled or not has_width or not is_near_cube:
             return points[np.argmin(values)]
 
@@ -202,7 +202,7 @@ class _CMAProgress:
         self._window = window
         self._value_to_beat = value_to_beat
         self._is_final = is_final
-        self._minima: list[float] = []
+        self._generation_minima: list[float] = []
         self._initial_range = 0.0
 
     def record_generation(self, values: Values) -> bool:
@@ -213,7 +213,7 @@ class _CMAProgress:
         converged.
         """
         window = self._window
-        minima = self._minima
+        minima = self._generation_minima
         minima.append(float(values.min()))
 
         # The range covers half a window of minima and this generation's median. Its first usable value is the

@@ -9,15 +9,15 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-__all__ = ["Exhausted", "Meter"]
+__all__ = ["CallsExhausted", "CountedFunction"]
 
 
-class Exhausted(BaseException):
+class CallsExhausted(BaseException):
     """A function has been called as often as the user allows. It is no `Exception`, which the solver would wrap."""
 
 
-class Meter:
-    """Wraps `function(x, *args)` for one point. It raises `Exhausted` after `limit` calls, and once `stop()` is true.
+class CountedFunction:
+    """Wraps `function(x, *args)` for one point. It raises `CallsExhausted` after `max_calls` calls, and once `should_stop()` is true.
 
     A `vectorized` function gets the point with a last axis of length 1.
     """
@@ -26,8 +26,8 @@ class Meter:
         self.function = function
         self._is_vectorized = vectorized
         self.calls = 0
-        self.limit = math.inf
-        self.stop: Callable[[], bool] = lambda: False
+        self.max_calls = math.inf
+        self.should_stop: Callable[[], bool] = lambda: False
 
         # Take the name and the module of the user's function, so that messages speak of that.
         unwrapped = getattr(function, "func", function)  # a partial
@@ -35,8 +35,8 @@ class Meter:
         self.__module__ = getattr(unwrapped, "__module__", __name__)
 
     def __call__(self, x: PyTree, *args: object) -> PyTree:
-        if self.calls >= self.limit or self.stop():
-            raise Exhausted
+        if self.calls >= self.max_calls or self.should_stop():
+            raise CallsExhausted
         self.calls += 1
         if not self._is_vectorized:
             return self.function(x, *args)

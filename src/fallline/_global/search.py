@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .descent import descend
-from .explorers import EXPLORERS, latin_hypercube, polish
+from .descent import run_local_descent
+from .explorers import EXPLORERS, latin_hypercube, polish_by_cma_es
 from .unit_cube import BudgetSpent, CubeObjective, Point, Points, Values
 
-__all__ = ["Searched", "search_box"]
+__all__ = ["BoxSearchResult", "search_box"]
 
 _FINISH_FRACTION = 0.12  # of the calls, kept for refining the best point
 _MIN_FIRST_SAMPLE = 20  # points; fewer say little about the typical value
@@ -21,17 +21,17 @@ _MAX_RETURNED_MINIMA = 20  # the caller finishes only the first few
 _MIN_SEPARATION = 1e-3  # of the box; descents that were cut short end about this far from their minimum
 
 
-class Searched(NamedTuple):
+class BoxSearchResult(NamedTuple):
     """The result of a search.
 
     `points` are the best distinct ones, the lowest first, and `values` theirs. `calls` is the number of evaluations.
-    `sample` has the values of the first, space-filling sample.
+    `sample_values` has the values of the first, space-filling sample.
     """
 
     points: Points
     values: Values
     calls: int
-    sample: Values
+    sample_values: Values
 
 
 def search_box(
@@ -44,7 +44,7 @@ def search_box(
     seconds: float | None = None,
     stop: Callable[[], bool] = lambda: False,
     starts: Points | None = None,
-) -> Searched:
+) -> BoxSearchResult:
     """Search for the lowest value of a function between the finite bounds `lower` and `upper`, without derivatives.
 
     The search ends when `calls` points are evaluated, `seconds` have passed, or `stop()` is true. The function `values`
@@ -57,7 +57,7 @@ def search_box(
 
     # The methods work on the unit cube. This wrapper converts their points, enforces the limits, and keeps the best
     # point.
-    objective = CubeObjective(values, lower, upper, calls, stop=lambda: stop() or time.perf_counter() > deadline)
+    objective = CubeObjective(values, lower, upper, calls, should_stop=lambda: stop() or time.perf_counter() > deadline)
     random = np.random.default_rng(seed)
 
     first_points = latin_hypercube(random, _choose_sample_size(objective.dimension, calls), objective.dimension)
@@ -69,8 +69,10 @@ def search_box(
             _explore_and_finish(objective, random)
 
     candidates = [(objective.best_value, objective.best_point), *objective.local_minima]
-    points, point_values = _select_distinct(candidates)
-    return Searched(points=objective.to_box(points), values=point_values, calls=objective.calls, sample=sample)
+    points, point_values = _select_distinct_minima(candidates)
+    return BoxSearchResult(
+        points=objective.to_box(points), values=point_values, calls=objective.calls, sample_values=sample
+    )
 
 
 def _choose_sample_size(dimension: int, calls: int) -> int:
@@ -83,17 +85,17 @@ def _choose_sample_size(dimension: int, calls: int) -> int:
 def _explore_and_finish(objective: CubeObjective, random: np.random.Generator) -> None:
     """Share most of the calls equally among the search methods, and spend the rest on refining the best point.
 
-    `objective` keeps the best point. It raises `BudgetSpent` once its calls reach `objective.limit`, which ends each of
+    `objective` keeps the best point. It raises `BudgetSpent` once its calls reach `objective.max_calls`, which ends each of
     the two endless loops.
     """
-    budget = objective.limit
-    objective.limit = max(objective.calls, budget - int(_FINISH_FRACTION * budget))
+    budget = objective.max_calls
+    objective.max_calls = max(objective.calls, budget - int(_FINISH_FRACTION * budget))
 
     # Explore: always run the method that has used the fewest calls so far.
     calls_spent = [0] * len(EXPLORERS)
     episodes = [0] * len(EXPLORERS)
     with contextlib.suppress(BudgetSpent):
-        descend(objective, objective.best_point)
+        run_local_descent(objective, objective.best_point)
         while True:
             index = int(np.argmin(calls_spent))
             calls_before = objective.calls
@@ -102,14 +104,14 @@ def _explore_and_finish(objective: CubeObjective, random: np.random.Generator) -
             episodes[index] += 1
 
     # Refine: alternate between a gradient descent and a narrow CMA-ES.
-    objective.limit = budget
+    objective.max_calls = budget
     with contextlib.suppress(BudgetSpent):
         while True:
-            descend(objective, objective.best_point)
-            polish(objective, random)
+            run_local_descent(objective, objective.best_point)
+            polish_by_cma_es(objective, random)
 
 
-def _select_distinct(minima: list[tuple[float, Point]]) -> tuple[Points, Values]:
+def _select_distinct_minima(minima: list[tuple[float, Point]]) -> tuple[Points, Values]:
     """Select the lowest of the pairs (value, point), leaving out each point that is close to a lower one."""
     lowest, *others = sorted(minima, key=lambda minimum: minimum[0])
     values = [lowest[0]]

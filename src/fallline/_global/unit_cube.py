@@ -27,20 +27,25 @@ def reflect_into_cube(points: Points) -> Points:
 class CubeObjective:
     """The function `values` on the unit cube of those variables whose bounds differ. NaN counts as infinity.
 
-    **Attributes:** `calls` — the number of points evaluated; `limit` — the number at which `BudgetSpent` is raised;
+    **Attributes:** `calls` — the number of points evaluated; `max_calls` — the number at which `BudgetSpent` is raised;
     `best_point`, `best_value` — the lowest so far; `local_minima` — the final value and point of each descent.
     """
 
     def __init__(
-        self, values: Callable[[Points], Values], lower: Point, upper: Point, limit: int, stop: Callable[[], bool]
+        self,
+        evaluate: Callable[[Points], Values],
+        lower: Point,
+        upper: Point,
+        max_calls: int,
+        should_stop: Callable[[], bool],
     ):
-        """Wrap the function `values`, which takes rows of points between `lower` and `upper`, as one on the unit cube.
+        """Wrap the function `evaluate`, which takes rows of points between `lower` and `upper`, as one on the unit cube.
 
         Variables whose bounds are equal stay fixed, and are no axes of the cube. A call raises `BudgetSpent` after
-        `limit` points, or once `stop()` is true.
+        `max_calls` points, or once `should_stop()` is true.
         """
-        self._evaluate = values
-        self._stop = stop
+        self._evaluate = evaluate
+        self._should_stop = should_stop
         self._lower = lower
         self._upper = upper
         self._is_free = lower < upper
@@ -48,13 +53,13 @@ class CubeObjective:
 
         self.dimension = int(self._is_free.sum())
         self.calls = 0
-        self.limit = limit
+        self.max_calls = max_calls
         self.best_point = np.full(self.dimension, 0.5)
         self.best_value = np.inf
         self.local_minima: list[tuple[float, Point]] = []  # the last value and point of each descent
 
     @property
-    def epsilon(self) -> float:
+    def machine_epsilon(self) -> float:
         """The machine epsilon of the values: that of float32 as long as all of them were exact in it."""
         return float(np.finfo(np.float32 if self._fits_float32 else np.float64).eps)
 
@@ -73,12 +78,12 @@ class CubeObjective:
     def __call__(self, points: Points) -> Values:
         """Return the values at rows of points of the unit cube, with infinity for NaN, and keep the best point so far.
 
-        `BudgetSpent` is raised if `_stop()` is true, or if the limit of calls does not cover all points. In that case
+        `BudgetSpent` is raised if `_should_stop()` is true, or if the limit of calls does not cover all points. In that case
         those that it covers are evaluated first.
         """
-        affordable = points[: self.limit - self.calls]
+        affordable = points[: self.max_calls - self.calls]
         is_first_batch = self.calls == 0  # always evaluated, so that a search has a result
-        if len(affordable) == 0 or (not is_first_batch and self._stop()):
+        if len(affordable) == 0 or (not is_first_batch and self._should_stop()):
             raise BudgetSpent
 
         values = np.asarray(self._evaluate(self.to_box(affordable)), np.float64)

@@ -14,14 +14,14 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
-from ..core.errors import is_traced, warn
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import is_traced, warn_user
 from ..core.objectives.problem import Problem
 from ..core.tracing.pieces import Pieces
 from ..core.tracing.smoothness import KinkMap
 from .problem import Bilevel
 
-__all__ = ["compute_kink_gaps", "find_zeros_on_kinks", "has_kink_at_zero", "map_kinks", "warn_of_kink"]
+__all__ = ["compute_kink_gaps", "find_kink_operations", "find_zeros_on_kinks", "has_kink_at_zero", "warn_of_kink"]
 
 # Across a kink the gradient jumps by the same amount however short the step. Elsewhere the jump shrinks with the step.
 _SHORT_STEP = 1e-6
@@ -39,7 +39,7 @@ class _LowerLevelOfY(Problem):
         return self.problem.lower_value(self.outer, x, self.problem.lower_data)
 
 
-def map_kinks(problem: Bilevel, x: PyTree, y: PyTree, data: PyTree) -> KinkMap:
+def find_kink_operations(problem: Bilevel, x: PyTree, y: PyTree, data: PyTree) -> KinkMap:
     """Find the operations of the lower level that may have a kink in y."""
     program = jax.make_jaxpr(lambda y: problem.lower_value(x, y, data))(y)
     return KinkMap(program, [True] * len(jax.tree.leaves(y)))
@@ -86,15 +86,15 @@ def has_kink_at_zero(problem: Bilevel, x: PyTree, y: PyTree, data: PyTree) -> bo
     """Return whether the lower level has a kink at y = 0, as all penalties for sparsity have. False inside `jit`."""
     if is_traced((problem, x, y, data)):
         return False
-    kinks = map_kinks(problem, x, y, data)
-    if not (kinks.names or kinks.has_norm):
+    kinks = find_kink_operations(problem, x, y, data)
+    if not (kinks.kink_names or kinks.has_norm):
         return False
     step = _draw_short_step(trees.flat_size(y)).astype(trees.real_dtype(y))
     has_jump = _has_jump_at_zero(problem, x, y, problem.curvature_rows(data), step)
     return not is_traced(has_jump) and bool(has_jump)
 
 
-@one_off
+@jit_run_once
 def _has_jump_at_zero(problem: Bilevel, x: PyTree, y: PyTree, data: PyTree, step: Array) -> Bool[Array, ""]:
     return jnp.any(_find_jumps(_make_flat_gradient(problem, x, y, data), jnp.zeros_like(step), step))
 
@@ -102,7 +102,7 @@ def _has_jump_at_zero(problem: Bilevel, x: PyTree, y: PyTree, data: PyTree, step
 def warn_of_kink(method: str, problem: Bilevel, x: PyTree, y: PyTree, data: PyTree) -> None:
     """Warn that a method's second derivatives miss a kink of the lower level, if it has one at y = 0."""
     if has_kink_at_zero(problem, x, y, data):
-        warn(
+        warn_user(
             f"lower: it has a kink at y = 0, as a lasso has, so the hypergradient of {method} is wrong where entries "
             "of y vanish. Use bilevel_penalty, which needs no second derivatives, or smooth the kink"
         )

@@ -15,18 +15,18 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from ..core.arrays import trees
 from ..core.results.calls import Calls
 from ..parts.linalg import conjugate_gradient
-from .metric import stage
+from .metric import improve_preconditioner_factor
 from .problem import Bilevel
 
 __all__ = ["LowerLevel", "LowerSolution"]
 
 Vector = Float[Array, " d"]
-Root = Float[Array, "d d"] | None  # the factor P of a preconditioner P Pᵀ
+PreconditionerFactor = Float[Array, "d d"] | None  # the factor P of a preconditioner P Pᵀ
 
 _MAX_NEWTON_TRIALS = 40  # with the halved steps; a smooth level needs fewer than ten
 _MAX_HESSIAN_COLUMNS = 128  # that are computed at once, each with the memory of a gradient
 _MAX_CG_STEPS = 500  # of one system: enough for a condition number of 10⁴ without a preconditioner
-_ROUNDINGS = 100  # machine epsilons of g or y, below which a Newton step is the last
+_ROUNDING_EPSILONS = 100  # machine epsilons of g or y, below which a Newton step is the last
 
 
 class LowerSolution(NamedTuple):
@@ -70,33 +70,39 @@ class LowerLevel:
         """Compute ∇²_yy g · v."""
         return jax.jvp(jax.grad(self.value), (y,), (v,))[1]
 
-    def improve_root(self, root: Float[Array, "d d"]) -> tuple[Float[Array, "d d"], Vector]:
-        """Improve the preconditioner's factor by the Hessian at the start; see `metric.stage`."""
+    def improve_preconditioner(self, preconditioner_factor: Float[Array, "d d"]) -> tuple[Float[Array, "d d"], Vector]:
+        """Improve the preconditioner's factor by the Hessian at the start; see `metric.improve_preconditioner_factor`."""
         # The columns of a batch divide the size, since a remainder would be compiled separately.
-        columns = max(count for count in range(1, _MAX_HESSIAN_COLUMNS + 1) if len(root) % count == 0)
-        return stage(jax.grad(self.value), self.start, root, batch_size=columns)
+        columns = max(count for count in range(1, _MAX_HESSIAN_COLUMNS + 1) if len(preconditioner_factor) % count == 0)
+        return improve_preconditioner_factor(
+            jax.grad(self.value), self.start, preconditioner_factor, batch_size=columns
+        )
 
-    def solve_system(self, y: Vector, right: Vector, root: Root) -> tuple[Vector, Array]:
+    def solve_system(
+        self, y: Vector, right_side: Vector, preconditioner_factor: PreconditionerFactor
+    ) -> tuple[Vector, Array]:
         """Solve a system with the Hessian at y by conjugate gradients. Also return the number of products."""
 
         def precondition(v: Vector) -> Vector:
-            if root is None:
+            if preconditioner_factor is None:
                 return v
-            return jnp.matmul(root, jnp.matmul(v, root, precision="highest"), precision="highest")
+            return jnp.matmul(
+                preconditioner_factor, jnp.matmul(v, preconditioner_factor, precision="highest"), precision="highest"
+            )
 
-        zero = jnp.zeros_like(right)
+        zero = jnp.zeros_like(right_side)
         tolerance = self.eps**0.5
         return conjugate_gradient(
-            lambda v: self.multiply_hessian(y, v), zero, right, tolerance, _MAX_CG_STEPS, precondition
+            lambda v: self.multiply_hessian(y, v), zero, right_side, tolerance, _MAX_CG_STEPS, precondition
         )
 
-    def minimize(self, root: Root) -> _Newton:
+    def minimize(self, preconditioner_factor: PreconditionerFactor) -> _Newton:
         """Minimize the lower objective g in y by Newton's steps, each halved until it lowers g. Return the last state.
 
-        The Newton systems are solved by conjugate gradients. `root` is the factor P of their preconditioner P Pᵀ, or
+        The Newton systems are solved by conjugate gradients. `preconditioner_factor` is the factor P of their preconditioner P Pᵀ, or
         None. The state has the best `y`, the next `step` from there, and whether the iteration converged (`is_solved`).
         """
-        rounding = _ROUNDINGS * self.eps
+        rounding = _ROUNDING_EPSILONS * self.eps
 
         def try_step(state: _Newton) -> _Newton:
             """Evaluate the pending step. If g does not rise, take it and compute the next; otherwise halve it."""
@@ -105,7 +111,7 @@ class LowerLevel:
             is_lower = value <= state.value + rounding * jnp.abs(state.value)
 
             # For a rejected y the right-hand side is 0, which costs no Hessian–vector products.
-            step, products = self.solve_system(y, jnp.where(is_lower, -gradient, 0), root)
+            step, products = self.solve_system(y, jnp.where(is_lower, -gradient, 0), preconditioner_factor)
 
             # The iteration has converged when the predicted gain or the step is lost in rounding. The step must also
             # point downhill, as it does where the curvature is positive, unless there was nothing to solve.
@@ -135,19 +141,19 @@ class LowerLevel:
         )
         return jax.lax.while_loop(lambda state: ~state.is_solved & (state.trials < _MAX_NEWTON_TRIALS), try_step, start)
 
-    def solve(self, root: Root) -> LowerSolution:
+    def solve(self, preconditioner_factor: PreconditionerFactor) -> LowerSolution:
         """Minimize the lower objective g over y, and compute the hypergradient of the upper objective f there.
 
-        By implicit differentiation it is ∇_x f − ∇²_xy g · z, where z solves ∇²_yy g · z = ∇_y f. `root` is the factor
+        By implicit differentiation it is ∇_x f − ∇²_xy g · z, where z solves ∇²_yy g · z = ∇_y f. `preconditioner_factor` is the factor
         P of the preconditioner P Pᵀ for the linear systems, or None.
         """
         problem = self.problem
-        newton = self.minimize(root)
+        newton = self.minimize(preconditioner_factor)
         flat_y = newton.y + newton.step  # the last Newton step was computed but not yet taken
         y = trees.unflatten(flat_y, self.y_template)
 
         value, (x_gradient, y_gradient) = jax.value_and_grad(problem.value)((self.x, y))
-        z, cg_steps = self.solve_system(flat_y, trees.flatten(y_gradient), root)
+        z, cg_steps = self.solve_system(flat_y, trees.flatten(y_gradient), preconditioner_factor)
         cross_term, _ = problem.lower_product(self.x, y, trees.unflatten(z, y), problem.lower_data)
         hypergradient = trees.flatten(x_gradient) - trees.flatten(cross_term)
         return LowerSolution(

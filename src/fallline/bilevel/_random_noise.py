@@ -13,19 +13,19 @@ import numpy as np
 import scipy
 from jaxtyping import Float, Int
 
-from ..core.running._host_loop import iterate
-from ..core.running._job import stopped_by
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import current_stop_reason
 
-__all__ = ["RandomNoise", "fit_random_noise"]
+__all__ = ["RandomNoise", "fit_label_noise_model"]
 
 Rows = Float[np.ndarray, "n d"]
 Labels = Int[np.ndarray, " n"]
 Model = Float[np.ndarray, "d+1 classes"]
 
-_FOLDS = 3
+_NUM_FOLDS = 3
 _PENALTIES = (1.0, 0.3, 0.1, 0.03, 0.01, 0.003, 0.001)  # for columns of variance 1, tried in this order
 _FIXED_PENALTY = 0.01  # of the models that serve for comparison
-_STEPS = 40  # of L-BFGS for each fit, from the one before
+_LBFGS_STEPS = 40  # of L-BFGS for each fit, from the one before
 _INITIAL_ERROR_RATE = 0.1  # it is estimated anew after each penalty
 _CONFIDENT_FRACTION = 0.3  # of the predictions, which are taken to be right
 _SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict its labels
@@ -73,7 +73,7 @@ def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Mod
         gradient = (score_gradient.T @ rows).T / len(rows) + penalty * is_penalized * model
         return -np.mean(np.log(evidence)) + penalty / 2 * np.sum(model[:-1] ** 2), gradient.ravel()
 
-    options = {"maxiter": _STEPS, "ftol": 1e-5}
+    options = {"maxiter": _LBFGS_STEPS, "ftol": 1e-5}
     result = scipy.optimize.minimize(objective, start.ravel(), jac=True, method="L-BFGS-B", options=options)
     return result.x.reshape(start.shape)
 
@@ -106,13 +106,13 @@ def _estimate_error_rate(probabilities: np.ndarray, labels: Labels) -> float:
     return float(min(rate, 0.9 * (1 - 1 / classes)))  # at 1 − 1/classes the labels would say nothing
 
 
-def fit_random_noise(
+def fit_label_noise_model(
     rows: Rows,
     labels: Labels,
     trusted_rows: Rows,
     trusted_labels: Labels,
     trusted_folds: Labels,
-    random: np.random.Generator,
+    rng: np.random.Generator,
 ) -> RandomNoise | None:
     """Weigh each example by the posterior probability that its label is right, if errors are random.
 
@@ -126,9 +126,9 @@ def fit_random_noise(
     rows, trusted_rows = (np.column_stack([part, np.ones(len(part), part.dtype)]) for part in (rows, trusted_rows))
     classes = int(labels.max()) + 1
     zero_model = np.zeros((rows.shape[1], classes))
-    folds = random.permutation(len(labels)) % _FOLDS
+    folds = rng.permutation(len(labels)) % _NUM_FOLDS
     plain_model = _fit_softmax(rows, np.eye(classes)[labels], _FIXED_PENALTY, zero_model)
-    if len(rows) < 2 * _FOLDS:
+    if len(rows) < 2 * _NUM_FOLDS:
         return None
 
     # Choose the penalty and the error rate by cross-validation. `best.steps` numbers the penalty from 1, and
@@ -142,7 +142,7 @@ def fit_random_noise(
     examples_only_model = _fit_softmax(rows, likelihoods, penalty, plain_model)
     trusted_predictions = _predict_classes(trusted_rows, examples_only_model)
     example_predictions = np.argmax(best.chances, axis=1)
-    if not stopped_by() and _has_systematic_errors(
+    if not current_stop_reason() and _has_systematic_errors(
         example_predictions, labels, trusted_predictions, trusted_labels, classes
     ):
         return None
@@ -159,7 +159,7 @@ def fit_random_noise(
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),
         trusted_accuracy=measure_accuracy(_predict_by_other_folds(trusted_rows, trusted_likelihoods, trusted_folds)),
-        steps=_STEPS,
+        steps=_LBFGS_STEPS,
     )
 
 
@@ -174,7 +174,7 @@ def _cross_validate(
     classes = trusted_likelihoods.shape[1]
 
     # Each fold's model also sees the trusted rows: where nearly half of the labels are wrong, these say the most.
-    training_rows = [np.vstack([rows[folds != fold], trusted_rows]) for fold in range(_FOLDS)]
+    training_rows = [np.vstack([rows[folds != fold], trusted_rows]) for fold in range(_NUM_FOLDS)]
 
     def try_penalty(best: _Validated, step: int) -> _Validated:
         """Refit each fold's model with the penalty number `step`, and keep the result if it is better."""
@@ -195,14 +195,16 @@ def _cross_validate(
         return _Validated(models, rate, probabilities, float(log_likelihood), step)
 
     zero_model = np.zeros((rows.shape[1], classes))
-    return iterate(
+    return run_host_loop(
         "example_weights",
-        _Validated([zero_model] * _FOLDS, _INITIAL_ERROR_RATE, _predict_probabilities(rows, zero_model), -np.inf, 0),
+        _Validated(
+            [zero_model] * _NUM_FOLDS, _INITIAL_ERROR_RATE, _predict_probabilities(rows, zero_model), -np.inf, 0
+        ),
         try_penalty,
         len(_PENALTIES),
         count=lambda best: best.steps,
-        measures=lambda best: {"value": -best.likelihood},
-        point=lambda best: best.chances,
+        compute_metrics=lambda best: {"value": -best.likelihood},
+        get_point=lambda best: best.chances,
     ).state
 
 

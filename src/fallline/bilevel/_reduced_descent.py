@@ -18,20 +18,20 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running._job import current_job
 from ..core.running.stopping import StoppingRule
 from ..parts._lbfgs import Memory
 from ..parts.prox import Box
-from ..parts.released_runs import resumes_release
+from ..parts.released_runs import is_resuming_legacy_run
 from ._kinks import has_kink_at_zero
 from ._lower_solution import LowerLevel, LowerSolution
-from .metric import STAGES
+from .metric import NUM_INITIAL_HESSIANS
 from .problem import Bilevel
 
-__all__ = ["reduced_descent"]
+__all__ = ["try_reduced_descent"]
 
 _MAX_PRECONDITIONED_SIZE = 1000  # entries of y, for which an eigendecomposition takes a fifth of a second
 _MAX_CG_STEPS = 15  # of one system; beyond them, a new preconditioner repays its cost
@@ -89,7 +89,7 @@ class ReducedDescent(Solver):
         infinity = jnp.full((), jnp.inf, flat_outer.dtype)
         return ReducedState(
             x=x,
-            calls=strong(self.spent + Calls(upper_gradient=0)),
+            calls=counts_as_int32(self.spent + Calls(upper_gradient=0)),
             z=jax.tree.map(jnp.zeros_like, y),
             m=jax.tree.map(jnp.zeros_like, outer),
             least=infinity,
@@ -97,8 +97,8 @@ class ReducedDescent(Solver):
             move=jnp.zeros_like(flat_outer),
             radius=jnp.maximum(1, jnp.max(jnp.abs(flat_outer)) / 10),
             memory=Memory.empty(flat_outer),
-            root=_make_initial_root(y),
-            stages_due=jnp.int32(STAGES),
+            root=_make_initial_preconditioner(y),
+            stages_due=jnp.int32(NUM_INITIAL_HESSIANS),
             idle_steps=jnp.int32(0),
             is_blocked=jnp.bool_(False),
             count=jnp.int32(0),
@@ -122,7 +122,7 @@ class ReducedDescent(Solver):
         calls = state.calls
         if root is not None:
             level = LowerLevel(problem, x, y)
-            root = jax.lax.fori_loop(0, state.stages_due, lambda _, root: level.improve_root(root)[0], root)
+            root = jax.lax.fori_loop(0, state.stages_due, lambda _, root: level.improve_preconditioner(root)[0], root)
             calls += Calls(lower_product=state.stages_due * len(root))
 
         trial_x = _project(problem, trees.flatten(x) + state.move, x)
@@ -174,7 +174,7 @@ def _accept_trial(
 
     # L-BFGS works on the free entries only. Its memory gets the changes of the point and of the gradient.
     gradient = is_free * trial.hypergradient
-    memory = state.memory.add(trial_x - trees.flatten(x), gradient - is_free * trees.flatten(state.m))
+    memory = state.memory.add_pair(trial_x - trees.flatten(x), gradient - is_free * trees.flatten(state.m))
     return dataclasses.replace(
         state,
         x=(trees.unflatten(trial_x, x), trees.unflatten(trial.y, y)),
@@ -192,7 +192,7 @@ def _accept_trial(
 def _choose_move(memory: Memory, gradient: Array, radius: Array) -> Array:
     """Return the step of L-BFGS, cut to the radius. Without positive curvature, go down the gradient to the radius."""
     is_convex = memory.weights[-1] > 0
-    direction = -jnp.where(is_convex, memory.times(gradient), gradient)
+    direction = -jnp.where(is_convex, memory.apply_inverse_hessian(gradient), gradient)
     length = jnp.max(jnp.abs(direction))
     return jnp.where((is_convex & (length <= radius)) | (length == 0), direction, direction / length * radius)
 
@@ -205,13 +205,13 @@ def _estimate_negligible_gain(state: ReducedState) -> Array:
     return eps * magnitude + eps ** (2 / 3) * jnp.minimum(decrease, magnitude + eps * decrease)
 
 
-def _make_initial_root(y: PyTree) -> Array | None:
+def _make_initial_preconditioner(y: PyTree) -> Array | None:
     """Return the identity as the first factor of a preconditioner, or None if y is too large for one."""
     size = trees.flat_size(y)
     return jnp.eye(size, dtype=trees.real_dtype(y)) if size <= _MAX_PRECONDITIONED_SIZE else None
 
 
-def reduced_descent(solver: Solver, problem: Bilevel, point: PyTree) -> Solver | None:
+def try_reduced_descent(solver: Solver, problem: Bilevel, point: PyTree) -> Solver | None:
     """Return L-BFGS on x ↦ f(x, y*(x)) as a replacement for a solver with default settings, or None if it does not fit.
 
     It needs a plain `Bilevel` problem without minibatches, in float32 or float64 throughout, with no set but a box for
@@ -222,7 +222,9 @@ def reduced_descent(solver: Solver, problem: Bilevel, point: PyTree) -> Solver |
     if type(problem) is not Bilevel or problem.random or dtypes not in ({"float32"}, {"float64"}):
         return None
     has_at_most_box = problem.y_set is None and isinstance(problem.x_set, Box | None)
-    if not has_at_most_box or resumes_release():  # a checkpoint of an older release goes on with the paper's steps
+    if (
+        not has_at_most_box or is_resuming_legacy_run()
+    ):  # a checkpoint of an older release goes on with the paper's steps
         return None
 
     # Refuse a kink at y = 0: Newton's method may solve a lasso at the first x, and fail at the x where an entry of y
@@ -243,7 +245,7 @@ def _resumes_reduced_descent() -> bool:
     return saved is not None and any(".spent" in path or ".label" in path for path in saved.about.get("settings", {}))
 
 
-@one_off
+@jit_run_once
 def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Array, Calls]:
     """Test whether the lower level's Hessian is positive definite and Newton's method converges at the pair `point`.
 
@@ -252,7 +254,7 @@ def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Ar
     """
     x, y = point
     level = LowerLevel(problem, x if problem.x_set is None else problem.x_set(x, 1.0), y)
-    root = _make_initial_root(y)
+    root = _make_initial_preconditioner(y)
     if root is None:
         solution, products = level.solve_system(level.start, probe, None)
 
@@ -260,8 +262,10 @@ def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Ar
         residual = level.multiply_hessian(level.start, solution) - probe
         is_definite = trees.norm(residual) < 0.01 * trees.norm(probe)
     else:
-        root, eigenvalues = jax.lax.scan(lambda root, _: level.improve_root(root), root, length=STAGES)
-        products = STAGES * len(root)
+        root, eigenvalues = jax.lax.scan(
+            lambda root, _: level.improve_preconditioner(root), root, length=NUM_INITIAL_HESSIANS
+        )
+        products = NUM_INITIAL_HESSIANS * len(root)
 
         # These are the last stage's eigenvalues of the preconditioned Hessian. They are near 1 unless it is singular.
         is_definite = jnp.all(jnp.abs(eigenvalues[-1] - 1) < 0.1)

@@ -58,20 +58,37 @@ from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..parts.tuning.tuned import Default, are_defaults
-from ._reduced_descent import reduced_descent
-from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
-from .problem import POWERS, Bilevel, Number, along, check_positive_or_infinite, curvature, descend, subtract
+from ._reduced_descent import try_reduced_descent
+from .metric import (
+    NUM_INITIAL_HESSIANS,
+    REFRESH_INTERVAL,
+    Metric,
+    apply_preconditioner,
+    compute_preconditioner,
+    preconditioned_curvature,
+    refresh_preconditioner,
+)
+from .problem import (
+    NUM_POWER_ITERATIONS,
+    Bilevel,
+    Number,
+    check_positive_or_infinite,
+    estimate_max_curvature,
+    interpolate,
+    subtract,
+    take_projected_step,
+)
 from .recursive_momentum import storm
-from .tuning import with_measured_step
+from .tuning import tune_step_size
 
 __all__ = ["bilevel_penalty", "bilevel_penalty_single_loop"]
 
-_STEP = Default(0.02)
-_SINGLE_STEP = Default(0.01)
-_ROUNDING = 4  # machine epsilons, relative to ‖y‖ and ‖z‖ times the curvature
+_DEFAULT_STEP_SIZE = Default(0.02)
+_DEFAULT_SINGLE_LOOP_STEP_SIZE = Default(0.01)
+_ROUNDING_EPSILONS = 4  # machine epsilons, relative to ‖y‖ and ‖z‖ times the curvature
 _MAX_TOLERANCES = 1000  # beyond so many, rounding excuses nothing: one steep coordinate would excuse all others
 
 
@@ -100,7 +117,7 @@ class _Penalty(Solver):
         return None  # `done` tests the gradient of ψ_σ
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        return with_measured_step(self, cast(Bilevel, problem), x)
+        return tune_step_size(self, cast(Bilevel, problem), x)
 
     def _make_common_fields(self, problem: Bilevel, x: PyTree, proximal_weight: Number = 0.0) -> dict[str, Any]:
         """Return the fields of the initial state that the single and the double loop share, for the pair `x`.
@@ -113,23 +130,23 @@ class _Penalty(Solver):
         calls = Calls(upper_gradient=0, lower_gradient=0)
         curvatures = None
         if self.lower_step_size is None:
-            # The gradients are pairs (in x, in y). `curvature` takes `POWERS` power iterations.
+            # The gradients are pairs (in x, in y). `estimate_max_curvature` takes `NUM_POWER_ITERATIONS` power iterations.
             upper_rows = problem.curvature_rows(problem.upper_data)
             lower_rows = problem.curvature_rows(problem.lower_data)
-            upper_curvature, _ = curvature(lambda y: problem.upper_gradient(outer, y, upper_rows)[1], y)
-            lower_curvature, _ = curvature(lambda y: problem.lower_gradient(outer, y, lower_rows)[1], y)
+            upper_curvature, _ = estimate_max_curvature(lambda y: problem.upper_gradient(outer, y, upper_rows)[1], y)
+            lower_curvature, _ = estimate_max_curvature(lambda y: problem.lower_gradient(outer, y, lower_rows)[1], y)
             curvatures = (upper_curvature, lower_curvature)
-            calls = _count_on_both_levels(POWERS)
+            calls = _count_on_both_levels(NUM_POWER_ITERATIONS)
 
         metric = None
         if self.lower_step_size is None and problem.y_set is None:
-            # Each of the `STAGES` stages takes one Hessian–vector product for each entry of y.
-            metric = measured(_make_penalized_gradient(problem, outer, self.sigma, proximal_weight), y)
-            calls += _count_on_both_levels(0 if metric is None else STAGES * len(metric.root))
+            # Each of the `NUM_INITIAL_HESSIANS` stages takes one Hessian–vector product for each entry of y.
+            metric = compute_preconditioner(_make_penalized_gradient(problem, outer, self.sigma, proximal_weight), y)
+            calls += _count_on_both_levels(0 if metric is None else NUM_INITIAL_HESSIANS * len(metric.root))
         return {
             "metric": metric,
             "x": x,
-            "calls": strong(calls),
+            "calls": counts_as_int32(calls),
             "z": trees.copy_tree(y),
             "curvatures": curvatures,
             "count": jnp.int32(0),
@@ -147,20 +164,20 @@ class _Penalty(Solver):
         refreshing it.
 
         γ is the user's if there is one, in which case no curvatures were measured. Otherwise it is half the inverse of
-        the largest curvature of σ f + g with its proximal term. The preconditioner is refreshed every `REFRESH` steps.
+        the largest curvature of σ f + g with its proximal term. The preconditioner is refreshed every `REFRESH_INTERVAL` steps.
         """
         if state.curvatures is None:
             assert self.lower_step_size is not None
             return self.lower_step_size, None, Calls()
         upper_curvature, lower_curvature = state.curvatures
         x, y = state.x
-        is_due = state.count % REFRESH == REFRESH - 1
-        metric, products = refreshed(
+        is_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
+        metric, products = refresh_preconditioner(
             state.metric, _make_penalized_gradient(problem, x, sigma, proximal_weight), y, is_due
         )
 
-        # `steepness_in` returns the curvature after preconditioning, or its last argument if no preconditioner is used.
-        max_curvature = steepness_in(
+        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no preconditioner is used.
+        max_curvature = preconditioned_curvature(
             metric, problem.batch_size, lower_curvature + sigma * upper_curvature + proximal_weight / 2
         )
         return 1 / (2 * max_curvature), metric, _count_on_both_levels(products)
@@ -197,7 +214,7 @@ class DoubleLoop(_Penalty):
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Without arguments, switch to L-BFGS with an exactly solved lower level, if the problem allows it."""
         has_defaults = are_defaults(self.step_size) and self == bilevel_penalty()
-        replacement = reduced_descent(self, cast(Bilevel, problem), x) if has_defaults else None
+        replacement = try_reduced_descent(self, cast(Bilevel, problem), x) if has_defaults else None
         return replacement or super().tuned(problem, x)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PenaltyState:
@@ -227,8 +244,8 @@ class DoubleLoop(_Penalty):
             _, g_u = problem.lower_gradient(x, u, lower_sample)
             w_gradient = jax.tree.map(lambda f, g, w, y: sigma * f + g + proximal_weight * (w - y), f_w, g_w, w, y)
             u_gradient = jax.tree.map(lambda g, u, z: g + proximal_weight * (u - z), g_u, u, z)
-            w = descend(w, preconditioned(metric, w_gradient), rate, problem.y_set)
-            return w, descend(u, preconditioned(metric, u_gradient), rate, problem.y_set)
+            w = take_projected_step(w, apply_preconditioner(metric, w_gradient), rate, problem.y_set)
+            return w, take_projected_step(u, apply_preconditioner(metric, u_gradient), rate, problem.y_set)
 
         w, u = jax.lax.fori_loop(0, self.lower_steps, take_inner_step, (y, z))
 
@@ -238,7 +255,7 @@ class DoubleLoop(_Penalty):
         g_x_at_w, _ = problem.lower_gradient(x, w, lower_sample)
         g_x_at_u, _ = problem.lower_gradient(x, u, lower_sample)
         hypergradient = jax.tree.map(lambda f, at_w, at_u: f + (at_w - at_u) / sigma, f_x, g_x_at_w, g_x_at_u)
-        new_x = descend(x, hypergradient, self.step_size, problem.x_set)
+        new_x = take_projected_step(x, hypergradient, self.step_size, problem.x_set)
         hypergradient_norm = trees.norm(subtract(x, new_x)) / self.step_size
 
         is_stationary = self._is_stationary(state, (w, u), hypergradient_norm, sigma, rate)
@@ -246,9 +263,9 @@ class DoubleLoop(_Penalty):
         # Only a run with a constant σ and exact gradients can be declared converged.
         calls = Calls(upper_gradient=self.lower_steps + 1, lower_gradient=2 * self.lower_steps + 2)
         return PenaltyState(
-            x=(new_x, along(y, w, self.averaging)),
+            x=(new_x, interpolate(y, w, self.averaging)),
             calls=state.calls + metric_calls + calls,
-            z=along(z, u, self.averaging),
+            z=interpolate(z, u, self.averaging),
             curvatures=state.curvatures,
             count=state.count + 1,
             hypergradient_norm=hypergradient_norm,
@@ -270,7 +287,9 @@ class DoubleLoop(_Penalty):
         rounding = 0.0
         if state.curvatures is not None:
             _, lower_curvature = state.curvatures
-            rounding = _ROUNDING * jnp.finfo(trees.real_dtype(x)).eps * lower_curvature * trees.norm(new_y_and_z)
+            rounding = (
+                _ROUNDING_EPSILONS * jnp.finfo(trees.real_dtype(x)).eps * lower_curvature * trees.norm(new_y_and_z)
+            )
             rounding = jnp.minimum(rounding, _MAX_TOLERANCES * self.tolerance * sigma)
 
         is_x_stationary = hypergradient_norm <= jnp.maximum(self.tolerance, rounding / sigma)
@@ -322,14 +341,14 @@ class SingleLoop(_Penalty):
 
         rate, metric, metric_calls = self._choose_lower_rate(problem, state, sigma)
         y_gradient = jax.tree.map(lambda f, g: sigma * f + g, f_y, g_y)
-        new_y = descend(y, preconditioned(metric, y_gradient), rate, problem.y_set)
-        new_z = descend(z, preconditioned(metric, g_z), rate, problem.y_set)
+        new_y = take_projected_step(y, apply_preconditioner(metric, y_gradient), rate, problem.y_set)
+        new_z = take_projected_step(z, apply_preconditioner(metric, g_z), rate, problem.y_set)
         hypergradient = jax.tree.map(lambda f, g: f + g / sigma, f_x, g_x_difference)
-        new_x = descend(x, hypergradient, self.step_size, problem.x_set)
+        new_x = take_projected_step(x, hypergradient, self.step_size, problem.x_set)
         return MomentumState(
-            x=(new_x, along(y, new_y, self.averaging)),
+            x=(new_x, interpolate(y, new_y, self.averaging)),
             calls=state.calls + metric_calls + Calls(upper_gradient=2, lower_gradient=4),
-            z=along(z, new_z, self.averaging),
+            z=interpolate(z, new_z, self.averaging),
             curvatures=state.curvatures,
             count=state.count + 1,
             hypergradient_norm=trees.norm(subtract(x, new_x)) / self.step_size,
@@ -358,7 +377,7 @@ def _compute_gradients(
 
 
 def bilevel_penalty(
-    step_size: float = _STEP,
+    step_size: float = _DEFAULT_STEP_SIZE,
     *,
     sigma: float = 0.5,
     decay: float = 1 / 3,
@@ -415,7 +434,7 @@ def bilevel_penalty(
 
 
 def bilevel_penalty_single_loop(
-    step_size: float = _SINGLE_STEP,
+    step_size: float = _DEFAULT_SINGLE_LOOP_STEP_SIZE,
     *,
     sigma: float = 0.5,
     decay: float = 1 / 3,
@@ -449,7 +468,7 @@ def _check_common_arguments(
         except (TypeError, ValueError, OverflowError):
             is_valid = False
         if not is_valid:
-            raise InputError("decay", repr(decay), "a number of at least 0 and below 1/2: σ must not grow")
+            raise InputError("decay", got=repr(decay), expected="a number of at least 0 and below 1/2: σ must not grow")
     if lower_step_size is not None:
         check_positive("lower_step_size", lower_step_size)
     _check_positive_fraction("averaging", averaging)
@@ -458,4 +477,4 @@ def _check_common_arguments(
 def _check_positive_fraction(argument: str, value: float) -> None:
     check_positive(argument, value)
     if not is_traced(value) and value > 1:
-        raise InputError(argument, value, "a number above 0, at most 1")
+        raise InputError(argument, got=value, expected="a number above 0, at most 1")

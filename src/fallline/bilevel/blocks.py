@@ -16,9 +16,9 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.arrays import trees
 from ..core.errors import InputError
-from ..core.results.calls import COST
+from ..core.results.calls import DEFAULT_ORACLE_COSTS
 from ..parts.prox import Prox
-from .problem import Bilevel, Level, pair
+from .problem import Bilevel, LevelFunction, split_pair
 
 __all__ = ["BilevelBlocks"]
 
@@ -44,8 +44,8 @@ class BilevelBlocks(Bilevel):
 
     def __init__(
         self,
-        upper: Level,
-        lower: Level,
+        upper: LevelFunction,
+        lower: LevelFunction,
         *,
         upper_data: PyTree = None,
         lower_data: PyTree = None,
@@ -61,13 +61,15 @@ class BilevelBlocks(Bilevel):
             leaves = jax.tree.leaves(data)
             share_axes = len({np.shape(leaf)[:2] for leaf in leaves}) <= 1
             if not share_axes or any(np.ndim(leaf) < 2 or 0 in np.shape(leaf) for leaf in leaves):
-                shapes = ", ".join(map(trees.describe, leaves))
-                raise InputError(name, shapes, "arrays (blocks, rows, …) that share both axes")
+                shapes = ", ".join(map(trees.describe_array, leaves))
+                raise InputError(name, got=shapes, expected="arrays (blocks, rows, …) that share both axes")
 
         block_counts = {np.shape(leaf)[0] for leaf in jax.tree.leaves((self.upper_data, self.lower_data))}
         if len(block_counts) != 1:
             got = " and ".join(map(str, sorted(block_counts))) or "no"
-            raise InputError("lower_data", f"{got} blocks", "data of both levels, or of one, for the same blocks")
+            raise InputError(
+                "lower_data", got=f"{got} blocks", expected="data of both levels, or of one, for the same blocks"
+            )
 
     @property
     def blocks(self) -> int:
@@ -85,7 +87,7 @@ class BilevelBlocks(Bilevel):
         """A gradient of one block costs 1/m, and with minibatches the fraction of their rows of that."""
         fraction = 1.0 if self.batch_size is None else min(1.0, self.batch_size / self.size)
         price = fraction / self.blocks
-        return {**COST, "upper_gradient": price, "lower_gradient": price, "lower_product": 2 * price}
+        return {**DEFAULT_ORACLE_COSTS, "upper_gradient": price, "lower_gradient": price, "lower_product": 2 * price}
 
     def samples(self, chosen: Int[Array, " I"], key: Array | None) -> tuple[PyTree, PyTree]:
         """Draw rows of both levels for the blocks with the indices `chosen`, the same ones for the same key."""
@@ -104,15 +106,17 @@ class BilevelBlocks(Bilevel):
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         outer, y = self._split_point(x)
-        values = jax.vmap(functools.partial(self._with_all_rows, self.upper_value, outer))(y, self.upper_data)
+        values = jax.vmap(functools.partial(self._evaluate_on_all_rows, self.upper_value, outer))(y, self.upper_data)
         return jnp.mean(values)
 
     def total_lower(self, x: PyTree, y: PyTree) -> Float[Array, ""]:
-        return jnp.mean(jax.vmap(functools.partial(self._with_all_rows, self.lower_value, x))(y, self.lower_data))
+        return jnp.mean(
+            jax.vmap(functools.partial(self._evaluate_on_all_rows, self.lower_value, x))(y, self.lower_data)
+        )
 
     def lower_gradient_norm(self, x: PyTree) -> Float[Array, ""]:
         outer, y = self._split_point(x)
-        block_gradient = jax.grad(functools.partial(self._with_all_rows, self.lower_value, outer))
+        block_gradient = jax.grad(functools.partial(self._evaluate_on_all_rows, self.lower_value, outer))
         gradients = jax.vmap(block_gradient)(y, self.lower_data)
         return trees.norm(gradients) / self.blocks**0.5
 
@@ -123,8 +127,10 @@ class BilevelBlocks(Bilevel):
 
     def _split_point(self, x: PyTree) -> tuple[PyTree, PyTree]:
         """Split a point into x and y, and check that y has an entry for each block."""
-        outer, y = pair(x)
+        outer, y = split_pair(x)
         if any(np.shape(leaf)[:1] != (self.blocks,) for leaf in jax.tree.leaves(y)):
-            shapes = ", ".join(map(trees.describe, jax.tree.leaves(y)))
-            raise InputError("x0[1]", shapes, f"arrays with a leading axis of {self.blocks}, one y for each block")
+            shapes = ", ".join(map(trees.describe_array, jax.tree.leaves(y)))
+            raise InputError(
+                "x0[1]", got=shapes, expected=f"arrays with a leading axis of {self.blocks}, one y for each block"
+            )
         return outer, y

@@ -51,30 +51,38 @@ from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_fraction, check_positive
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..parts.tuning.tuned import Default, are_defaults
 from ._kinks import warn_of_kink
-from ._reduced_descent import reduced_descent
-from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
+from ._reduced_descent import try_reduced_descent
+from .metric import (
+    NUM_INITIAL_HESSIANS,
+    REFRESH_INTERVAL,
+    Metric,
+    apply_preconditioner,
+    compute_preconditioner,
+    preconditioned_curvature,
+    refresh_preconditioner,
+)
 from .problem import (
-    POWERS,
+    NUM_POWER_ITERATIONS,
     Bilevel,
     Number,
-    along,
     bind_lower_gradient,
     check_positive_or_infinite,
-    curvature,
-    descend,
-    followed,
-    pair,
+    estimate_max_curvature,
+    interpolate,
+    power_iteration_step,
+    split_pair,
     subtract,
+    take_projected_step,
 )
 
 __all__ = ["bo_rep"]
 
-_STEP = Default(0.03)
-_EPOCHS = 3  # of the refinement: 1, 2 and 4 sevenths of its steps
+_DEFAULT_STEP_SIZE = Default(0.03)
+_REFINEMENT_EPOCHS = 3  # of the refinement: 1, 2 and 4 sevenths of its steps
 
 
 class BoRepState(State):
@@ -109,7 +117,7 @@ class BoRep(Solver):
         return "bo_rep"
 
     @property
-    def measures(self) -> bool:
+    def uses_measured_curvature(self) -> bool:
         """Whether γ or ν follow the curvature of g."""
         return self.lower_step_size is None or self.system_step_size is None
 
@@ -118,14 +126,16 @@ class BoRep(Solver):
 
     def check(self, problem: Problem, x: PyTree) -> None:
         if getattr(problem, "y_set", None) is not None:
-            raise InputError("problem", f"{problem.label} with y_set", "one without: bilevel_penalty takes sets for y")
+            raise InputError(
+                "problem", got=f"{problem.label} with y_set", expected="one without: bilevel_penalty takes sets for y"
+            )
         if type(problem) is Bilevel:
-            warn_of_kink(self.name, problem, *pair(x), problem.lower_data)
+            warn_of_kink(self.name, problem, *split_pair(x), problem.lower_data)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Without arguments, switch to L-BFGS with an exactly solved lower level, if the problem allows it."""
         has_defaults = are_defaults(self.step_size) and self == bo_rep()
-        replacement = reduced_descent(self, cast(Bilevel, problem), x) if has_defaults else None
+        replacement = try_reduced_descent(self, cast(Bilevel, problem), x) if has_defaults else None
         return replacement or self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> BoRepState:
@@ -143,21 +153,23 @@ class BoRep(Solver):
         # If a step size is left to its default, estimate the largest curvature of g in y and its direction.
         largest_curvature = jnp.ones((), dtype)
         curvature_direction = None
-        if self.measures:
-            largest_curvature, curvature_direction = curvature(lower_gradient, y)
-            calls += Calls(lower_gradient=POWERS)
+        if self.uses_measured_curvature:
+            largest_curvature, curvature_direction = estimate_max_curvature(lower_gradient, y)
+            calls += Calls(lower_gradient=NUM_POWER_ITERATIONS)
 
         # If both are, a small y also gets a preconditioner, unless its steps are confined to a ball.
         metric = None
         if self.lower_step_size is None and self.system_step_size is None:
-            metric = measured(lower_gradient, y, is_wanted=jnp.isinf(self.radius))
-            calls += Calls(lower_gradient=0 if metric is None else STAGES * len(metric.root))
+            metric = compute_preconditioner(lower_gradient, y, is_wanted=jnp.isinf(self.radius))
+            calls += Calls(lower_gradient=0 if metric is None else NUM_INITIAL_HESSIANS * len(metric.root))
 
-        # `steepness_in` returns the curvature after preconditioning, or its last argument if no preconditioner is used.
-        rate = _choose_rate(self.lower_step_size, steepness_in(metric, problem.batch_size, largest_curvature))
+        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no preconditioner is used.
+        rate = _choose_rate(
+            self.lower_step_size, preconditioned_curvature(metric, problem.batch_size, largest_curvature)
+        )
         return BoRepState(
             x=(outer, self._refine(problem, outer, y, rate, metric, key)),
-            calls=strong(calls + Calls(lower_gradient=self.refinement)),
+            calls=counts_as_int32(calls + Calls(lower_gradient=self.refinement)),
             z=jax.tree.map(jnp.zeros_like, y),
             m=jax.tree.map(jnp.zeros_like, outer),
             steepness=largest_curvature,
@@ -173,7 +185,7 @@ class BoRep(Solver):
         """Descend on the lower level in epochs. Each doubles the steps, halves the rate, and shrinks the ball."""
 
         def count_steps_before(epoch: Array) -> Array:
-            return (2**epoch - 1) * self.refinement // (2**_EPOCHS - 1)
+            return (2**epoch - 1) * self.refinement // (2**_REFINEMENT_EPOCHS - 1)
 
         def run_epoch(epoch: Array, y: PyTree) -> PyTree:
             steps = count_steps_before(epoch + 1) - count_steps_before(epoch)
@@ -181,7 +193,7 @@ class BoRep(Solver):
             radius = self.radius / 2 ** (epoch / 2)
             return _descend_lower_level(problem, x, y, steps, rate / 2**epoch, radius, epoch_key, metric)
 
-        return jax.lax.fori_loop(0, _EPOCHS, run_epoch, y)
+        return jax.lax.fori_loop(0, _REFINEMENT_EPOCHS, run_epoch, y)
 
     def step(self, problem: Problem, state: BoRepState, *, key: Array | None) -> BoRepState:
         """Update y, the solution z of ∇²_yy g · z = ∇_y f, the average m of the hypergradient, and then x.
@@ -197,15 +209,15 @@ class BoRep(Solver):
         # Track the largest curvature of g in y by one power iteration, and now and then refresh the preconditioner.
         largest_curvature = state.steepness
         curvature_direction = state.steepest
-        if self.measures:
-            curvature_direction, largest_curvature = followed(
+        if self.uses_measured_curvature:
+            curvature_direction, largest_curvature = power_iteration_step(
                 lambda v: problem.lower_product(x, y, v, hessian_sample)[1], curvature_direction
             )
-        is_refresh_due = state.count % REFRESH == REFRESH - 1
-        metric, products = refreshed(
+        is_refresh_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
+        metric, products = refresh_preconditioner(
             state.metric, bind_lower_gradient(problem, x, problem.lower_data), y, is_refresh_due
         )
-        max_curvature = steepness_in(metric, problem.batch_size, largest_curvature)
+        max_curvature = preconditioned_curvature(metric, problem.batch_size, largest_curvature)
 
         # y takes a few gradient steps once in every `period` steps.
         lower_steps = jnp.where(state.count % self.period == 0, self.lower_steps, 0)
@@ -215,8 +227,8 @@ class BoRep(Solver):
         # z takes one gradient step on its linear system.
         _, hessian_times_z = problem.lower_product(x, y, state.z, hessian_sample)
         _, upper_y_gradient = problem.upper_gradient(x, y, problem.upper_sample(target_key))
-        residual = preconditioned(metric, subtract(hessian_times_z, upper_y_gradient))
-        z = descend(state.z, residual, _choose_rate(self.system_step_size, max_curvature))
+        residual = apply_preconditioner(metric, subtract(hessian_times_z, upper_y_gradient))
+        z = take_projected_step(state.z, residual, _choose_rate(self.system_step_size, max_curvature))
 
         # Average the hypergradient with momentum. If `normalized`, x moves by a fixed length along that average.
         direct_term, _ = problem.upper_gradient(x, y, problem.upper_sample(direct_key))
@@ -228,9 +240,13 @@ class BoRep(Solver):
         m_norm = trees.norm(m)
         step_size = self.step_size / jnp.where(m_norm > 0, m_norm, 1) if self.normalized else self.step_size
 
-        calls = Calls(upper_gradient=2, lower_gradient=lower_steps + products, lower_product=3 if self.measures else 2)
+        calls = Calls(
+            upper_gradient=2,
+            lower_gradient=lower_steps + products,
+            lower_product=3 if self.uses_measured_curvature else 2,
+        )
         return BoRepState(
-            x=(descend(x, m, step_size, problem.x_set), y),
+            x=(take_projected_step(x, m, step_size, problem.x_set), y),
             calls=state.calls + calls,
             z=z,
             m=m,
@@ -261,15 +277,15 @@ def _descend_lower_level(
 
     def step(t: Array, y: PyTree) -> PyTree:
         sample = problem.lower_sample(None if key is None else jax.random.fold_in(key, t))
-        y = descend(y, preconditioned(metric, problem.lower_gradient(x, y, sample)[1]), rate)
+        y = take_projected_step(y, apply_preconditioner(metric, problem.lower_gradient(x, y, sample)[1]), rate)
         distance = trees.norm(subtract(y, start))
-        return along(start, y, jnp.minimum(1, radius / distance))
+        return interpolate(start, y, jnp.minimum(1, radius / distance))
 
     return jax.lax.fori_loop(0, steps, step, start)
 
 
 def bo_rep(
-    step_size: float = _STEP,
+    step_size: float = _DEFAULT_STEP_SIZE,
     *,
     momentum: float = 0.9,
     period: int = 2,

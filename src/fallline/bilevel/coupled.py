@@ -14,12 +14,12 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core.arrays import trees
-from ..core.errors import InputError, guard
+from ..core.errors import InputError, call_or_raise_input_error
 from ..core.results.calls import Calls
 from ..parts.prox import Prox
-from .metric import MOST, NEWTON, STAGES, stage
+from .metric import MAX_PRECONDITIONED_SIZE, NUM_INITIAL_HESSIANS, NUM_NEWTON_STEPS, improve_preconditioner_factor
 from .polyhedra import Linear, find_multipliers
-from .problem import Bilevel, Level, check_set, is_negligible_gain, pair, subtract
+from .problem import Bilevel, LevelFunction, check_set, is_negligible_gain, split_pair, subtract
 
 __all__ = ["CoupledBilevel"]
 
@@ -45,24 +45,28 @@ class CoupledBilevel(Bilevel):
     measuring: ClassVar[Calls] = Calls(value=1)
 
     both: Prox
-    constraint: Level | None
+    constraint: LevelFunction | None
 
     def __init__(
         self,
-        upper: Level,
-        lower: Level,
+        upper: LevelFunction,
+        lower: LevelFunction,
         both: Prox,
         *,
-        constraint: Level | None = None,
+        constraint: LevelFunction | None = None,
         y_set: Prox | None = None,
     ):
         super().__init__(upper, lower, y_set=y_set)
         check_set("both", both, optional=False)
         if constraint is None and not hasattr(both, "excess"):
             got = f"{type(both).__name__} without a constraint"
-            raise InputError("both", got, "a HalfSpace, Affine or Polyhedron, or also `constraint`, a function (x, y)")
+            raise InputError(
+                "both", got, expected="a HalfSpace, Affine or Polyhedron, or also `constraint`, a function (x, y)"
+            )
         if constraint is not None and not callable(constraint):
-            raise InputError("constraint", repr(constraint), "a function (x, y) -> array, at most 0 in the set")
+            raise InputError(
+                "constraint", got=repr(constraint), expected="a function (x, y) -> array, at most 0 in the set"
+            )
         self.both = both
         self.constraint = constraint
 
@@ -70,7 +74,7 @@ class CoupledBilevel(Bilevel):
         """Compute h(x, y), which is at most 0 in C, and 0 for an equality constraint."""
         if self.constraint is None:
             return self.both.excess((x, y))  # type: ignore[attr-defined]
-        return jnp.ravel(self._call(self.constraint, x, y, None))
+        return jnp.ravel(self._call_level(self.constraint, x, y, None))
 
     @property
     def equal(self) -> Bool[np.ndarray, " l"] | bool:
@@ -94,21 +98,27 @@ class CoupledBilevel(Bilevel):
 
     def reduced(self, x: PyTree) -> tuple[Callable[[PyTree], Array] | None, PyTree]:
         """As for `Bilevel`. The function is None unless y is small, and all constraints are linear and involve it."""
-        outer, y = pair(x)
+        outer, y = split_pair(x)
         if not isinstance(self.both, Linear) or self.constraint is not None or self.y_set is not None:
             return None, outer
         y_columns = np.asarray(self.both.matrix)[:, trees.flat_size(outer) :]
-        if trees.flat_size(y) > MOST or not y_columns.any(axis=1).all():
+        if trees.flat_size(y) > MAX_PRECONDITIONED_SIZE or not y_columns.any(axis=1).all():
             return None, outer
         return jax.tree_util.Partial(_reduced_value, self, (outer, y)), outer
 
     def check(self, x: PyTree) -> None:
         super().check(x)
-        outer, y = pair(x)
-        guard("both", type(self.both).__name__, lambda: jax.eval_shape(lambda x: self.both(x, 1.0), x))
-        excess = guard("constraint", "a function", lambda: jax.eval_shape(self.excess, outer, y))
+        outer, y = split_pair(x)
+        call_or_raise_input_error(
+            "both", type(self.both).__name__, lambda: jax.eval_shape(lambda x: self.both(x, 1.0), x)
+        )
+        excess = call_or_raise_input_error("constraint", "a function", lambda: jax.eval_shape(self.excess, outer, y))
         if not jnp.issubdtype(excess.dtype, jnp.floating):
-            raise InputError("constraint", f"a function returning {trees.describe(excess)}", "an array of real numbers")
+            raise InputError(
+                "constraint",
+                got=f"a function returning {trees.describe_array(excess)}",
+                expected="an array of real numbers",
+            )
 
 
 def _solve_lower_level(
@@ -130,7 +140,7 @@ def _solve_lower_level(
         """Improve P, and take a step if `moves`. Also emit the multipliers and the step's predicted gain."""
         flat_y, root = state
         y = trees.unflatten(flat_y, y_start)
-        root, eigenvalues = stage(gradient, y, root)
+        root, eigenvalues = improve_preconditioner_factor(gradient, y, root)
 
         # In the variables of `root` the Hessian is the identity, so Newton's step is a projected gradient step.
         unconstrained_step = -trees.flatten(gradient(y)) @ root
@@ -150,10 +160,12 @@ def _solve_lower_level(
         gain = jnp.where(is_definite, projected_step @ projected_step / 2, jnp.inf)
         return (jnp.where(moves, flat_y + root @ projected_step, flat_y), root), (multipliers, gain)
 
-    # The first `STAGES` iterations only build P, and the next `NEWTON` ones also move y.
+    # The first `NUM_INITIAL_HESSIANS` iterations only build P, and the next `NUM_NEWTON_STEPS` ones also move y.
     start = (trees.flatten(y_start), jnp.eye(trees.flat_size(y_start), dtype=dtype))
     with jax.default_matmul_precision("highest"):
-        (flat_y, _), (multipliers, gains) = jax.lax.scan(step, start, jnp.arange(STAGES + NEWTON) >= STAGES)
+        (flat_y, _), (multipliers, gains) = jax.lax.scan(
+            step, start, jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
+        )
     y = trees.unflatten(flat_y, y_start)
     return y, (multipliers[-1] > 0) | problem.equal, is_negligible_gain(gains[-1], problem.total_lower(x, y))
 

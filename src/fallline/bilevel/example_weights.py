@@ -24,22 +24,22 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from ..core.algorithms.solver import begin, with_array_numbers
+from ..core.algorithms.solver import init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
-from ..core.arrays._columns import Names, column_names, match_columns
+from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_choice
 from ..core.results.result import Quality, Result
-from ..core.results.status import OWN_TEST, Ending, Status
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, stopped_by
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts.balancing import Balance, balance
 from ..parts.generators import generator
-from ._random_noise import fit_random_noise
+from ._random_noise import fit_label_noise_model
 from .bo_rep import BoRep
-from .problem import Bilevel, curvature
+from .problem import Bilevel, estimate_max_curvature
 
 __all__ = ["ExampleWeights", "example_weights"]
 
@@ -49,8 +49,8 @@ _MIN_STEPS = 300
 _PASSES = 40  # over the examples, if that takes more steps
 _BATCH_SIZE = 2048  # up to so many examples, all are used in each step
 _FIT_STEPS = 300  # of a fit with fixed weights
-_REFINEMENT = 200  # steps of the model before the first weights move
-_FOLDS = 5
+_REFINEMENT_STEPS = 200  # steps of the model before the first weights move
+_NUM_FOLDS = 5
 _CHUNK_STEPS = 10  # of all folds; with 2,048 rows of 784 columns they take about a second
 
 Model = tuple[Float[Array, "d classes"], Float[Array, " classes"]]  # the slopes and offsets of a softmax regression
@@ -89,7 +89,7 @@ class ExampleWeights(Result):
     model: tuple[np.ndarray, np.ndarray] = dataclasses.field(repr=False)
     guessed: float = 0.0
     status: Status | None = dataclasses.field(default=None, repr=False)
-    names: Names = dataclasses.field(default=(), repr=False)
+    names: ColumnNames = dataclasses.field(default=(), repr=False)
 
     x = property(lambda self: self.weights)
 
@@ -121,7 +121,7 @@ class ExampleWeights(Result):
     def probabilities(self, X: ArrayLike) -> Float[np.ndarray, "rows classes"]:
         """Predict the probability of each class for each row."""
         slopes, offsets = self.model
-        rows = _check_rows("X", match_columns("X", X, self.names), len(slopes))
+        rows = _check_rows("X", reorder_columns("X", X, self.names), len(slopes))
         scores = rows @ slopes + offsets
         exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
         return exponentials / exponentials.sum(axis=1, keepdims=True)
@@ -139,7 +139,7 @@ class ExampleWeights(Result):
         return self.summary(*lines)
 
 
-@driver
+@accepts_run_options
 def example_weights(
     X: ArrayLike,
     y: ArrayLike,
@@ -175,11 +175,11 @@ def example_weights(
     check_options(options, WatchOptions)
     check_choice("method", method, ("auto", "bilevel"))
     data, classes, scaling = _prepare_data(X, y, trusted)
-    batch_key = check_key(key, "the choice of minibatches")
+    batch_key = as_random_key(key, "the choice of minibatches")
 
     # Try the model of random label errors first. It gives None if it does not fit, and then the bilevel problem is
     # solved.
-    noise_fit = fit_random_noise(*data, generator(key, "the folds")) if method == "auto" else None
+    noise_fit = fit_label_noise_model(*data, generator(key, "the folds")) if method == "auto" else None
     if noise_fit is None:
         weights, (slopes, offsets), is_correct, steps = _solve_bilevel(data, batch_key, len(classes))
 
@@ -204,7 +204,7 @@ def example_weights(
         trusted_rows=len(data.trusted_rows),
         model=(slopes, offsets),
         guessed=float(np.bincount(data.trusted_labels).max() / len(data.trusted_rows)),
-        status=Status(stopped_by() or Ending.STEP_LIMIT, steps, OWN_TEST, solver=solver),
+        status=Status(current_stop_reason() or Ending.STEP_LIMIT, steps, SOLVER_TEST_INDEX, solver=solver),
         names=column_names(X),
     )
 
@@ -220,8 +220,8 @@ def _prepare_data(
     rows = _check_rows("X", X)
     is_pair = isinstance(trusted, tuple | list) and len(trusted) == 2 and all(part is not None for part in trusted)  # pyright: ignore[reportUnnecessaryComparison]
     if not is_pair:
-        raise InputError("trusted", type(trusted).__name__, "a pair (X, y): rows and their true classes")
-    trusted_rows = _check_rows("trusted[0]", match_columns("trusted[0]", trusted[0], column_names(X)), rows.shape[1])
+        raise InputError("trusted", got=type(trusted).__name__, expected="a pair (X, y): rows and their true classes")
+    trusted_rows = _check_rows("trusted[0]", reorder_columns("trusted[0]", trusted[0], column_names(X)), rows.shape[1])
     classes, labels = np.unique(_check_labels("y", y, len(rows)), return_inverse=True)
     trusted_classes = _check_labels("trusted[1]", trusted[1], len(trusted_rows))
     _check_same_classes(classes, trusted_classes)
@@ -230,7 +230,7 @@ def _prepare_data(
     trusted_labels = np.searchsorted(classes, trusted_classes)
     trusted_count = len(trusted_rows)
     folds = np.empty(trusted_count, np.int32)
-    folds[np.argsort(trusted_labels, kind="stable")] = np.arange(trusted_count) % min(_FOLDS, trusted_count)
+    folds[np.argsort(trusted_labels, kind="stable")] = np.arange(trusted_count) % min(_NUM_FOLDS, trusted_count)
 
     scaling = _choose_scaling(rows)
     dtype = jax.dtypes.canonicalize_dtype(float)
@@ -248,12 +248,14 @@ def _check_same_classes(classes: np.ndarray, trusted_classes: np.ndarray) -> Non
     """Refuse trusted rows that lack a class of the examples or have another, and examples of a single class."""
     missing = [str(name) for name in classes if name not in trusted_classes]
     if missing:
-        raise InputError("trusted", f"no row of class {', '.join(missing)}", "at least one row of each class in y")
+        raise InputError(
+            "trusted", got=f"no row of class {', '.join(missing)}", expected="at least one row of each class in y"
+        )
     unknown = sorted({str(name) for name in trusted_classes if name not in classes})
     if unknown:
-        raise InputError("trusted", f"rows of class {', '.join(unknown)}", "the classes that y has")
+        raise InputError("trusted", got=f"rows of class {', '.join(unknown)}", expected="the classes that y has")
     if len(classes) < 2:
-        raise InputError("y", f"the class {classes[0]} alone", "at least two classes")
+        raise InputError("y", got=f"the class {classes[0]} alone", expected="at least two classes")
 
 
 def _check_rows(argument: str, X: ArrayLike, columns: int | None = None) -> Float[np.ndarray, "rows d"]:
@@ -262,7 +264,7 @@ def _check_rows(argument: str, X: ArrayLike, columns: int | None = None) -> Floa
     with jax.enable_x64(True):
         rows = np.asarray(as_floats(argument, X, expected, ndim=2), np.float64)
     if columns is not None and rows.shape[1] != columns:
-        raise InputError(argument, f"rows of {rows.shape[1]} numbers", expected)
+        raise InputError(argument, got=f"rows of {rows.shape[1]} numbers", expected=expected)
     return rows
 
 
@@ -272,20 +274,20 @@ def _check_labels(argument: str, y: ArrayLike, rows: int) -> np.ndarray:
     try:
         labels = np.asarray(y)
     except ValueError:  # rows of different lengths
-        raise InputError(argument, type(y).__name__, expected) from None
+        raise InputError(argument, got=type(y).__name__, expected=expected) from None
     if labels.dtype.kind == "O" and all(isinstance(name, str) for name in labels.flat):  # a column of a data frame
         labels = labels.astype(str)
 
     are_whole_floats = labels.dtype.kind == "f" and bool(np.all(labels == np.round(labels)))
     if labels.shape != (rows,) or not (labels.dtype.kind in "iubUS" or are_whole_floats):
-        raise InputError(argument, f"{labels.dtype}{list(labels.shape)}", expected)
+        raise InputError(argument, got=f"{labels.dtype}{list(labels.shape)}", expected=expected)
     return labels
 
 
 def _choose_scaling(rows: Float[np.ndarray, "n d"]) -> Balance:
     """Find the map to centered columns of mean variance 1. Each has its own scale unless they share a unit."""
     if not np.ptp(rows, axis=0).any():
-        raise InputError("X", "rows that are all equal", "columns that vary")
+        raise InputError("X", got="rows that are all equal", expected="columns that vary")
     scaling = balance(rows)
     return dataclasses.replace(scaling, stretch=scaling.stretch / np.sqrt(np.mean(scaling(rows) ** 2)))
 
@@ -297,8 +299,8 @@ def _count_steps(examples: int) -> int:
 # ---- the two levels -------------------------------------------------------------------------------------------------
 
 # The penalties ρ: a stiff model finds the weights, and a softer one is then fitted with them.
-WEIGHING = 0.1
-FITTING = 0.01
+WEIGHTING_RIDGE = 0.1
+FITTING_RIDGE = 0.01
 
 
 def _compute_losses(model: Model, rows: Array, labels: Array) -> Float[Array, " rows"]:
@@ -320,30 +322,30 @@ def on_examples(x: Array, model: Model, batch: tuple[Array, Array, Array]) -> Fl
     """The lower level: the loss on the examples, weighted by the sigmoids of x, with a penalty."""
     rows, labels, indices = batch
     losses = jax.nn.sigmoid(x[indices]) * _compute_losses(model, rows, labels)
-    return jnp.mean(losses) + WEIGHING / 2 * jnp.sum(model[0] ** 2)
+    return jnp.mean(losses) + WEIGHTING_RIDGE / 2 * jnp.sum(model[0] ** 2)
 
 
 def _bound_curvature(rows: Float[Array, "n d"], weights: Float[Array, " n"]) -> Float[Array, ""]:
     """Bound the curvature of the weighted mean loss: by half of the rows' largest second moment, the bias's, and ρ."""
     fractions = weights / jnp.sum(weights)
     start = jnp.zeros(rows.shape[1], rows.dtype)
-    largest_moment, _ = curvature(lambda v: rows.T @ (fractions * (rows @ v)), start)
-    return largest_moment / 2 + 0.5 + WEIGHING
+    largest_moment, _ = estimate_max_curvature(lambda v: rows.T @ (fractions * (rows @ v)), start)
+    return largest_moment / 2 + 0.5 + WEIGHTING_RIDGE
 
 
-def _fit(rows: Array, labels: Array, weights: Array, classes: int) -> Model:
+def _fit_weighted_softmax(rows: Array, labels: Array, weights: Array, classes: int) -> Model:
     """Fit the softmax regression for fixed weights of the rows, by Nesterov's accelerated gradient descent.
 
-    The model is a pair (slopes, offsets). The slopes have a ridge penalty of strength `FITTING`, which is also the
+    The model is a pair (slopes, offsets). The slopes have a ridge penalty of strength `FITTING_RIDGE`, which is also the
     strong convexity that sets the momentum.
     """
 
     def objective(model: Model) -> Array:
         mean_loss = jnp.sum(weights * _compute_losses(model, rows, labels)) / jnp.sum(weights)
-        return mean_loss + FITTING / 2 * jnp.sum(model[0] ** 2)
+        return mean_loss + FITTING_RIDGE / 2 * jnp.sum(model[0] ** 2)
 
     max_curvature = _bound_curvature(rows, weights)
-    root_inverse_condition = jnp.sqrt(FITTING / max_curvature)
+    root_inverse_condition = jnp.sqrt(FITTING_RIDGE / max_curvature)
     momentum = (1 - root_inverse_condition) / (1 + root_inverse_condition)
 
     def step(_: Array, state: tuple[Model, Model]) -> tuple[Model, Model]:
@@ -363,26 +365,26 @@ def _solve_bilevel(data: _Data, key: Array, classes: int) -> tuple[Array, Model,
     """Learn the examples' weights by the bilevel solver BO-REP, once with all trusted rows and once without each fold.
 
     The runs advance side by side, on a leading axis of the states, with the run on all trusted rows first. Each point
-    is a pair (logits of the weights, model). Return that first run's weights and model, the marks of `_evaluate` for
+    is a pair (logits of the weights, model). Return that first run's weights and model, the marks of `_evaluate_runs` for
     the correctly classified trusted rows, and the number of steps.
     """
     data = jax.device_put(data)
     solver, states = _start_runs(data, key, classes=classes)
-    loop = iterate(
+    loop = run_host_loop(
         "example_weights: bilevel",
         states,
         lambda states, until: jax.block_until_ready(_advance_runs(data, key, solver, states, until)),
         _count_steps(len(data.rows)),
         chunk=_CHUNK_STEPS,
-        point=lambda states: jax.nn.sigmoid(states.x[0][0]),  # the weights of the run with all trusted rows
+        get_point=lambda states: jax.nn.sigmoid(states.x[0][0]),  # the weights of the run with all trusted rows
     )
     logits, _ = loop.state.x
-    return *_evaluate(data, logits, classes=classes), loop.step
+    return *_evaluate_runs(data, logits, classes=classes), loop.step
 
 
 def _mask_trusted_rows(data: _Data) -> Float[Array, "folds+1 trusted"]:
     """Return for each run a mask of the trusted rows that it sees. The first sees all; the others lack a fold."""
-    return (data.folds != jnp.arange(-1, _FOLDS)[:, None]).astype(data.rows.dtype)
+    return (data.folds != jnp.arange(-1, _NUM_FOLDS)[:, None]).astype(data.rows.dtype)
 
 
 def _make_problem(data: _Data, is_used: Array) -> Bilevel:
@@ -415,26 +417,26 @@ def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTre
         lower_step_size=rate,
         system_step_size=rate,
         radius=np.inf,
-        refinement=_REFINEMENT,
+        refinement=_REFINEMENT_STEPS,
         normalized=True,
     )
-    solver = with_array_numbers(solver, rows.dtype)
+    solver = numbers_as_arrays(solver, rows.dtype)
 
     start = (jnp.full(example_count, _INITIAL_LOGIT, rows.dtype), _make_zero_model(rows, classes))
     start_key = key if example_count > _BATCH_SIZE else None  # only minibatches need a key
-    states = jax.vmap(lambda is_used: begin(solver, _make_problem(data, is_used), start, start_key))(
+    states = jax.vmap(lambda is_used: init_solver_state(solver, _make_problem(data, is_used), start, start_key))(
         _mask_trusted_rows(data)
     )
     return solver, states
 
 
 @jax.jit
-def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, until: int) -> PyTree:
-    """Advance the stacked `states` of all runs by the chunk of steps that ends at the step `until`.
+def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_step: int) -> PyTree:
+    """Advance the stacked `states` of all runs by the chunk of steps that ends at the step `last_step`.
 
     Chunks begin at multiples of `_CHUNK_STEPS`. The runs differ only in the mask `is_used` of their trusted rows.
     """
-    first_step = (until - 1) // _CHUNK_STEPS * _CHUNK_STEPS
+    first_step = (last_step - 1) // _CHUNK_STEPS * _CHUNK_STEPS
 
     def advance(is_used: Array, state: PyTree) -> PyTree:
         problem = _make_problem(data, is_used)
@@ -443,13 +445,13 @@ def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, until
             new_state = solver.step(problem, state, key=jax.random.fold_in(key, t) if problem.random else None)
             return trees.cast_like(new_state, state)
 
-        return jax.lax.fori_loop(first_step, until, step, state)
+        return jax.lax.fori_loop(first_step, last_step, step, state)
 
     return jax.vmap(advance)(_mask_trusted_rows(data), states)
 
 
 @functools.partial(jax.jit, static_argnames="classes")
-def _evaluate(data: _Data, logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
+def _evaluate_runs(data: _Data, logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
     """Fit a model with each run's example weights, and test the models on the trusted rows.
 
     `logits` has a row for each run. Run 0 saw all trusted rows, and run k + 1 all but fold k. Return the weights and
@@ -466,8 +468,10 @@ def _evaluate(data: _Data, logits: Array, *, classes: int) -> tuple[Array, Model
     # sees no trusted row, is fitted along with them as the last.
     plain_weights = jnp.concatenate([jnp.ones(len(rows), rows.dtype), jnp.zeros(len(trusted_rows), rows.dtype)])
     weights_by_model = jnp.concatenate([jnp.concatenate([weights, is_used], axis=1), plain_weights[None]])
-    models = jax.vmap(lambda weights: _fit(all_rows, all_labels, weights, classes))(weights_by_model)
-    trusted_models = jax.vmap(lambda weights: _fit(trusted_rows, trusted_labels, weights, classes))(is_used)
+    models = jax.vmap(lambda weights: _fit_weighted_softmax(all_rows, all_labels, weights, classes))(weights_by_model)
+    trusted_models = jax.vmap(lambda weights: _fit_weighted_softmax(trusted_rows, trusted_labels, weights, classes))(
+        is_used
+    )
 
     mark_correct_by_model = jax.vmap(lambda model: _mark_correct(model, trusted_rows, trusted_labels))
     is_correct = mark_correct_by_model(models)

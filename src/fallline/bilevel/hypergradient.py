@@ -22,8 +22,8 @@ import numpy as np
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
 from ..core.arrays import trees
-from ..core.errors import InputError, guard, is_traced, is_transformed
-from ._kinks import compute_kink_gaps, find_zeros_on_kinks, map_kinks
+from ..core.errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
+from ._kinks import compute_kink_gaps, find_kink_operations, find_zeros_on_kinks
 from .problem import Bilevel, subtract
 
 __all__ = ["reference_hypergradient"]
@@ -66,11 +66,11 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
     kind, and for a y that is too inaccurate to tell on which kinks the solution lies.
     """
     if not isinstance(problem, Bilevel):
-        raise InputError("problem", type(problem).__name__, "a Bilevel problem")
+        raise InputError("problem", got=type(problem).__name__, expected="a Bilevel problem")
     problem.check(point)
     x, y = (jax.tree.map(jnp.asarray, part) for part in point)
     if active is not None:
-        guard("active", "a function", lambda: jax.eval_shape(active, y))
+        call_or_raise_input_error("active", "a function", lambda: jax.eval_shape(active, y))
 
     # The constant that is passed on is the relative curvature below which a direction of the lower level is flat.
     if trees.real_dtype(y) == jnp.float64:
@@ -96,10 +96,10 @@ def _compute_with_kinks(
 
     A kink is either the zero of a gap, such as the argument of `abs`, or a group of entries whose norm is 0.
     """
-    kinks = map_kinks(problem, x, y, problem.lower_data)
+    kinks = find_kink_operations(problem, x, y, problem.lower_data)
 
     # A smooth lower level needs no search. `_compute_hypergradient` returns (hypergradient, Newton's step).
-    if not (kinks.names or kinks.has_norm):
+    if not (kinks.kink_names or kinks.has_norm):
         return _compute_hypergradient(problem, x, y, active, _OnKinks(), min_curvature, y_error)[0]
 
     def compute_gaps(flat_y: Array) -> Array:
@@ -116,15 +116,17 @@ def _compute_with_kinks(
 
     # Under a transformation no kink can be held, since their number would decide the shapes of arrays. So the result is
     # NaN on a kink.
-    if is_transformed() or is_traced(distances):
+    if is_inside_jax_transform() or is_traced(distances):
         hypergradient, _ = _compute_hypergradient(problem, x, y, active, _OnKinks(), min_curvature, y_error)
         return jax.tree.map(lambda leaf: jnp.where(jnp.any(distances <= min_curvature), jnp.nan, leaf), hypergradient)
 
     for max_distance in _KINK_DISTANCES:
         is_held = np.asarray(distances <= max_distance)
         if not is_supported[is_held].all():
-            got = f"a y on a kink of {', '.join(sorted(kinks.names))}"
-            raise InputError("point", got, "kinks of abs, maximum, minimum, where or a norm; smooth the others")
+            got = f"a y on a kink of {', '.join(sorted(kinks.kink_names))}"
+            raise InputError(
+                "point", got, expected="kinks of abs, maximum, minimum, where or a norm; smooth the others"
+            )
         is_zero = np.zeros(flat_y.size, bool)
         if kinks.has_norm:
             is_zero = find_zeros_on_kinks(problem, x, y, np.asarray(jnp.abs(flat_y) <= max_distance * scale))
@@ -143,7 +145,7 @@ def _compute_with_kinks(
         if not crosses_kink and not heads_for_norm_kink and jnp.isfinite(trees.flatten(hypergradient)).all():
             return hypergradient
     got = "a y that does not tell on which kinks the solution of the lower level lies"
-    raise InputError("point", got, "a more accurate solution, or a lower level with smoothed kinks")
+    raise InputError("point", got, expected="a more accurate solution, or a lower level with smoothed kinks")
 
 
 def _shrinks_tiny_entry(y: Array, step: Array, is_held: np.ndarray, scale: Array) -> bool:

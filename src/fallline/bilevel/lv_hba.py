@@ -49,25 +49,27 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.errors import InputError, check_positive, is_traced, warn
+from ..core.errors import InputError, check_positive, is_traced, warn_user
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..parts.tuning.tuned import Default, are_defaults, plain
 from .coupled import CoupledBilevel
 from .polyhedra import Polyhedron, project_from
-from .problem import Number, check_positive_or_infinite, descend, subtract
-from .tuning import in_its_unit
+from .problem import Number, check_positive_or_infinite, subtract, take_projected_step
+from .tuning import rescale_by_curvature
 
 __all__ = ["lv_hba"]
 
-_STEP = Default(0.05)
-_INNER_STEP = Default(0.1)
-_MULTIPLIER_STEP = Default(0.1)
-_PROXIMITY = Default(10.0)
-_MULTIPLIER_PROXIMITY = Default(1.0)
-_PENALTY = Default(5.0)
-_WARM_UP = 1000  # steps in which the first weights grow by e; x then drifts as far as in 100,000 steps of the paper's
+_DEFAULT_STEP_SIZE = Default(0.05)
+_DEFAULT_INNER_STEP_SIZE = Default(0.1)
+_DEFAULT_MULTIPLIER_STEP_SIZE = Default(0.1)
+_DEFAULT_PROXIMITY = Default(10.0)
+_DEFAULT_MULTIPLIER_PROXIMITY = Default(1.0)
+_DEFAULT_PENALTY = Default(5.0)
+_WARM_UP_STEPS = (
+    1000  # steps in which the first weights grow by e; x then drifts as far as in 100,000 steps of the paper's
+)
 
 
 class LvHbaState(State):
@@ -111,7 +113,7 @@ class LvHba(Solver):
         """Measure a unit for the pair, unless the user has set anything that has units."""
         step_sizes = (self.step_size, self.inner_step_size, self.multiplier_step_size)
         has_defaults = are_defaults(*step_sizes, self.proximity, self.multiplier_proximity) and self.limit == math.inf
-        return in_its_unit(self, cast(CoupledBilevel, problem), x) if has_defaults else self
+        return rescale_by_curvature(self, cast(CoupledBilevel, problem), x) if has_defaults else self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LvHbaState:
         """Start from the projection of the pair `x` onto the set that couples its upper and lower variable.
@@ -124,7 +126,7 @@ class LvHba(Solver):
         zeros = jnp.zeros_like(problem.excess(*point))
         return LvHbaState(
             x=point,
-            calls=strong(Calls(upper_gradient=0, lagrangian_gradient=0)),
+            calls=counts_as_int32(Calls(upper_gradient=0, lagrangian_gradient=0)),
             theta=trees.copy_tree(point[1]),
             multipliers=zeros,
             z=zeros,
@@ -147,7 +149,7 @@ class LvHba(Solver):
         min_multiplier = jnp.where(jnp.asarray(problem.equal), -self.limit, 0)
         theta, multipliers = self._step_to_saddle_point(problem, state, min_multiplier)
         gradient = self._compute_penalized_gradient(problem, state, theta, multipliers)
-        point = _project(problem, descend(state.x, gradient, self.step_size), previous=state.x)
+        point = _project(problem, take_projected_step(state.x, gradient, self.step_size), previous=state.x)
         z_ascent = (multipliers - state.z) / self.multiplier_proximity
         z = jnp.clip(state.z + self.multiplier_step_size * z_ascent, min_multiplier, self.limit)
 
@@ -186,7 +188,7 @@ class LvHba(Solver):
         x, y = state.x
         (_, gradient), excess = problem.lagrangian_gradient(x, state.theta, state.multipliers)
         gradient = jax.tree.map(lambda g, theta, y: g + (theta - y) / self.proximity, gradient, state.theta, y)
-        theta = descend(state.theta, gradient, self.inner_step_size, problem.y_set)
+        theta = take_projected_step(state.theta, gradient, self.inner_step_size, problem.y_set)
         ascent = excess - (state.multipliers - state.z) / self.multiplier_proximity
         return theta, jnp.clip(state.multipliers + self.inner_step_size * ascent, min_multiplier, self.limit)
 
@@ -216,17 +218,17 @@ def _project(problem: CoupledBilevel, pair: PyTree, previous: PyTree) -> PyTree:
 def _warn_of_limit(has_reached_limit: Array) -> None:
     """Warn from inside a run. Under `vmap` it is called for each element, whether that has reached the limit or not."""
     if has_reached_limit:
-        warn("lv_hba: a multiplier has reached `limit`, so that the lower level is no longer solved; raise it")
+        warn_user("lv_hba: a multiplier has reached `limit`, so that the lower level is no longer solved; raise it")
 
 
 def lv_hba(
-    step_size: float = _STEP,
+    step_size: float = _DEFAULT_STEP_SIZE,
     *,
-    inner_step_size: float = _INNER_STEP,
-    multiplier_step_size: float = _MULTIPLIER_STEP,
-    proximity: float = _PROXIMITY,
-    multiplier_proximity: float = _MULTIPLIER_PROXIMITY,
-    penalty: float = _PENALTY,
+    inner_step_size: float = _DEFAULT_INNER_STEP_SIZE,
+    multiplier_step_size: float = _DEFAULT_MULTIPLIER_STEP_SIZE,
+    proximity: float = _DEFAULT_PROXIMITY,
+    multiplier_proximity: float = _DEFAULT_MULTIPLIER_PROXIMITY,
+    penalty: float = _DEFAULT_PENALTY,
     growth: float = 0.3,
     limit: float = math.inf,
     tolerance: float = 1e-8,
@@ -279,7 +281,7 @@ def lv_hba(
     for name, number in numbers.items():
         check_positive(name, number)
     if not is_traced(growth) and growth >= 0.5:
-        raise InputError("growth", growth, "a number above 0 and below 1/2")
+        raise InputError("growth", got=growth, expected="a number above 0 and below 1/2")
     check_positive_or_infinite("limit", limit)
 
     # `rise` caps the growth of the logarithm of the penalty per step. Only the default penalty has this warm-up.
@@ -293,5 +295,5 @@ def lv_hba(
         growth=growth,
         limit=limit,
         tolerance=tolerance,
-        rise=1 / _WARM_UP if are_defaults(penalty) else math.inf,
+        rise=1 / _WARM_UP_STEPS if are_defaults(penalty) else math.inf,
     )

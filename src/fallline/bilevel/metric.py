@@ -14,26 +14,27 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 
 __all__ = [
-    "NEWTON",
-    "stage",
-    "MOST",
-    "REFRESH",
-    "STAGES",
+    "MAX_PRECONDITIONED_SIZE",
+    "NUM_INITIAL_HESSIANS",
+    "NUM_NEWTON_STEPS",
+    "REFRESH_INTERVAL",
     "Metric",
-    "measured",
-    "preconditioned",
-    "refreshed",
-    "solved",
-    "steepness_in",
+    "apply_preconditioner",
+    "compute_preconditioner",
+    "improve_preconditioner_factor",
+    "minimize_by_newton",
+    "preconditioned_curvature",
+    "refresh_preconditioner",
 ]
 
-STAGES = 4  # Hessians at the start, each of as many products as y has entries
-REFRESH = 10  # steps between two further ones
-NEWTON = 6  # steps toward the solution of the lower level
-MOST = 64  # entries of a y that gets a preconditioner
+NUM_INITIAL_HESSIANS = 4  # Hessians at the start, each of as many products as y has entries
+REFRESH_INTERVAL = 10  # steps between two further ones
+NUM_NEWTON_STEPS = 6  # steps toward the solution of the lower level
+MAX_PRECONDITIONED_SIZE = 64  # entries of a y that gets a preconditioner
 _MIN_CONDITION = 300.0  # below this condition number, plain steps are good enough
 
 Gradient = Callable[[PyTree], PyTree]
@@ -50,7 +51,9 @@ def _matmul(a: Array, b: Array) -> Array:
     return jnp.matmul(a, b, precision="highest")
 
 
-def stage(gradient: Gradient, y: PyTree, root: Array, batch_size: int | None = None) -> tuple[Array, Array]:
+def improve_preconditioner_factor(
+    gradient: Gradient, y: PyTree, root: Array, batch_size: int | None = None
+) -> tuple[Array, Array]:
     """Improve the factor P so that Pᵀ H P is nearer to the identity, for the Hessian H at y of a function's `gradient`.
 
     Also return the eigenvalues of Pᵀ H P for the old P, scaled to a diagonal of ±1.
@@ -68,20 +71,22 @@ def stage(gradient: Gradient, y: PyTree, root: Array, batch_size: int | None = N
     return _matmul(root * scales, eigenvectors / jnp.maximum(eigenvalues, floor) ** 0.5), eigenvalues
 
 
-def measured(gradient: Gradient, y: PyTree, is_wanted: bool | Array = True) -> Metric | None:
+def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Array = True) -> Metric | None:
     """Compute a preconditioner P Pᵀ ≈ H⁻¹, for the Hessian H at y of the function with this `gradient`.
 
-    Return None if y is a scalar or has more than `MOST` entries. The result is marked as used only if it `is_wanted`,
+    Return None if y is a scalar or has more than `MAX_PRECONDITIONED_SIZE` entries. The result is marked as used only if it `is_wanted`,
     and H is positive definite and badly conditioned. Otherwise its factor P (`root`) is the identity.
     """
     size = trees.flat_size(y)
-    if not 1 < size <= MOST:
+    if not 1 < size <= MAX_PRECONDITIONED_SIZE:
         return None
 
     # Each stage improves P, and reports the ascending eigenvalues of Pᵀ H P before that, scaled to a unit diagonal. So
     # row 0 of `eigenvalues` belongs to H itself.
     identity = jnp.eye(size, dtype=trees.real_dtype(y))
-    root, eigenvalues = jax.lax.scan(lambda root, _: stage(gradient, y, root), identity, length=STAGES)
+    root, eigenvalues = jax.lax.scan(
+        lambda root, _: improve_preconditioner_factor(gradient, y, root), identity, length=NUM_INITIAL_HESSIANS
+    )
     smallest_eigenvalue = eigenvalues[0, 0]
     largest_eigenvalue = eigenvalues[0, -1]
 
@@ -96,7 +101,7 @@ def measured(gradient: Gradient, y: PyTree, is_wanted: bool | Array = True) -> M
     return Metric(jnp.where(is_used, root, identity), is_used)
 
 
-def solved(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:
+def minimize_by_newton(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:
     """Minimize the function with this `gradient` by Newton's steps from y. Return the point and the last step's gain.
 
     The gain is the predicted decrease of the function. It is infinite unless the Hessian H is positive definite. H is
@@ -107,19 +112,21 @@ def solved(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:
         """Improve P, and take a Newton step if `moves`. Also emit that step's gain."""
         flat_y, root = state
         point = trees.unflatten(flat_y, y)
-        root, eigenvalues = stage(gradient, point, root)
+        root, eigenvalues = improve_preconditioner_factor(gradient, point, root)
         scaled_gradient = _matmul(root.T, trees.flatten(gradient(point)))
         is_definite = jnp.all(jnp.abs(eigenvalues - 1) < 0.5)
         gain = jnp.where(is_definite, scaled_gradient @ scaled_gradient / 2, jnp.inf)
         return (jnp.where(moves, flat_y - _matmul(root, scaled_gradient), flat_y), root), gain
 
-    # The first `STAGES` iterations only build P, and the next `NEWTON` ones also move y.
+    # The first `NUM_INITIAL_HESSIANS` iterations only build P, and the next `NUM_NEWTON_STEPS` ones also move y.
     start = (trees.flatten(y), jnp.eye(trees.flat_size(y), dtype=trees.real_dtype(y)))
-    (flat_y, _), gains = jax.lax.scan(step, start, jnp.arange(STAGES + NEWTON) >= STAGES)
+    (flat_y, _), gains = jax.lax.scan(
+        step, start, jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
+    )
     return trees.unflatten(flat_y, y), gains[-1]
 
 
-def refreshed(
+def refresh_preconditioner(
     metric: Metric | None, gradient: Gradient, y: PyTree, is_due: bool | Array
 ) -> tuple[Metric | None, int | Array]:
     """Update a preconditioner at a new point, if it is used and due. Also return the number of Hessian products."""
@@ -127,25 +134,28 @@ def refreshed(
         return None, 0
 
     def update_root() -> Array:
-        root, eigenvalues = stage(gradient, y, metric.root)
+        root, eigenvalues = improve_preconditioner_factor(gradient, y, metric.root)
         return jnp.where(jnp.isfinite(root).all() & (eigenvalues[0] > 0), root, metric.root)
 
     updates = is_due & metric.is_used
     return metric._replace(root=jax.lax.cond(updates, update_root, lambda: metric.root)), updates * len(metric.root)
 
 
-def preconditioned(metric: Metric | None, slope: PyTree) -> PyTree:
-    """Multiply a gradient, `slope`, by P Pᵀ."""
+def apply_preconditioner(metric: Metric | None, gradient: PyTree) -> PyTree:
+    """Multiply a gradient, `gradient`, by P Pᵀ."""
     if metric is None:
-        return slope
-    return trees.unflatten(_matmul(metric.root, _matmul(trees.flatten(slope), metric.root)), slope)
+        return gradient
+    return trees.unflatten(_matmul(metric.root, _matmul(trees.flatten(gradient), metric.root)), gradient)
 
 
-def steepness_in(metric: Metric | None, batch_size: int | None, otherwise: Array) -> Array:
-    """Return the largest curvature of a batch after preconditioning, or `otherwise` if no preconditioner is used.
+def preconditioned_curvature(metric: Metric | None, batch_size: int | None, fallback: Array) -> Array:
+    """Return the largest curvature of a batch after preconditioning, or `fallback` if no preconditioner is used.
 
     It is 1 for all data, and about 1 + d/b for a batch of b rows and a y of d entries.
     """
     if metric is None:
-        return otherwise
-    return jnp.where(metric.is_used, 1 + (len(metric.root) / batch_size if batch_size else 0), otherwise)
+        return fallback
+    return jnp.where(metric.is_used, 1 + (len(metric.root) / batch_size if batch_size else 0), fallback)
+
+
+serve_old_names(__name__)

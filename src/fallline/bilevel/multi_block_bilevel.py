@@ -52,19 +52,35 @@ from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..parts.tuning.tuned import Default
 from ._kinks import warn_of_kink
 from .blocks import BilevelBlocks
-from .metric import REFRESH, STAGES, Metric, measured, preconditioned, refreshed, steepness_in
-from .problem import POWERS, Number, bind_lower_gradient, check_positive_or_infinite, curvature, descend, subtract
+from .metric import (
+    NUM_INITIAL_HESSIANS,
+    REFRESH_INTERVAL,
+    Metric,
+    apply_preconditioner,
+    compute_preconditioner,
+    preconditioned_curvature,
+    refresh_preconditioner,
+)
+from .problem import (
+    NUM_POWER_ITERATIONS,
+    Number,
+    bind_lower_gradient,
+    check_positive_or_infinite,
+    estimate_max_curvature,
+    subtract,
+    take_projected_step,
+)
 from .recursive_momentum import msvr, storm
-from .tuning import with_measured_step
+from .tuning import tune_step_size
 
 __all__ = ["multi_block_bilevel"]
 
-_STEP = Default(0.02)
+_DEFAULT_STEP_SIZE = Default(0.02)
 _MAX_MATRIX_SIZE = 500  # entries of a block's y in version 1, which decomposes a matrix for each block and step
 _DEFAULT_CONDITION = 1000  # by default, version 1 takes the smallest curvature to be the largest divided by this
 
@@ -118,7 +134,7 @@ class MultiBlockBilevel(Solver):
         return None  # the gradient is only estimated
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        return with_measured_step(self, cast(BilevelBlocks, problem), x)
+        return tune_step_size(self, cast(BilevelBlocks, problem), x)
 
     def _count_drawn(self, problem: BilevelBlocks) -> int:
         """Return I, the number of blocks that a step visits."""
@@ -129,10 +145,12 @@ class MultiBlockBilevel(Solver):
         problem = cast(BilevelBlocks, problem)
         outer, y = x
         if self._count_drawn(problem) > problem.blocks:
-            raise InputError("blocks", self.blocks, f"at most the number of blocks, {problem.blocks}")
+            raise InputError("blocks", got=self.blocks, expected=f"at most the number of blocks, {problem.blocks}")
         size = trees.flat_size(y) // problem.blocks
         if self.matrices and size > _MAX_MATRIX_SIZE:
-            raise InputError("matrices", True, f"False where each y has {size} numbers, more than {_MAX_MATRIX_SIZE}")
+            raise InputError(
+                "matrices", got=True, expected=f"False where each y has {size} numbers, more than {_MAX_MATRIX_SIZE}"
+            )
         first_y, first_data = jax.tree.map(lambda leaf: leaf[0], (y, problem.lower_data))
         warn_of_kink(self.name, problem, outer, first_y, first_data)
 
@@ -169,7 +187,7 @@ class MultiBlockBilevel(Solver):
         z = self._average_hypergradients(problem, outer, y, system, derivatives, samples)
         return BlocksState(
             x=x,
-            calls=strong(self._count_calls(x, m, evaluations=m) + calls),
+            calls=counts_as_int32(self._count_calls(x, m, evaluations=m) + calls),
             s=derivatives.lower_gradient,
             system=system,
             v=v,
@@ -192,22 +210,24 @@ class MultiBlockBilevel(Solver):
         outer, y = x
 
         def measure_curvature(y: PyTree, data: PyTree) -> Array:
-            return curvature(bind_lower_gradient(problem, outer, data), y)[0]
+            return estimate_max_curvature(bind_lower_gradient(problem, outer, data), y)[0]
 
         def measure_metric(y: PyTree, data: PyTree) -> Metric | None:
-            return measured(bind_lower_gradient(problem, outer, data), y, is_wanted=jnp.isinf(self.radius))
+            return compute_preconditioner(
+                bind_lower_gradient(problem, outer, data), y, is_wanted=jnp.isinf(self.radius)
+            )
 
         # A Hessian–vector product is counted as one gradient of the lower level.
         products = 0
         max_curvature = jnp.ones((), trees.real_dtype(x))
         if self.lower_step_size is None or (self.matrices and self.smallest_curvature is None):
             max_curvature = jnp.max(jax.vmap(measure_curvature)(y, problem.lower_data))
-            products += POWERS * problem.blocks
+            products += NUM_POWER_ITERATIONS * problem.blocks
 
         metrics = None
         if self.lower_step_size is None and not self.matrices:
             metrics = jax.vmap(measure_metric)(y, problem.lower_data)
-            products += 0 if metrics is None else STAGES * trees.flat_size(y)
+            products += 0 if metrics is None else NUM_INITIAL_HESSIANS * trees.flat_size(y)
         return max_curvature, metrics, Calls(lower_gradient=products)
 
     def step(self, problem: Problem, state: BlocksState, *, key: Array | None) -> BlocksState:
@@ -251,19 +271,19 @@ class MultiBlockBilevel(Solver):
         # With matrices, the y of all blocks move along their estimates. Otherwise only y and v of the drawn blocks do.
         all_s = _set_blocks(state.s, drawn, s)
         if self.matrices:
-            new_y = descend(y, all_s, state.rate)
+            new_y = take_projected_step(y, all_s, state.rate)
             new_v = None
             metrics = None
             products = 0
         else:
-            metrics, products = _refresh_metrics(problem, state, drawn_count)
+            metrics, products = _refresh_preconditioners(problem, state, drawn_count)
             moved = self._move_drawn_blocks(problem, state, drawn, metrics, (drawn_y, drawn_v), (s, system))
             new_y, new_v = _set_blocks((y, state.v), drawn, moved)
 
         calls = self._count_calls(state.x, problem.blocks, evaluations=2 * drawn_count)
         return dataclasses.replace(
             state,
-            x=(descend(x, z, self.step_size, problem.x_set), new_y),
+            x=(take_projected_step(x, z, self.step_size, problem.x_set), new_y),
             calls=state.calls + calls + Calls(lower_gradient=products),
             s=all_s,
             system=_set_blocks(state.system, drawn, system),
@@ -297,10 +317,10 @@ class MultiBlockBilevel(Solver):
         def move(metric: Metric | None, delay: Array, y_and_v: PyTree, gradients: PyTree) -> tuple[PyTree, PyTree]:
             # The default rate is drawn_count / (2 m L) for the largest curvature L. Recover L from it, unless the block
             # has a preconditioner in use, which changes L.
-            max_curvature = steepness_in(metric, problem.batch_size, drawn_count / (2 * m * state.rate))
+            max_curvature = preconditioned_curvature(metric, problem.batch_size, drawn_count / (2 * m * state.rate))
             rate = delay * (state.rate if metric is None else drawn_count / (2 * m * max_curvature))
-            y = descend(y_and_v[0], preconditioned(metric, gradients[0]), rate)
-            v = descend(y_and_v[1], preconditioned(metric, gradients[1]), rate)
+            y = take_projected_step(y_and_v[0], apply_preconditioner(metric, gradients[0]), rate)
+            v = take_projected_step(y_and_v[1], apply_preconditioner(metric, gradients[1]), rate)
             return y, self._project_onto_ball(v)
 
         # A delay counts up to twice its mean, or a rare visit would take too long a step.
@@ -358,8 +378,10 @@ def _set_blocks(tree: PyTree, indices: Array, blocks: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf, new: leaf.at[indices].set(new.astype(leaf.dtype)), tree, blocks)
 
 
-def _refresh_metrics(problem: BilevelBlocks, state: BlocksState, drawn_count: int) -> tuple[Metric | None, int | Array]:
-    """Recompute the preconditioners of all blocks, each time that a block has had `REFRESH` more visits on average.
+def _refresh_preconditioners(
+    problem: BilevelBlocks, state: BlocksState, drawn_count: int
+) -> tuple[Metric | None, int | Array]:
+    """Recompute the preconditioners of all blocks, each time that a block has had `REFRESH_INTERVAL` more visits on average.
 
     A step visits `drawn_count` blocks. Return the preconditioners, unchanged if no refresh is due or None if there are
     none, and the number of Hessian–vector products spent.
@@ -370,12 +392,12 @@ def _refresh_metrics(problem: BilevelBlocks, state: BlocksState, drawn_count: in
     x, y = state.x
 
     def refresh_block(metric: Metric | None, y: PyTree, data: PyTree) -> Metric | None:
-        return refreshed(metric, bind_lower_gradient(problem, x, data), y, is_due=True)[0]
+        return refresh_preconditioner(metric, bind_lower_gradient(problem, x, data), y, is_due=True)[0]
 
     def refresh_all() -> Metric | None:
         return jax.vmap(refresh_block)(state.metrics, y, problem.lower_data)
 
-    period = REFRESH * problem.blocks // drawn_count
+    period = REFRESH_INTERVAL * problem.blocks // drawn_count
     is_due = ((state.count + 1) % period == 0) & state.metrics.is_used.any()
     return jax.lax.cond(is_due, refresh_all, lambda: state.metrics), is_due * trees.flat_size(y)
 
@@ -396,7 +418,7 @@ def _raise_eigenvalues(matrices: Float[Array, "I d d"], minimum: Array) -> Float
 
 
 def multi_block_bilevel(
-    step_size: float = _STEP,
+    step_size: float = _DEFAULT_STEP_SIZE,
     *,
     blocks: int | None = None,
     weight: float = 0.5,
@@ -450,7 +472,7 @@ def multi_block_bilevel(
     for name, fraction in (("weight", weight), ("upper_weight", upper_weight)):
         check_positive(name, fraction)
         if not is_traced(fraction) and fraction >= 1:
-            raise InputError(name, fraction, "a number above 0 and below 1")
+            raise InputError(name, got=fraction, expected="a number above 0 and below 1")
     if gamma is not None:
         check_nonnegative("gamma", gamma)
     for name, number in (("lower_step_size", lower_step_size), ("smallest_curvature", smallest_curvature)):

@@ -32,7 +32,7 @@ from ..parts.prox import Prox
 
 __all__ = ["Affine", "HalfSpace", "Polyhedron"]
 
-_ROUNDING = 8  # machine epsilons, relative to the sizes of point and offsets, that count as a distance of 0
+_ROUNDING_EPSILONS = 8  # machine epsilons, relative to the sizes of point and offsets, that count as a distance of 0
 _MAX_CHANGES_PER_ROW = 10  # of the active set, after which the polyhedron is taken to be empty
 _RANK_TOLERANCE = 1e-10  # relative singular values below this belong to equations that repeat others
 _CONSISTENCY_TOLERANCE = 1e-6  # relative; repeated equations may differ by so much, as in float32
@@ -49,7 +49,9 @@ class Linear(Prox):
         """Compute A v − b, with rows of norm 1."""
         flat = trees.flatten(v)
         if flat.size != np.shape(self.matrix)[1]:
-            raise InputError("v", f"a point of {flat.size} numbers", f"{np.shape(self.matrix)[1]}, as a row has")
+            raise InputError(
+                "v", got=f"a point of {flat.size} numbers", expected=f"{np.shape(self.matrix)[1]}, as a row has"
+            )
         return jnp.matmul(self.matrix, flat, precision="highest") - self.offset
 
     @property
@@ -141,7 +143,7 @@ class Polyhedron(Linear):
             )
             if equation_rows.shape[1] != rows.shape[1]:
                 got = f"rows of {equation_rows.shape[1]} numbers"
-                raise InputError("equal", got, f"rows of {rows.shape[1]}, as matrix has")
+                raise InputError("equal", got, expected=f"rows of {rows.shape[1]}, as matrix has")
             self.equations = len(equation_sides)
             rows = np.concatenate([rows, equation_rows])
             right_sides = np.concatenate([right_sides, equation_sides])
@@ -182,7 +184,7 @@ def project_from(polyhedron: Polyhedron, v: PyTree, previous: PyTree) -> PyTree:
 def _measure_rounding(polyhedron: Polyhedron, v: PyTree) -> Float[Array, ""]:
     """Return the distance from a row's boundary that rounding errors can explain, for a point of the size of v."""
     eps = jnp.finfo(jnp.result_type(polyhedron.matrix, trees.real_dtype(v))).eps
-    return _ROUNDING * eps * (trees.norm(v) + jnp.max(jnp.abs(polyhedron.offset)))
+    return _ROUNDING_EPSILONS * eps * (trees.norm(v) + jnp.max(jnp.abs(polyhedron.offset)))
 
 
 class _ActiveSet(NamedTuple):
@@ -254,40 +256,40 @@ def find_multipliers(
 
 
 def _check_system(
-    rows_name: str, sides_name: str, rows: ArrayLike | None, sides: ArrayLike | None
+    rows_name: str, sides_name: str, rows: ArrayLike | None, right_sides: ArrayLike | None
 ) -> tuple[np.ndarray, np.ndarray]:
     """Convert the rows and the right sides of a linear system to float64."""
     rows = np.asarray(as_floats(rows_name, rows, "a matrix with a row for each condition", ndim=2), np.float64)
     expected = f"{len(rows)} numbers, one for each row of {rows_name}"
-    sides = np.asarray(as_floats(sides_name, sides, expected, ndim=1), np.float64)
-    if len(sides) != len(rows):
-        raise InputError(sides_name, f"{len(sides)} numbers", expected)
-    return rows, sides
+    right_sides = np.asarray(as_floats(sides_name, right_sides, expected, ndim=1), np.float64)
+    if len(right_sides) != len(rows):
+        raise InputError(sides_name, got=f"{len(right_sides)} numbers", expected=expected)
+    return rows, right_sides
 
 
-def _normalize_rows(name: str, rows: np.ndarray, sides: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _normalize_rows(name: str, rows: np.ndarray, right_sides: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Scale each row of a system, with its right side, to the norm 1."""
     norms = np.linalg.norm(rows, axis=1)
     if not norms.all():
-        raise InputError(name, f"a row of zeros, number {int(np.argmin(norms))}", "rows that are not 0")
-    return rows / norms[:, None], sides / norms
+        raise InputError(name, got=f"a row of zeros, number {int(np.argmin(norms))}", expected="rows that are not 0")
+    return rows / norms[:, None], right_sides / norms
 
 
-def _orthonormalize(name: str, rows: np.ndarray, sides: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _orthonormalize(name: str, rows: np.ndarray, right_sides: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return equations with the same solutions and orthonormal rows. Refuse equations that have no solution."""
     left, singular_values, right = np.linalg.svd(rows, full_matrices=False)
     is_independent = singular_values > _RANK_TOLERANCE * singular_values[0]
     if not is_independent.any():
-        raise InputError(name, "equations 0 = b", "rows that are not all 0")
+        raise InputError(name, got="equations 0 = b", expected="rows that are not all 0")
 
-    rotated_sides = left[:, is_independent].T @ sides
-    residuals = np.abs(left[:, is_independent] @ rotated_sides - sides)
-    if residuals.max() > _CONSISTENCY_TOLERANCE * np.abs(sides).max():
+    rotated_sides = left[:, is_independent].T @ right_sides
+    residuals = np.abs(left[:, is_independent] @ rotated_sides - right_sides)
+    if residuals.max() > _CONSISTENCY_TOLERANCE * np.abs(right_sides).max():
         got = f"equations that contradict each other, such as number {int(residuals.argmax())}"
-        raise InputError(name, got, "a solution")
+        raise InputError(name, got, expected="a solution")
     return right[is_independent], rotated_sides / singular_values[is_independent]
 
 
-def _to_run_precision(rows: np.ndarray, sides: np.ndarray) -> tuple[PyTree, PyTree]:
+def _to_run_precision(rows: np.ndarray, right_sides: np.ndarray) -> tuple[PyTree, PyTree]:
     dtype = jax.dtypes.canonicalize_dtype(float)
-    return rows.astype(dtype), sides.astype(dtype)
+    return rows.astype(dtype), right_sides.astype(dtype)

@@ -19,25 +19,34 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
-from ..core.errors import InputError, check_count, check_positive, guard
-from ..core.objectives._row_blocks import block_size, mean_of_blocks, scattered_rows, subsample_size
+from ..core.errors import InputError, call_or_raise_input_error, check_count, check_positive
+from ..core.objectives._row_blocks import choose_block_size, choose_subsample_size, evenly_spread_rows, mean_of_blocks
 from ..core.objectives.problem import Problem
-from ..core.results.calls import COST, Calls
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..parts._power_iteration import power_iteration
 from ..parts.prox import Prox
-from .metric import MOST, solved
+from .metric import MAX_PRECONDITIONED_SIZE, minimize_by_newton
 
-__all__ = ["POWERS", "Bilevel", "along", "curvature", "descend", "followed", "pair"]
+__all__ = [
+    "NUM_POWER_ITERATIONS",
+    "Bilevel",
+    "estimate_max_curvature",
+    "interpolate",
+    "power_iteration_step",
+    "split_pair",
+    "take_projected_step",
+]
 
-Level = Callable[..., PyTree]
+LevelFunction = Callable[..., PyTree]
 """The objective of one level: a function `(x, y)` or `(x, y, batch)` that returns a scalar."""
 
 Number = float | Array
 """A setting of a solver. It is given as a Python number, and is an array during a run."""
 
 _NEWTON_TOLERANCE = 1e-5  # the lower level is solved if a further step would gain less than this fraction of its value
-POWERS = 20  # power iterations for a largest curvature, which a step size needs only roughly
+NUM_POWER_ITERATIONS = 20  # power iterations for a largest curvature, which a step size needs only roughly
 # The Hessian of a preconditioned level has at most 64 columns: with 64 rows for each it is accurate to about a quarter.
 _CURVATURE_ROWS = 4096
 
@@ -68,8 +77,8 @@ class Bilevel(Problem):
     measures: ClassVar[tuple[str, ...]] = ("value", "lower_gradient_norm")
     measuring: ClassVar[Calls] = Calls(value=1, gradient=1)
 
-    upper: Level = eqx.field(static=True)
-    lower: Level = eqx.field(static=True)
+    upper: LevelFunction = eqx.field(static=True)
+    lower: LevelFunction = eqx.field(static=True)
     upper_data: PyTree
     lower_data: PyTree
     batch_size: int | None = eqx.field(static=True)
@@ -79,8 +88,8 @@ class Bilevel(Problem):
 
     def __init__(
         self,
-        upper: Level,
-        lower: Level,
+        upper: LevelFunction,
+        lower: LevelFunction,
         *,
         upper_data: PyTree = None,
         lower_data: PyTree = None,
@@ -91,7 +100,9 @@ class Bilevel(Problem):
         """Check and store the two levels, their data, and the sets."""
         for name, function in (("upper", upper), ("lower", lower)):
             if not callable(function):
-                raise InputError(name, repr(function), f"a function {name}(x, y) -> scalar, or {name}(x, y, batch)")
+                raise InputError(
+                    name, got=repr(function), expected=f"a function {name}(x, y) -> scalar, or {name}(x, y, batch)"
+                )
         check_set("x_set", x_set)
         check_set("y_set", y_set)
 
@@ -102,7 +113,7 @@ class Bilevel(Problem):
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
             if upper_data is None and lower_data is None:
-                raise InputError("batch_size", batch_size, "None where neither level has data")
+                raise InputError("batch_size", got=batch_size, expected="None where neither level has data")
             batch_size = int(batch_size)
         self.batch_size = batch_size
         self.x_set = x_set
@@ -121,11 +132,11 @@ class Bilevel(Problem):
 
     def upper_value(self, x: PyTree, y: PyTree, sample: PyTree) -> Float[Array, ""]:
         """Compute f(x, y) on a sample."""
-        return self._call(self.upper, x, y, sample)
+        return self._call_level(self.upper, x, y, sample)
 
     def lower_value(self, x: PyTree, y: PyTree, sample: PyTree) -> Float[Array, ""]:
         """Compute g(x, y) on a sample."""
-        return self._call(self.lower, x, y, sample)
+        return self._call_level(self.lower, x, y, sample)
 
     def upper_gradient(self, x: PyTree, y: PyTree, sample: PyTree) -> tuple[PyTree, PyTree]:
         """Compute ∇_x f and ∇_y f at (x, y) on a sample."""
@@ -147,25 +158,27 @@ class Bilevel(Problem):
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         """Compute f at the pair `x`, with all data."""
-        return self._with_all_rows(self.upper_value, *pair(x), self.upper_data)
+        return self._evaluate_on_all_rows(self.upper_value, *split_pair(x), self.upper_data)
 
-    def _with_all_rows(self, level: Callable[..., Array], x: PyTree, y: PyTree, data: PyTree) -> Float[Array, ""]:
+    def _evaluate_on_all_rows(
+        self, level: Callable[..., Array], x: PyTree, y: PyTree, data: PyTree
+    ) -> Float[Array, ""]:
         """Evaluate a level on all its data: in blocks of rows if these are many and minibatches are allowed."""
         if self.batch_size is None or data is None:
             return level(x, y, data)
-        return mean_of_blocks(lambda rows: level(x, y, rows), data, block_size(data, y, self.batch_size))
+        return mean_of_blocks(lambda rows: level(x, y, rows), data, choose_block_size(data, y, self.batch_size))
 
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
         """Return a copy of the problem with fewer rows, on which the values in a run's history are estimated cheaply.
 
         Also return the cost of one such record. Return None if the records are to use all rows: for a subclass, without
-        minibatches, or if `subsample_size` finds the data small enough.
+        minibatches, or if `choose_subsample_size` finds the data small enough.
         """
         if type(self) is not Bilevel or self.batch_size is None:
             return None
         data = self.upper_data if self.lower_data is None else self.lower_data
-        _, y = pair(x)
-        row_count = subsample_size(self.size, block_size(data, y, self.batch_size))
+        _, y = split_pair(x)
+        row_count = choose_subsample_size(self.size, choose_block_size(data, y, self.batch_size))
         if row_count is None:
             return None
 
@@ -184,27 +197,31 @@ class Bilevel(Problem):
 
     def lower_gradient_norm(self, x: PyTree) -> Float[Array, ""]:
         """Measure how far the pair's y is from a solution of the lower level, by its projected gradient on all data."""
-        outer, y = pair(x)
+        outer, y = split_pair(x)
         data = self.lower_data
-        if self.batch_size is None or data is None or _count_rows(data) <= block_size(data, y, self.batch_size):
+        if self.batch_size is None or data is None or _count_rows(data) <= choose_block_size(data, y, self.batch_size):
             _, gradient = self.lower_gradient(outer, y, data)
         else:
             gradient = jax.grad(self.total_lower, 1)(outer, y)
         if self.y_set is None:
             return trees.norm(gradient)
-        return trees.norm(jax.tree.map(jnp.subtract, y, descend(y, gradient, 1.0, self.y_set)))
+        return trees.norm(jax.tree.map(jnp.subtract, y, take_projected_step(y, gradient, 1.0, self.y_set)))
 
     def reduced(self, x: PyTree) -> tuple[Callable[[PyTree], Array] | None, PyTree]:
         """Return the function x ↦ f(x, y*(x)) near a pair, or None for a large or constrained y; and its x."""
-        outer, y = pair(x)
-        is_solvable = self.y_set is None and "lower_gradient_norm" in self.measures and trees.flat_size(y) <= MOST
+        outer, y = split_pair(x)
+        is_solvable = (
+            self.y_set is None
+            and "lower_gradient_norm" in self.measures
+            and trees.flat_size(y) <= MAX_PRECONDITIONED_SIZE
+        )
         if not is_solvable:
             return None, outer
         return jax.tree_util.Partial(_reduced_value, self, y), outer
 
     def total_lower(self, x: PyTree, y: PyTree) -> Float[Array, ""]:
         """Compute g with all data."""
-        return self._with_all_rows(self.lower_value, x, y, self.lower_data)
+        return self._evaluate_on_all_rows(self.lower_value, x, y, self.lower_data)
 
     @property
     def random(self) -> bool:
@@ -220,20 +237,29 @@ class Bilevel(Problem):
     def prices(self) -> Mapping[str, float]:
         """A gradient of one level costs 1 with all data; with minibatches it is the fraction of their rows."""
         fraction = 1.0 if self.batch_size is None else min(1.0, self.batch_size / self.size)
-        return {**COST, "upper_gradient": fraction, "lower_gradient": fraction, "lower_product": 2 * fraction}
+        return {
+            **DEFAULT_ORACLE_COSTS,
+            "upper_gradient": fraction,
+            "lower_gradient": fraction,
+            "lower_product": 2 * fraction,
+        }
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Bilevel:
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 
     def check(self, x: PyTree) -> None:
-        self.check_lower(*pair(x), self.lower_data)
+        self.check_lower(*split_pair(x), self.lower_data)
 
     def check_lower(self, x: PyTree, y: PyTree, data: PyTree) -> None:
         """Reject a function `lower` that fails or does not return a real scalar."""
-        output = guard("lower", self.label, lambda: jax.eval_shape(self.lower_value, x, y, data))
+        output = call_or_raise_input_error("lower", self.label, lambda: jax.eval_shape(self.lower_value, x, y, data))
         leaves = jax.tree.leaves(output)
         if len(leaves) != 1 or leaves[0].shape != () or not jnp.issubdtype(leaves[0].dtype, jnp.floating):
-            raise InputError("lower", f"a function returning {', '.join(map(trees.describe, leaves))}", "a real scalar")
+            raise InputError(
+                "lower",
+                got=f"a function returning {', '.join(map(trees.describe_array, leaves))}",
+                expected="a real scalar",
+            )
 
     @property
     def label(self) -> str:
@@ -246,7 +272,7 @@ class Bilevel(Problem):
         rows = jax.random.randint(key, (self.batch_size,), 0, _count_rows(data))
         return jax.tree.map(lambda array: jnp.take(array, rows, axis=0), data)
 
-    def _call(self, function: Level, x: PyTree, y: PyTree, sample: PyTree) -> PyTree:
+    def _call_level(self, function: LevelFunction, x: PyTree, y: PyTree, sample: PyTree) -> PyTree:
         """Call a user's function with the point in the user's form, and with the sample if its level has data."""
         if self.rebuild is not None:
             x, y = self.rebuild((x, y))
@@ -256,7 +282,7 @@ class Bilevel(Problem):
 def _reduced_value(problem: Bilevel, y_start: PyTree, x: PyTree) -> Float[Array, ""]:
     """Compute f(x, y*(x)), with y* by Newton's method from `y_start`. It is NaN where that does not converge."""
     x = x if problem.x_set is None else problem.x_set(x, 1.0)
-    y, remaining_gain = solved(lambda y: jax.grad(problem.total_lower, 1)(x, y), y_start)
+    y, remaining_gain = minimize_by_newton(lambda y: jax.grad(problem.total_lower, 1)(x, y), y_start)
     return jnp.where(is_negligible_gain(remaining_gain, problem.total_lower(x, y)), problem.value((x, y)), jnp.nan)
 
 
@@ -270,7 +296,7 @@ def check_set(argument: str, value: object, *, optional: bool = True) -> None:
     if (value is None and optional) or (isinstance(value, Prox) and hasattr(value, "project")):
         return
     got = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
-    raise InputError(argument, got, "a set with a projection, such as Box(0, 1) of fallline.parts.prox")
+    raise InputError(argument, got, expected="a set with a projection, such as Box(0, 1) of fallline.parts.prox")
 
 
 def check_positive_or_infinite(argument: str, value: float) -> None:
@@ -287,8 +313,8 @@ def _check_data(argument: str, data: PyTree) -> PyTree:
     leaves = jax.tree.leaves(data)
     lengths = {np.shape(leaf)[0] if np.ndim(leaf) else 0 for leaf in leaves}
     if len(lengths) != 1 or 0 in lengths or not all(hasattr(leaf, "dtype") for leaf in leaves):
-        shapes = ", ".join(dict.fromkeys(map(trees.describe, leaves))) or "a pytree without leaves"
-        raise InputError(argument, shapes, "arrays that share one leading axis of at least one row")
+        shapes = ", ".join(dict.fromkeys(map(trees.describe_array, leaves))) or "a pytree without leaves"
+        raise InputError(argument, got=shapes, expected="arrays that share one leading axis of at least one row")
     inputs.check_finite(argument, data)
     return data
 
@@ -301,29 +327,29 @@ def _limit_rows(data: PyTree, count: int) -> PyTree:
     """Return the data, or `count` fixed rows of them if there are more."""
     if data is None or _count_rows(data) <= count:
         return data
-    return jax.tree.map(lambda array: jnp.take(array, scattered_rows(count, _count_rows(data)), axis=0), data)
+    return jax.tree.map(lambda array: jnp.take(array, evenly_spread_rows(count, _count_rows(data)), axis=0), data)
 
 
-def pair(x: PyTree) -> tuple[PyTree, PyTree]:
+def split_pair(x: PyTree) -> tuple[PyTree, PyTree]:
     """Split a point into its x and its y, or raise an `InputError` if it is no pair."""
     if isinstance(x, tuple) and len(x) == 2:
         return x[0], x[1]
-    got = trees.describe(x) if hasattr(x, "dtype") else type(x).__name__
-    raise InputError("x0", got, "a pair (x, y) of arrays or pytrees; write a number as np.array(0.5)")
+    got = trees.describe_array(x) if hasattr(x, "dtype") else type(x).__name__
+    raise InputError("x0", got, expected="a pair (x, y) of arrays or pytrees; write a number as np.array(0.5)")
 
 
 # ---- steps that the methods share -----------------------------------------------------------------------------------
 
 
-def descend(x: PyTree, gradient: PyTree, step_size: Number, onto: Prox | None = None) -> PyTree:
+def take_projected_step(x: PyTree, gradient: PyTree, step_size: Number, feasible_set: Prox | None = None) -> PyTree:
     """Take a gradient step in the dtypes of x, and project it onto a set if one is given."""
     moved = jax.tree.map(lambda leaf, slope: (leaf - step_size * slope).astype(leaf.dtype), x, gradient)
-    return moved if onto is None else onto(moved, 1.0)
+    return moved if feasible_set is None else feasible_set(moved, 1.0)
 
 
-def along(a: PyTree, b: PyTree, share: Number) -> PyTree:
+def interpolate(a: PyTree, b: PyTree, fraction: Number) -> PyTree:
     """Interpolate between two points: (1 − share) a + share b, in the dtypes of a."""
-    return jax.tree.map(lambda a, b: ((1 - share) * a + share * b).astype(a.dtype), a, b)
+    return jax.tree.map(lambda a, b: ((1 - fraction) * a + fraction * b).astype(a.dtype), a, b)
 
 
 def subtract(a: PyTree, b: PyTree) -> PyTree:
@@ -335,17 +361,17 @@ def bind_lower_gradient(problem: Bilevel, x: PyTree, data: PyTree) -> Callable[[
     return lambda y: problem.lower_gradient(x, y, problem.curvature_rows(data))[1]
 
 
-def curvature(gradient: Callable[[PyTree], PyTree], y: PyTree) -> tuple[Float[Array, ""], PyTree]:
+def estimate_max_curvature(gradient: Callable[[PyTree], PyTree], y: PyTree) -> tuple[Float[Array, ""], PyTree]:
     """Estimate the largest curvature |λ| at `y` of the function with this gradient, or 1 if that is 0.
 
-    Also return the vector in which the power iterations end. With it, `followed` continues them as y moves.
+    Also return the vector in which the power iterations end. With it, `power_iteration_step` continues them as y moves.
     """
     start = trees.normal_like(jax.random.key(0), y)
-    vector, eigenvalue = _iterate_powers(lambda v: jax.jvp(gradient, (y,), (v,))[1], start, POWERS)
+    vector, eigenvalue = _iterate_powers(lambda v: jax.jvp(gradient, (y,), (v,))[1], start, NUM_POWER_ITERATIONS)
     return jnp.where(eigenvalue > 0, eigenvalue, 1), vector
 
 
-def followed(product: Callable[[PyTree], PyTree], v: PyTree) -> tuple[PyTree, Float[Array, ""]]:
+def power_iteration_step(product: Callable[[PyTree], PyTree], v: PyTree) -> tuple[PyTree, Float[Array, ""]]:
     """Take one power iteration. Return the next vector, and the curvature along the last one."""
     return _iterate_powers(product, v, 1)
 
@@ -354,3 +380,6 @@ def _iterate_powers(product: Callable[[PyTree], PyTree], start: PyTree, steps: i
     """Return the last product of a power iteration, which states store unnormalized, and its norm."""
     unit_vector, norm = power_iteration(product, start, steps)
     return jax.tree.map(lambda leaf: (norm * leaf).astype(leaf.dtype), unit_vector), norm
+
+
+serve_old_names(__name__)

@@ -16,23 +16,24 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off, sized
+from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..parts.tuning.tuned import Tuned, Tuning, are_defaults
 from ._kinks import has_kink_at_zero
 from .coupled import CoupledBilevel
-from .metric import NEWTON, STAGES
+from .metric import NUM_INITIAL_HESSIANS, NUM_NEWTON_STEPS
 from .polyhedra import Linear
-from .problem import POWERS, Bilevel, curvature, pair
+from .problem import NUM_POWER_ITERATIONS, Bilevel, estimate_max_curvature, split_pair
 
-__all__ = ["in_its_unit", "with_measured_step"]
+__all__ = ["rescale_by_curvature", "tune_step_size"]
 
 _MAX_X_SIZE = 12  # entries of x; each takes several solutions of the lower level
 _STABLE_CURVATURE = 8.0  # in the pair, at which the default steps of `lv_hba` are safe
-_ROUNDINGS = 1000  # machine epsilons of the value: a smaller difference tells nothing
+_ROUNDING_EPSILONS = 1000  # machine epsilons of the value: a smaller difference tells nothing
 _MAX_WIDENINGS = 12  # of the finite differences by a factor of 4, which covers seven decades
 _MAX_DOUBLINGS = 20  # of the step in the line search, and halvings on its way back
 _SUFFICIENT_GAIN = 0.99  # of the greatest gain: where the value levels off, the line search goes no further
@@ -53,7 +54,7 @@ class StepSize(Tuning):
         return self.first, x[1]
 
 
-def with_measured_step(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
+def tune_step_size(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
     """Divide a solver's default step size by the curvature of x ↦ f(x, y*(x)), if that can be measured cheaply.
 
     The curvature is measured by finite differences along a line search, and the run then starts at the x where that
@@ -76,12 +77,14 @@ def with_measured_step(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
 
     start = np.asarray(trees.flatten(x), np.float64)
     with np.errstate(all="ignore"):
-        search_result = _search_line(evaluate, start, relative_noise=_ROUNDINGS * float(np.finfo(dtype).eps))
+        search_result = _search_line(evaluate, start, relative_noise=_ROUNDING_EPSILONS * float(np.finfo(dtype).eps))
 
     # Each evaluation solved the lower level by Newton's method with dense Hessians. The run is charged for these calls
     # even if the search found nothing.
     _, y = point
-    gradients_per_evaluation = (STAGES + NEWTON) * (trees.flat_size(y) + 1) * getattr(problem, "blocks", 1)
+    gradients_per_evaluation = (
+        (NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) * (trees.flat_size(y) + 1) * getattr(problem, "blocks", 1)
+    )
     calls = Calls(value=evaluations, lower_gradient=evaluations * gradients_per_evaluation)
     if search_result is None:
         return Tuned(solver, Tuning(calls))
@@ -97,7 +100,7 @@ def with_measured_step(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
     return Tuned(solver, StepSize(calls, np.asarray(solver.step_size / max_curvature, dtype), first_x))
 
 
-@sized
+@jit_adaptive_effort
 def _evaluate_flat(function: Callable[[PyTree], Array], template: PyTree, flat_x: PyTree) -> Float[Array, ""]:
     return function(trees.unflatten(flat_x, template))
 
@@ -217,7 +220,7 @@ class _Rebuild(eqx.Module):
         return self.unit.point(z) if self.rebuild is None else self.rebuild(self.unit.point(z))
 
 
-def in_its_unit(solver: Solver, problem: CoupledBilevel, point: PyTree) -> Solver:
+def rescale_by_curvature(solver: Solver, problem: CoupledBilevel, point: PyTree) -> Solver:
     """Rescale the pair (x, y) for a solver, so that the largest curvature of the lower objective in y is about 1.
 
     The solver then works on z with (x, y) = `point` + length · z. It is returned as it is unless all constraints are
@@ -230,7 +233,7 @@ def in_its_unit(solver: Solver, problem: CoupledBilevel, point: PyTree) -> Solve
     if not has_only_linear_constraints or not _has_one_float_dtype(point):
         return solver
     solver.check(problem, point)
-    calls = Calls(upper_gradient=POWERS, lagrangian_gradient=2 * POWERS)
+    calls = Calls(upper_gradient=NUM_POWER_ITERATIONS, lagrangian_gradient=2 * NUM_POWER_ITERATIONS)
     max_curvature = float(_measure_pair_curvature(problem, point))
     if not 0 < max_curvature < np.inf:
         return Tuned(solver, Tuning(calls))
@@ -247,16 +250,19 @@ def in_its_unit(solver: Solver, problem: CoupledBilevel, point: PyTree) -> Solve
     return Tuned(solver, Unit(calls, point, np.asarray(length, dtype), offset.astype(dtype)))
 
 
-@one_off
+@jit_run_once
 def _measure_pair_curvature(problem: CoupledBilevel, point: PyTree) -> Float[Array, ""]:
     """Return the largest curvature of g in y, or a fraction of that of f or g in the pair; 0 if both are linear."""
 
     def measure(function: Callable[[PyTree], Array], at: PyTree) -> Array:
-        _, last_product = curvature(jax.grad(function), at)
+        _, last_product = estimate_max_curvature(jax.grad(function), at)
         return trees.norm(last_product)  # unlike the first result, this may be 0
 
     x, y = point
     upper_in_pair = measure(problem.value, point)
-    lower_in_pair = measure(lambda point: problem.total_lower(*pair(point)), point)
+    lower_in_pair = measure(lambda point: problem.total_lower(*split_pair(point)), point)
     lower_in_y = measure(lambda y: problem.total_lower(x, y), y)
     return jnp.maximum(lower_in_y, jnp.maximum(upper_in_pair, lower_in_pair) / _STABLE_CURVATURE)
+
+
+serve_old_names(__name__)

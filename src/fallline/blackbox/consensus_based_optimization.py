@@ -49,17 +49,18 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced, warn
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule
 from ..parts.tuning.tuned import Default, are_defaults
 from ..parts.tuning.variables import Suits, Variables, in_suitable_variables
-from .problem import at_sample, nearest_allowed
+from .problem import evaluate_on_sample, project_to_feasible_set
 
-__all__ = ["consensus", "consensus_based_optimization", "consensus_hopping"]
+__all__ = ["compute_consensus", "consensus_based_optimization", "consensus_hopping"]
 
 _DEFAULT_CLOUD_SPREAD = Default(1.0)
 _DEFAULT_HOP_SPREAD = Default(0.5)
@@ -124,7 +125,7 @@ class ConsensusBasedOptimization(_Cloud):
         n = trees.flat_size(x)
         if self.isotropic and (n - 2) * float(self.noise) ** 2 > 2 * float(self.drift):
             limit = math.sqrt(2 * float(self.drift) / (n - 2))
-            warn(
+            warn_user(
                 f"isotropic noise of {float(self.noise):g} in {n} dimensions scatters the cloud: take below {limit:.3g}"
             )
 
@@ -259,9 +260,11 @@ def _evaluate_consensus(
     point and value stay those of the state.
     """
     assert state.value is not None
-    energies = jax.vmap(lambda particle: at_sample(problem, trees.unflatten(particle, state.x), key))(particles)
+    energies = jax.vmap(lambda particle: evaluate_on_sample(problem, trees.unflatten(particle, state.x), key))(
+        particles
+    )
     energies = jax.lax.optimization_barrier(_promote_to_32_bits(energies))  # or XLA may compute them once for each use
-    center = consensus(particles, energies, state.alpha)
+    center = compute_consensus(particles, energies, state.alpha)
     x = trees.unflatten(center, state.x)
 
     has_diverged = jnp.isnan(jnp.sum(center))  # no particle has a value, and the run ends
@@ -271,8 +274,8 @@ def _evaluate_consensus(
     return x, jnp.where(is_undefined, state.value, value), center
 
 
-def consensus(
-    cloud: Float[Array, "particles n"], energies: Float[Array, " particles"], alpha: Array | float
+def compute_consensus(
+    particles: Float[Array, "particles n"], energies: Float[Array, " particles"], alpha: Array | float
 ) -> Float[Array, " n"]:
     """Average the particles with the weights exp(−alpha · energy). An energy of NaN or infinity has no weight."""
     # XLA may compute energies twice, with other rounding: the lowest is known by its index, not by an excess of 0.
@@ -281,24 +284,24 @@ def consensus(
     is_finite = jnp.isfinite(excesses)
     log_weights = jnp.where((excesses > 0) & ~is_lowest, -alpha * excesses, 0)  # avoids ∞ · 0 for an infinite alpha
     weights = jnp.where(is_finite, jnp.exp(log_weights), 0)
-    return jnp.sum(weights[:, None] * cloud, axis=0) / jnp.sum(weights)
+    return jnp.sum(weights[:, None] * particles, axis=0) / jnp.sum(weights)
 
 
 def _project_particles(
-    problem: Problem, particles: Float[Array, "particles n"], like: PyTree
+    problem: Problem, particles: Float[Array, "particles n"], template: PyTree
 ) -> Float[Array, "particles n"]:
-    """Project each particle on the problem's set, if it has one. `like` has the structure of a point."""
+    """Project each particle on the problem's set, if it has one. `template` has the structure of a point."""
     if "project" not in problem.oracles:
         return particles
-    return jax.vmap(lambda particle: trees.flatten(nearest_allowed(problem, trees.unflatten(particle, like))))(
-        particles
-    )
+    return jax.vmap(
+        lambda particle: trees.flatten(project_to_feasible_set(problem, trees.unflatten(particle, template)))
+    )(particles)
 
 
-def _draw_around(center: Array, spread: Array | float, count: int, key: Array) -> Float[Array, "particles n"]:
-    """Draw Gaussian particles with the standard deviation `spread` around a flat point."""
+def _draw_around(center: Array, deviation: Array | float, count: int, key: Array) -> Float[Array, "particles n"]:
+    """Draw Gaussian particles with the standard deviation `deviation` around a flat point."""
     copies = jnp.broadcast_to(center, (count, center.size))
-    return copies + spread * _draw_normal_like(key, copies)
+    return copies + deviation * _draw_normal_like(key, copies)
 
 
 def _draw_normal_like(key: Array, particles: Float[Array, "particles n"]) -> Float[Array, "particles n"]:
@@ -367,12 +370,12 @@ def consensus_based_optimization(
 
     # A longer step would carry each particle past the consensus.
     if not is_traced((step_size, drift)) and step_size * drift > 1:
-        raise InputError("step_size", step_size, f"at most 1 / drift = {1 / drift:g}")
+        raise InputError("step_size", got=step_size, expected=f"at most 1 / drift = {1 / drift:g}")
 
     if batch_size is not None:
         check_count("batch_size", batch_size, 2)
         if batch_size > particles:
-            raise InputError("batch_size", batch_size, f"at most the number of particles, {particles}")
+            raise InputError("batch_size", got=batch_size, expected=f"at most the number of particles, {particles}")
     if not _is_infinite(largest_noise):
         check_positive("largest_noise", largest_noise)
     if gradient_drift is not None:
@@ -418,14 +421,17 @@ def consensus_hopping(
 def _check_cloud(particles: int, alpha: float, cooling: float) -> None:
     """Check the arguments that both methods share."""
     if is_traced(particles):
-        raise InputError("particles", "a traced value", "a number: it determines the size of the cloud")
+        raise InputError("particles", got="a traced value", expected="a number: it determines the size of the cloud")
     check_count("particles", particles, 2)
     if not _is_infinite(alpha):
         check_nonnegative("alpha", alpha)
     check_positive("cooling", cooling)
     if not is_traced(cooling) and cooling > 1:
-        raise InputError("cooling", cooling, "a number above 0 and at most 1")
+        raise InputError("cooling", got=cooling, expected="a number above 0 and at most 1")
 
 
 def _is_infinite(number: object) -> bool:
     return isinstance(number, float) and number == math.inf
+
+
+serve_old_names(__name__)

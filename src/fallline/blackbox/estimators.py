@@ -29,7 +29,7 @@ from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from .problem import at_sample, is_noisy, minimize_linear
+from .problem import evaluate_on_sample, is_noisy, minimize_linear
 
 __all__ = ["Differences", "central_differences", "forward_differences"]
 
@@ -56,7 +56,7 @@ class Differences(eqx.Module):
         total = _matmul(jnp.where(is_finite, differences, 0), directions)
         return trees.unflatten(total / jnp.sum(is_finite) / radius, x)
 
-    def correct(self, problem: Problem, x: PyTree, key: Array, guess: PyTree, step: Array) -> PyTree:
+    def correct_gradient(self, problem: Problem, x: PyTree, key: Array, guess: PyTree, step: Array) -> PyTree:
         """Move an earlier estimate `guess` of the gradient toward the new differences of this `step`.
 
         With m directions for d > m variables and no noise, the steps cycle through an orthogonal basis, so that d
@@ -162,9 +162,11 @@ def _matmul(a: Array, b: Array) -> Array:
     return jnp.matmul(a, b, precision="highest")
 
 
-def _measure_extent(problem: Problem, like: PyTree, coefficients: Array) -> Array:
+def _measure_extent(problem: Problem, template: PyTree, coefficients: Array) -> Array:
     """Return, by coordinate, the distance between the set's minimizer and maximizer of a linear function."""
-    corners = [trees.flatten(minimize_linear(problem, trees.unflatten(sign * coefficients, like))) for sign in (1, -1)]
+    corners = [
+        trees.flatten(minimize_linear(problem, trees.unflatten(sign * coefficients, template))) for sign in (1, -1)
+    ]
     return jnp.abs(corners[0] - corners[1])
 
 
@@ -193,7 +195,7 @@ def _draw_directions(
     sample_keys = jax.random.split(sample_key, count)
 
     def value_after(step: Array, key: Array) -> Array:
-        return at_sample(problem, trees.unflatten(flat_x + step, x), key).astype(flat_x.dtype)
+        return evaluate_on_sample(problem, trees.unflatten(flat_x + step, x), key).astype(flat_x.dtype)
 
     def evaluate(steps: Array | None) -> Array:
         if steps is not None:
@@ -239,7 +241,7 @@ def propagate_nan(x: PyTree, gradient: PyTree) -> PyTree:
 
 def _make_estimator(directions: int, radius: float | None, central: bool) -> Differences:
     if is_traced(directions):
-        raise InputError("directions", "a traced value", "a number: it determines the shape of arrays")
+        raise InputError("directions", got="a traced value", expected="a number: it determines the shape of arrays")
     check_count("directions", directions, 1)
     if radius is not None:
         check_positive("radius", radius)
@@ -249,4 +251,4 @@ def _make_estimator(directions: int, radius: float | None, central: bool) -> Dif
 def check_estimator(estimator: object) -> None:
     """Raise `InputError` for anything but `Differences`."""
     if not isinstance(estimator, Differences):
-        raise InputError("estimator", repr(estimator), "forward_differences(…) or central_differences(…)")
+        raise InputError("estimator", got=repr(estimator), expected="forward_differences(…) or central_differences(…)")

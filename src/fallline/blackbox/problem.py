@@ -11,13 +11,14 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_flag
-from ..core.objectives.binding import bind
+from ..core.objectives.binding import trace_problem
 from ..core.objectives.oracles import Oracles
 from ..core.objectives.problem import Objective, Problem
 from ..core.results.calls import Calls
 
-__all__ = ["ValuesOnly", "at_sample", "is_noisy", "nearest_allowed", "simulator"]
+__all__ = ["ValuesOnly", "evaluate_on_sample", "is_noisy", "project_to_feasible_set", "simulator"]
 
 _DROPPED_SEED_BITS = 8  # of 32, so that a seed crosses over to NumPy exactly as a 32-bit float
 
@@ -81,24 +82,24 @@ class ValuesOnly(Problem):
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         if not isinstance(self.inner, Objective):  # a NumPy function cannot be traced
             return self
-        return dataclasses.replace(self, inner=bind(self.inner, x, rebuild))
+        return dataclasses.replace(self, inner=trace_problem(self.inner, x, rebuild))
 
     @property
     def label(self) -> str:
         return self.inner.label
 
 
-def at_sample(problem: Problem, x: PyTree, key: Array) -> Float[Array, ""]:
+def evaluate_on_sample(problem: Problem, x: PyTree, key: Array) -> Float[Array, ""]:
     """Evaluate any problem at `x`: on the sample that `key` draws, if the problem is a noisy simulator."""
     return problem.at_sample(x, key) if isinstance(problem, ValuesOnly) else problem.value(x)
 
 
 def is_noisy(problem: Problem) -> bool:
-    """Tell whether the values of `at_sample` depend on the key."""
+    """Tell whether the values of `evaluate_on_sample` depend on the key."""
     return isinstance(problem, ValuesOnly) and problem.noisy
 
 
-def nearest_allowed(problem: Problem, x: PyTree) -> PyTree:
+def project_to_feasible_set(problem: Problem, x: PyTree) -> PyTree:
     """Project `x` on the problem's set. Without a set, or without its projection, return `x`."""
     return cast(ConvexSet, problem).project(x) if "project" in problem.oracles else x
 
@@ -124,19 +125,24 @@ def simulator(
     **Raises:** `InputError` for anything but a function, a set and flags; a run raises it where the function fails.
     """
     if not callable(fn) or isinstance(fn, Problem):
-        raise InputError("fn", repr(fn), "a function from a point to a real number")
+        raise InputError("fn", got=repr(fn), expected="a function from a point to a real number")
     is_set = hasattr(within, "project") or hasattr(within, "lmo")
     if within is not None and not is_set:
-        raise InputError("within", repr(within), "a set with `project` or `lmo`, such as fallline.parts.prox.Box(0, 1)")
+        raise InputError(
+            "within", got=repr(within), expected="a set with `project` or `lmo`, such as fallline.parts.prox.Box(0, 1)"
+        )
     check_flag("noisy", noisy)
     check_flag("numpy", numpy)
 
     if not numpy:
-        args = (jax.random.key(0),) if noisy else ()  # a placeholder, which `at_sample` replaces
+        args = (jax.random.key(0),) if noisy else ()  # a placeholder, which `evaluate_on_sample` replaces
         return ValuesOnly(Objective(fn, args), noisy, within)
 
     def seeded(point_and_seed: tuple[PyTree, float]) -> ArrayLike:
-        """Call a noisy NumPy function. `at_sample` passes the seed beside the point, as a float."""
+        """Call a noisy NumPy function. `evaluate_on_sample` passes the seed beside the point, as a float."""
         return fn(point_and_seed[0], int(point_and_seed[1]))
 
     return ValuesOnly(Oracles(seeded if noisy else fn), noisy, within)
+
+
+serve_old_names(__name__)

@@ -18,16 +18,16 @@ import numpy as np
 from jaxtyping import Float
 from numpy.typing import ArrayLike
 
-from .._global.batches import Batches, Workers, compiled_in_blocks
-from .._global.search import Searched, search_box
+from .._global.batches import BatchedFunction, Workers, compile_in_blocks
+from .._global.search import BoxSearchResult, search_box
 from .._global.unit_cube import Points, Values
-from ..core.checkpoints._identity import other_run_error, reproduces_values
+from ..core.checkpoints._identity import checkpoint_mismatch_error, reproduces_values
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import InputError, check_count
 from ..core.results.result import Quality, Result
-from ..core.results.status import OWN_TEST, Ending, Status
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
 from ..core.running._host_loop import StateLoop
-from ..core.running._job import driver
+from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
 
 __all__ = ["Found", "search"]
@@ -44,9 +44,9 @@ _EQUALLY_LOW_FRACTION = 1e-6
 _ROUNDING_FRACTION = 1e-12
 
 _CHECKED_PARTS = 5  # of a stored search, whose best points are evaluated again: one for each run, by default
-_SAME_VALUE = 1e-6  # relative difference from a stored value that float32 on another machine explains
+_SAME_VALUE_TOLERANCE = 1e-6  # relative difference from a stored value that float32 on another machine explains
 _EPSILON = float(np.finfo(np.float64).eps)
-_RULES = {Ending.CONVERGED: "the agreement of most runs", Ending.BUDGET: "`calls`"}
+_STOPPING_RULE_NAMES = {Ending.CONVERGED: "the agreement of most runs", Ending.BUDGET: "`calls`"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -100,7 +100,7 @@ class Found(Result):
         )
 
 
-@driver
+@accepts_run_options
 def search(
     value: Callable[[Any], Any],
     lower: ArrayLike,
@@ -148,7 +148,7 @@ def search(
     """
     start_time = time.perf_counter()
     if not callable(value):
-        raise InputError("value", repr(value), "a function from a vector to a real number")
+        raise InputError("value", got=repr(value), expected="a function from a vector to a real number")
     low, high = _check_bounds(lower, upper)
     check_count("runs", runs, 1)
     if calls is None:
@@ -162,8 +162,10 @@ def search(
     with StateLoop(
         "search", no_evaluations, int(calls), lambda state: {"value": state.least}, lambda state: state.best
     ) as loop:
-        counted_function = Batches(value, "value", workers=workers, vectorized=vectorized)
-        loop.resume({"value": None, "workers": None})  # these arguments need not match those of a checkpoint
+        counted_function = BatchedFunction(value, "value", workers=workers, vectorized=vectorized)
+        loop.resume_from_checkpoint(
+            {"value": None, "workers": None}
+        )  # these arguments need not match those of a checkpoint
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
         may_compile = not vectorized and workers == 1
@@ -171,34 +173,34 @@ def search(
 
         # The runs follow one another, and draw from one generator.
         generator = np.random.default_rng(int(key))
-        outcomes: list[Searched] = []
-        while len(outcomes) < runs and not loop.stopped:
+        outcomes: list[BoxSearchResult] = []
+        while len(outcomes) < runs and not loop.stop_reason:
             budget = (int(calls) - counted_function.calls) // (
                 int(runs) - len(outcomes)
             )  # an equal part of what is left
             outcome = search_box(
-                replaying_simulator, low, high, calls=budget, seed=generator, stop=lambda: bool(loop.stopped)
+                replaying_simulator, low, high, calls=budget, seed=generator, stop=lambda: bool(loop.stop_reason)
             )
             outcomes.append(outcome)
 
-        loop.poll(is_last=True)
-        loop.finish()
+        loop.report_and_check_stop(is_last=True)
+        loop.report_final_progress()
 
-    return _compare_runs(outcomes, int(runs), high - low, counted_function, loop.stopped, start_time)
+    return _compare_runs(outcomes, int(runs), high - low, counted_function, loop.stop_reason, start_time)
 
 
 def _compare_runs(
-    outcomes: list[Searched],
+    outcomes: list[BoxSearchResult],
     planned_runs: int,
     box_widths: Float[np.ndarray, " d"],
-    function: Batches,
+    function: BatchedFunction,
     early_ending: Ending | None,
     start_time: float,
 ) -> Found:
     """Build the result from the best point of each run. The search has converged if most of the planned runs agree.
 
     `outcomes` are the runs that took place, each with its lowest point first and the values of its initial,
-    space-filling `sample`. `function` has counted the calls. `early_ending` is the reason why the search was stopped
+    space-filling `sample_values`. `function` has counted the calls. `early_ending` is the reason why the search was stopped
     from outside, such as Ctrl-C or a time limit, or None.
     """
     points = np.array([outcome.points[0] for outcome in outcomes])
@@ -206,18 +208,18 @@ def _compare_runs(
     best = int(np.argmin(values))
     if values[best] == np.inf:
         expected = "a real number at one of them; are the bounds too wide?"
-        raise InputError("value", f"NaN or infinity at all of the {function.calls} points", expected)
+        raise InputError("value", got=f"NaN or infinity at all of the {function.calls} points", expected=expected)
 
     # The median of the initial samples is the baseline, which gives the scale for comparing the runs' values.
-    random_values = np.concatenate([outcome.sample for outcome in outcomes])
+    random_values = np.concatenate([outcome.sample_values for outcome in outcomes])
     random_values = random_values[np.isfinite(random_values)]
     typical_value = np.median(random_values) if len(random_values) else values[best]
     agreeing = _count_agreeing(points, values, box_widths, typical_value)
 
     ending = Ending.CONVERGED if planned_runs > 1 and 2 * agreeing > planned_runs else Ending.BUDGET
 
-    # The status names one stopping rule, with the index 0. `OWN_TEST` says that no rule has ended the search.
-    deciding_rule = OWN_TEST if early_ending else 0
+    # The status names one stopping rule, with the index 0. `SOLVER_TEST_INDEX` says that no rule has ended the search.
+    deciding_rule = SOLVER_TEST_INDEX if early_ending else 0
     return Found(
         x=points[best],
         value=float(values[best]),
@@ -225,9 +227,9 @@ def _compare_runs(
         ends=points,
         values=values,
         calls=function.calls,
-        undefined=function.undefined,
+        undefined=function.num_undefined,
         seconds=time.perf_counter() - start_time,
-        status=Status(early_ending or ending, function.calls, deciding_rule, (_RULES[ending],), "search"),
+        status=Status(early_ending or ending, function.calls, deciding_rule, (_STOPPING_RULE_NAMES[ending],), "search"),
         quality=Quality("value", float(values[best]), float(typical_value), "a random point"),
     )
 
@@ -264,7 +266,7 @@ class _Simulator:
 
     def __init__(
         self,
-        function: Batches,
+        function: BatchedFunction,
         traceable: Callable[[Any], Any] | None,
         loop: StateLoop[_Evaluations],
         bounds: tuple[Points, Points],
@@ -273,12 +275,14 @@ class _Simulator:
         self._traceable = traceable
         self._loop = loop
         self._bounds = bounds
-        self._stored = loop.state.values
-        self._values = self._stored  # a buffer for all values, which grows
-        self._checked = _choose_checked_calls(self._stored)
+        self._stored_values = loop.state.values
+        self._values = self._stored_values  # a buffer for all values, which grows
+        self._calls_to_recheck = _choose_checked_calls(self._stored_values)
 
         # A request to stop applies only after the stored values have been replayed.
-        function.stop = lambda: function.calls > len(self._stored) and loop.job.reason_to_stop() is not None
+        function.should_stop = lambda: (
+            function.calls > len(self._stored_values) and loop.job.reason_to_stop() is not None
+        )
 
     def __call__(self, points: Points) -> Values:
         """Return the values at the rows of `points`: stored ones as far as there are any, and then new ones."""
@@ -294,8 +298,8 @@ class _Simulator:
         """Evaluate one point alone. If the function answers with a JAX array, compile it for all further points."""
         self._traceable = None
         first_value = self(points[:1])
-        if self._function.answers_in_jax and _can_be_traced(traceable, points):
-            self._function.compiled = compiled_in_blocks(traceable)
+        if self._function.has_returned_jax_array and _can_be_traced(traceable, points):
+            self._function.compiled_evaluation = compile_in_blocks(traceable)
         if len(points) == 1:
             return first_value
         return np.concatenate([first_value, self(points[1:])])
@@ -303,13 +307,13 @@ class _Simulator:
     def _replay(self, points: Points) -> Values:
         """Return the checkpoint's values for as many of these points as it has, and count them as calls."""
         start = self._function.calls
-        stored_values = self._stored[start : start + len(points)]
-        is_in_batch = (start <= self._checked) & (self._checked < start + len(stored_values))
-        for call in self._checked[is_in_batch]:
-            self._check_value(points[call - start], float(self._stored[call]))
+        stored_values = self._stored_values[start : start + len(points)]
+        is_in_batch = (start <= self._calls_to_recheck) & (self._calls_to_recheck < start + len(stored_values))
+        for call in self._calls_to_recheck[is_in_batch]:
+            self._check_value(points[call - start], float(self._stored_values[call]))
 
         self._function.calls += len(stored_values)
-        self._function.undefined += int(np.isnan(stored_values).sum())
+        self._function.num_undefined += int(np.isnan(stored_values).sum())
         return stored_values
 
     def _check_value(self, point: Float[np.ndarray, " d"], stored: float) -> None:
@@ -319,19 +323,19 @@ class _Simulator:
         toward the budget: the function's counters are restored afterward.
         """
         function = self._function
-        saved_counts = (function.calls, function.undefined)
+        saved_counts = (function.calls, function.num_undefined)
 
         def evaluate(factor: float) -> float:
             """Return the value at the point times a `factor` near 1, by which the size of rounding errors is probed."""
             function.calls = 0  # before the end of the stored values, no request to stop applies
             return function(np.clip(factor * point, *self._bounds)[None])[0]
 
-        allowed_error = _SAME_VALUE * np.nan_to_num(abs(stored), posinf=0)
+        allowed_error = _SAME_VALUE_TOLERANCE * np.nan_to_num(abs(stored), posinf=0)
         is_same = reproduces_values(stored, evaluate, _EPSILON, allowed_error)
-        function.calls, function.undefined = saved_counts
+        function.calls, function.num_undefined = saved_counts
         if not is_same:
             assert self._loop.job.checkpoint is not None
-            raise other_run_error(self._loop.job.checkpoint.folder, "value")
+            raise checkpoint_mismatch_error(self._loop.job.checkpoint.folder, "value")
 
     def _evaluate(self, points: Points) -> Values:
         """Call the function at new points, record the values and the best point in the loop's state, and return them.
@@ -356,7 +360,7 @@ class _Simulator:
             state = state._replace(best=points[best_row].copy(), least=float(values[best_row]))
 
         loop.record(state, total_calls)
-        loop.poll()
+        loop.report_and_check_stop()
         return values
 
 
@@ -383,16 +387,18 @@ def _check_bounds(lower: ArrayLike, upper: ArrayLike) -> tuple[Float[np.ndarray,
     low = _as_bound("lower", lower)
     high = _as_bound("upper", upper)
     if low.ndim == 0 and high.ndim == 0:
-        raise InputError("lower", f"{low:g}, a single number as `upper`", f"one for each variable, such as [{low:g}]")
+        raise InputError(
+            "lower", got=f"{low:g}, a single number as `upper`", expected=f"one for each variable, such as [{low:g}]"
+        )
     if low.ndim == 1 and high.ndim == 1 and low.shape != high.shape:
         expected = f"a number for each variable, as in lower, of shape {low.shape}"
-        raise InputError("upper", f"shape {high.shape}", expected)
+        raise InputError("upper", got=f"shape {high.shape}", expected=expected)
 
     low, high = np.broadcast_arrays(low, high)
     is_crossed = low > high
     if is_crossed.any():
         i = int(np.argmax(is_crossed))
-        raise InputError("lower", f"{low[i]:g} at variable {i}", f"at most the upper bound, {high[i]:g}")
+        raise InputError("lower", got=f"{low[i]:g} at variable {i}", expected=f"at most the upper bound, {high[i]:g}")
     return low, high
 
 
@@ -404,5 +410,5 @@ def _as_bound(argument: str, bound: ArrayLike) -> np.ndarray:
         array = np.asarray(None)
     is_real_vector = array.dtype.kind in "fiu" and array.ndim <= 1 and array.size > 0
     if not (is_real_vector and np.isfinite(array).all()):
-        raise InputError(argument, repr(bound), "finite numbers, one for each variable")
+        raise InputError(argument, got=repr(bound), expected="finite numbers, one for each variable")
     return array.astype(np.float64)

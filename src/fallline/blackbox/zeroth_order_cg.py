@@ -51,7 +51,7 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.compilation.compiling import with_problem
+from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import (
     InputError,
     check_choice,
@@ -64,9 +64,9 @@ from ..core.errors import (
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule
-from ..parts.released_runs import resumes_release
+from ..parts.released_runs import is_resuming_legacy_run
 from .estimators import Differences, check_estimator, forward_differences, propagate_nan
-from .problem import minimize_linear, nearest_allowed
+from .problem import minimize_linear, project_to_feasible_set
 
 __all__ = ["accelerated_zeroth_order_cg", "paper_schedule", "projected_zeroth_order_cg", "zeroth_order_cg"]
 
@@ -107,12 +107,12 @@ class _WithinSet(Solver):
         """Raise `InputError` if the set is unbounded, or the initial point lies outside of it."""
         corners, distance, norm = _examine_set(problem, x)
         if not all(np.isfinite(np.asarray(leaf, np.float64)).all() for leaf in jax.tree.leaves(corners)):
-            raise InputError("problem", f"{problem.label} within an unbounded set", "a bounded set")
+            raise InputError("problem", got=f"{problem.label} within an unbounded set", expected="a bounded set")
         if float(distance) > _START_TOLERANCE * max(1.0, float(norm)):
-            raise InputError("x0", f"a point {float(distance):.3g} outside of the set", "one within it")
+            raise InputError("x0", got=f"a point {float(distance):.3g} outside of the set", expected="one within it")
 
 
-@with_problem
+@jit_with_problem
 def _examine_set(problem: Problem, x: PyTree) -> tuple[list[PyTree], Array, Array]:
     """Return two opposite corners of the set, the distance of `x` from it (0 without a projection), and ‖x‖."""
 
@@ -120,7 +120,7 @@ def _examine_set(problem: Problem, x: PyTree) -> tuple[list[PyTree], Array, Arra
         return minimize_linear(problem, jax.tree.map(lambda leaf: jnp.full_like(leaf, sign), x))
 
     corners = [find_corner(1), find_corner(-1)]
-    distance = trees.norm(jax.tree.map(jnp.subtract, x, nearest_allowed(problem, x)))
+    distance = trees.norm(jax.tree.map(jnp.subtract, x, project_to_feasible_set(problem, x)))
     return corners, distance, trees.norm(x)
 
 
@@ -131,7 +131,7 @@ class ZerothOrderCG(_WithinSet):
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Switch the default memory off for a checkpoint of a release that had none."""
-        if self.memory is None and resumes_release():
+        if self.memory is None and is_resuming_legacy_run():
             return dataclasses.replace(self, memory=False)
         return self
 
@@ -154,7 +154,7 @@ class ZerothOrderCG(_WithinSet):
         assert key is not None
         has_memory = state.estimate is not None
         if has_memory:
-            gradient = self.estimator.correct(problem, state.x, key, state.estimate, state.steps)
+            gradient = self.estimator.correct_gradient(problem, state.x, key, state.estimate, state.steps)
         else:
             gradient = self.estimator.gradient(problem, state.x, key)
         corner = minimize_linear(problem, gradient)
@@ -289,7 +289,7 @@ def zeroth_order_cg(
     if step_size is not None:
         check_positive("step_size", step_size)
         if not is_traced(step_size) and step_size > 1:
-            raise InputError("step_size", step_size, "a number above 0 and at most 1")
+            raise InputError("step_size", got=step_size, expected="a number above 0 and at most 1")
     check_estimator(estimator)
     if memory is not None:
         check_flag("memory", memory)

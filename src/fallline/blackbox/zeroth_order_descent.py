@@ -44,7 +44,7 @@ from ..parts.selection import threshold_of_largest
 from ..parts.tuning.tuned import Default, are_defaults
 from ..parts.tuning.variables import Suits, in_suitable_variables
 from .estimators import Differences, central_differences, check_estimator, forward_differences, propagate_nan
-from .problem import nearest_allowed
+from .problem import project_to_feasible_set
 
 __all__ = ["truncated_zeroth_order_sgd", "zeroth_order_cubic_newton", "zeroth_order_sgd"]
 
@@ -79,7 +79,7 @@ class ZerothOrderSGD(_Descent):
         gradient = self.estimator.gradient(problem, state.x, key)
         x = jax.tree.map(lambda leaf, g: (leaf - self.step_size * g).astype(leaf.dtype), state.x, gradient)
         calls = state.calls + self.estimator.gradient_calls(problem)
-        return State(nearest_allowed(problem, x), calls)
+        return State(project_to_feasible_set(problem, x), calls)
 
 
 class _Unconstrained(_Descent):
@@ -87,7 +87,9 @@ class _Unconstrained(_Descent):
 
     def check(self, problem: Problem, x: PyTree) -> None:
         if "project" in problem.oracles or "lmo" in problem.oracles:
-            raise InputError("problem", f"{problem.label} within a set", f"one without a set, for {self.name}")
+            raise InputError(
+                "problem", got=f"{problem.label} within a set", expected=f"one without a set, for {self.name}"
+            )
 
 
 class TruncatedZerothOrderSGD(_Unconstrained):
@@ -101,7 +103,7 @@ class TruncatedZerothOrderSGD(_Unconstrained):
         super().check(problem, x)
         size = trees.flat_size(x)
         if self.sparsity > size:
-            raise InputError("sparsity", self.sparsity, f"at most the number of variables, {size}")
+            raise InputError("sparsity", got=self.sparsity, expected=f"at most the number of variables, {size}")
 
     def step(self, problem: Problem, state: State, *, key: Array | None) -> State:
         """Take a step against the estimated gradient, and set all but the `sparsity` largest entries to zero.
@@ -213,7 +215,9 @@ def truncated_zeroth_order_sgd(
     """
     check_positive("step_size", step_size)
     if is_traced(sparsity):
-        raise InputError("sparsity", "a traced value", "a number: it determines how many directions are needed")
+        raise InputError(
+            "sparsity", got="a traced value", expected="a number: it determines how many directions are needed"
+        )
     check_count("sparsity", sparsity, 1)
     if estimator is not None:
         check_estimator(estimator)

@@ -16,30 +16,30 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from .._deprecated import serve_old_names
-from .._engine.certificate.examine import examine
+from .._engine.certificate.examine import certify_point
 from .._engine.certificate.large_models import (
-    first_test,
-    is_large,
-    precision_of,
+    certify_by_gradient_step,
+    evaluate_jax_gradient,
+    evaluate_module_gradient,
+    is_large_network,
+    keep_module_precision,
     problem_of_module,
-    slope_of,
-    slope_of_module,
 )
-from .._engine.certificate.limits import Limits
+from .._engine.certificate.limits import CertificateLimits
 from .._engine.certificate.module_curvature import certify_module, is_large_module
 from .._engine.certificate.rule import check_lower_bound
-from .._engine.certificate.spectral import certified
+from .._engine.certificate.spectral import certify_by_spectrum
 from .._engine.certificate.value_check import check_module_by_values
-from .._engine.plan import MAX_SPECTRUM
-from .._engine.problem.specification import ProblemSpec, full_precision, hosted
+from .._engine.plan import MAX_DENSE_SPECTRUM_SIZE
+from .._engine.problem.specification import ProblemSpec, full_precision, open_host_problem
 from ..core.arrays import inputs, trees
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, is_traced
 from ..core.models import as_array, is_torch_module
-from ..core.models.torch_model import copy_with
+from ..core.models.torch_model import copy_with_parameters
 from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.constrained import Constrained
-from ..core.objectives.host_calls import host_errors
+from ..core.objectives.host_calls import reraising_callback_errors
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate, Verdict
@@ -104,9 +104,9 @@ def certify(
     ```
     """
     start_time = time.perf_counter()
-    limits = Limits(key, tolerance, curvature_tolerance, failure_probability, max_hvp, seconds, progress)
+    limits = CertificateLimits(key, tolerance, curvature_tolerance, failure_probability, max_hvp, seconds, progress)
     if is_traced((x, args)):
-        raise InputError("x", "a traced value", "concrete arrays: certify runs outside jit")
+        raise InputError("x", got="a traced value", expected="concrete arrays: certify runs outside jit")
 
     point = x
     if is_torch_module(x):
@@ -116,7 +116,7 @@ def certify(
         has_aux = False
         point = problem.start
 
-    spec = ProblemSpec(problem, point, args, has_aux, constraints, lower, upper, may_move=False)
+    spec = ProblemSpec(problem, point, args, has_aux, constraints, lower, upper, may_clip_start=False)
 
     # A PyTorch module has a path of its own, which saves memory.
     if isinstance(problem, TorchProblem):
@@ -133,24 +133,26 @@ def _is_unconstrained(spec: ProblemSpec) -> bool:
     return spec.lower is None and spec.upper is None and spec.constraints is None
 
 
-def _certify_function(spec: ProblemSpec, limits: Limits, start_time: float) -> Certificate:
+def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: float) -> Certificate:
     """Certify the point `spec.x0` of a function that is written in JAX or NumPy.
 
     `spec` holds the arguments that state the problem, and the time limit counts from `start_time`. Raise an
     `InputError` if the value is clearly below the declared lower bound.
     """
     if all(type(leaf) is int for leaf in jax.tree.leaves(spec.x0)):
-        inputs.split(spec.x0)  # raises the error: integers do not say in which precision to examine the point
+        inputs.split_parameters(
+            spec.x0
+        )  # raises the error: integers do not say in which precision to examine the point
 
     gradient_certificate = _certify_large_point_by_gradient(spec, limits, start_time)
     if gradient_certificate:
         return gradient_certificate
 
-    # `hosted` converts the problem to functions of one NumPy vector, and `examine` runs all tests on it.
-    with hosted(spec) as problem, host_errors():
+    # `open_host_problem` converts the problem to functions of one NumPy vector, and `certify_point` runs all tests on it.
+    with open_host_problem(spec) as problem, reraising_callback_errors():
         x = problem.form.flatten(problem.like).astype(np.float64)
         setup_calls = Calls(hvp=problem.objective.calls["hvp"])  # spent on estimating the sparsity of the Hessian
-        certificate = examine(problem, x, None, limits, start_time).certificate
+        certificate = certify_point(problem, x, None, limits, start_time).certificate
         certificate = dataclasses.replace(certificate, calls=certificate.calls + setup_calls)
 
     # A `value_tolerance` means that the value was compared with a declared lower bound.
@@ -161,28 +163,34 @@ def _certify_function(spec: ProblemSpec, limits: Limits, start_time: float) -> C
     return certificate
 
 
-def _certify_large_point_by_gradient(spec: ProblemSpec, limits: Limits, start_time: float) -> Certificate | None:
+def _certify_large_point_by_gradient(
+    spec: ProblemSpec, limits: CertificateLimits, start_time: float
+) -> Certificate | None:
     """Return the certificate of a large unconstrained point `spec.x0` if its gradient alone decides, or else None.
 
     The gradient decides if a step against it lowers the value. This spares the full examination, which would hold a
     dozen copies of the point in memory. The certificate's `x` is left None, for the caller to fill in.
     """
     parameters = eqx.filter(spec.x0, eqx.is_inexact_array)
-    if not is_large(parameters) or not _is_unconstrained(spec) or isinstance(spec.problem, Constrained):
+    if not is_large_network(parameters) or not _is_unconstrained(spec) or isinstance(spec.problem, Constrained):
         return None
 
     uses_float64 = jax.config.read("jax_enable_x64") or inputs.is_float64(spec.x0)
     with full_precision(), jax.enable_x64(uses_float64):
         try:
-            prepared = spec.traced()
+            prepared = spec.prepare_for_jax()
         except InputError:  # the full examination calls the function without tracing, or reports the error
             return None
-        tolerance = limits.tolerance_in(trees.real_dtype(prepared.x))
-        with host_errors():
-            return first_test(slope_of(prepared), None, tolerance, limits.seconds, start_time)
+        tolerance = limits.tolerance_for_dtype(trees.real_dtype(prepared.x))
+        with reraising_callback_errors():
+            return certify_by_gradient_step(
+                evaluate_jax_gradient(prepared), None, tolerance, limits.seconds, start_time
+            )
 
 
-def _certify_module(problem: TorchProblem, spec: ProblemSpec, limits: Limits, start_time: float) -> Certificate:
+def _certify_module(
+    problem: TorchProblem, spec: ProblemSpec, limits: CertificateLimits, start_time: float
+) -> Certificate:
     """Certify the parameters `spec.x0` of a PyTorch module, as a rule from the spectrum of the Hessian.
 
     An unconstrained module first gets the tests that need little memory. The path for functions does not apply: a
@@ -193,12 +201,12 @@ def _certify_module(problem: TorchProblem, spec: ProblemSpec, limits: Limits, st
         if certificate:
             return certificate
 
-    with full_precision(), precision_of(problem):
-        prepared = spec.traced()
-        _, lower, upper = spec.bounded(prepared.x)  # as flat vectors, or both None
-        certificate = certified(prepared, lower, upper, limits, start_time).certificate
+    with full_precision(), keep_module_precision(problem):
+        prepared = spec.prepare_for_jax()
+        _, lower, upper = spec.clipped_point_and_bounds(prepared.x)  # as flat vectors, or both None
+        certificate = certify_by_spectrum(prepared, lower, upper, limits, start_time).certificate
 
-        # Without bounds or constraints, `certified` has already tested a minimum by the values around it. With them,
+        # Without bounds or constraints, `certify_by_spectrum` has already tested a minimum by the values around it. With them,
         # that test follows here.
         if _is_unconstrained(spec) or not certificate.is_minimum:
             return certificate
@@ -208,18 +216,22 @@ def _certify_module(problem: TorchProblem, spec: ProblemSpec, limits: Limits, st
         return check_module_by_values(prepared, np.asarray(lower, float), np.asarray(upper, float), certificate)
 
 
-def _certify_module_in_place(problem: TorchProblem, x: PyTree, limits: Limits, start_time: float) -> Certificate | None:
+def _certify_module_in_place(
+    problem: TorchProblem, x: PyTree, limits: CertificateLimits, start_time: float
+) -> Certificate | None:
     """Certify the parameters `x` of an unconstrained PyTorch module with little memory, in the module's own precision.
 
     There is a result if a step against the gradient decides, or if the module is too large for the general tests.
     Otherwise return None. The certificate's `x` is left None, for the caller to fill in.
     """
     model = problem.model
-    is_too_large_for_spectrum = model.size > min(MAX_SPECTRUM, limits.max_hvp)
-    is_half_precision = model.rounding > np.finfo(np.float32).eps  # `rounding` is the machine epsilon
+    is_too_large_for_spectrum = model.size > min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
+    is_half_precision = model.machine_epsilon > np.finfo(np.float32).eps  # `machine_epsilon` is the machine epsilon
     if is_too_large_for_spectrum or is_half_precision:
-        tolerance = limits.tolerance_in(model.dtype)
-        certificate = first_test(slope_of_module(problem, x), None, tolerance, limits.seconds, start_time)
+        tolerance = limits.tolerance_for_dtype(model.dtype)
+        certificate = certify_by_gradient_step(
+            evaluate_module_gradient(problem, x), None, tolerance, limits.seconds, start_time
+        )
         if certificate:
             return certificate
 
@@ -227,8 +239,10 @@ def _certify_module_in_place(problem: TorchProblem, x: PyTree, limits: Limits, s
     if not is_large_module(problem):
         return None
     if limits.key is None:
-        raise InputError("key", None, f"a key or a seed: with {model.size} real variables Lanczos starts at random")
-    return certify_module(problem, x, None, limits, limits.generator(), start_time)
+        raise InputError(
+            "key", got=None, expected=f"a key or a seed: with {model.size} real variables Lanczos starts at random"
+        )
+    return certify_module(problem, x, None, limits, limits.random_generator(), start_time)
 
 
 def escape(certificate: Certificate) -> PyTree:
@@ -252,12 +266,12 @@ def escape(certificate: Certificate) -> PyTree:
     ```
     """
     if not isinstance(certificate, Certificate):
-        raise InputError("certificate", type(certificate).__name__, "a Certificate from certify")
+        raise InputError("certificate", got=type(certificate).__name__, expected="a Certificate from certify")
     step = certificate.step
     if step is None:
         is_stationary = certificate.verdict is not Verdict.NOT_STATIONARY
         hint = "no lower point was found" if is_stationary else "call minimize from this point"
-        raise InputError("certificate", f"'{certificate.verdict}'", f"'{Verdict.STRICT_SADDLE}'; {hint}")
+        raise InputError("certificate", got=f"'{certificate.verdict}'", expected=f"'{Verdict.STRICT_SADDLE}'; {hint}")
 
     # The direction of a PyTorch module is a dictionary by the names of its parameters.
     if is_torch_module(certificate.x):
@@ -266,10 +280,10 @@ def escape(certificate: Certificate) -> PyTree:
         new_parameters = {
             name: as_array(parameters[name]) + step * np.asarray(direction) for name, direction in directions.items()
         }
-        return copy_with(certificate.x, new_parameters)
+        return copy_with_parameters(certificate.x, new_parameters)
 
     # `rebuild` gives the point's arrays the user's form again.
-    point, rebuild = inputs.split(certificate.x)
+    point, rebuild = inputs.split_parameters(certificate.x)
     direction = jax.tree.map(jax.numpy.asarray, certificate.direction)  # in JAX's precision, as the point is
     new_flat_point = trees.flatten(point) + step * trees.flatten(direction)
     return rebuild(trees.unflatten(new_flat_point, point))

@@ -19,7 +19,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from ..core.results.records import environment, plain
+from ..core.results.records import environment, to_json_values
 from ._syntax import canonical_text
 from .claim import Check, Claim, Finding, Scale, all_of
 from .labels import label
@@ -76,8 +76,8 @@ def _plain(finding: Finding) -> dict[str, Any]:
         "hypotheses": [_check(check) for check in finding.hypotheses],
         "checks": [_check(check) for check in finding.checks],
         "control_checks": [_check(check) for check in finding.control_checks],
-        "measured": plain(finding.measured),
-        "control_measured": plain(finding.control_measured),
+        "measured": to_json_values(finding.measured),
+        "control_measured": to_json_values(finding.control_measured),
         "seconds": round(finding.seconds, 1),
     }
     return {**found, **effects_of(claim, found)}
@@ -94,13 +94,13 @@ def effects_of(claim: Claim, found: Mapping[str, Any]) -> dict[str, Any]:
 
     def effects(measured: Mapping[str, Any]) -> list[dict[str, Any]]:
         several = claim.effects(measured, found["seeds"]) if claim.effects and measured else ()
-        return [plain({**dataclasses.asdict(effect), "seen": effect.seen}) for effect in several]
+        return [to_json_values({**dataclasses.asdict(effect), "seen": effect.seen}) for effect in several]
 
     return {"effects": effects(found["measured"]), "control_effects": effects(found["control_measured"])}
 
 
 def _check(check: Check) -> dict[str, Any]:
-    return plain({**dataclasses.asdict(check), "met": check.met})
+    return to_json_values({**dataclasses.asdict(check), "met": check.met})
 
 
 def committed(name: str) -> dict[str, Any] | None:

@@ -13,7 +13,7 @@ from collections.abc import Generator, Sequence
 from .._deprecated import serve_old_names
 from ..core.checkpoints.checkpoint import CheckpointError
 from ..core.errors import InputError
-from ..data.reading import printable
+from ..data.reading import escape_control_characters
 
 __all__ = ["main"]
 
@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code
 
 
-def _run_command(own_arguments: list[str], script_arguments: list[str]) -> int:
+def _run_command(command_arguments: list[str], script_arguments: list[str]) -> int:
     """Parse and run a command, and return its exit code.
 
     `script_arguments` are those that `fallline watch` passes on to the user's script. An error is printed as one line
@@ -63,29 +63,29 @@ def _run_command(own_arguments: list[str], script_arguments: list[str]) -> int:
 
     from .commands import app
 
-    debug = "--debug" in own_arguments
+    debug = "--debug" in command_arguments
 
-    tokens = [argument for argument in own_arguments if argument != "--debug"] + script_arguments
+    tokens = [argument for argument in command_arguments if argument != "--debug"] + script_arguments
     try:
         return app(tokens, exit_on_error=False, print_error=False, result_action="return_value") or 0
     except (InputError, CheckpointError, CycloptsError) as error:
         # The library's messages give advice for Python callers. Replace it by the equivalent command-line flag.
         message = str(error).replace("jax.config.update('jax_enable_x64', True)", "--precision 64")
-        return _fail(BAD_INPUT, message, error, debug)
+        return _report_failure(BAD_INPUT, message, error, debug)
     except KeyboardInterrupt as error:
-        return _fail(INTERRUPTED, "interrupted", error, debug)
+        return _report_failure(INTERRUPTED, "interrupted", error, debug)
     except BrokenPipeError:  # the reader of our output, such as `head`, has had enough
         return 0
     except Exception as error:
         hint = "" if debug else " (--debug shows where)"
-        return _fail(INTERNAL_ERROR, f"internal error, {type(error).__name__}: {error}{hint}", error, debug)
+        return _report_failure(INTERNAL_ERROR, f"internal error, {type(error).__name__}: {error}{hint}", error, debug)
 
 
 @contextlib.contextmanager
 def _one_line_warnings() -> Generator[None]:
     """Show warnings as messages of the command, without a file name and a line of code."""
     original_format = warnings.formatwarning
-    warnings.formatwarning = lambda message, *_, **__: printable(f"fallline: {message}\n")
+    warnings.formatwarning = lambda message, *_, **__: escape_control_characters(f"fallline: {message}\n")
     try:
         yield
     finally:
@@ -119,12 +119,12 @@ def _split_off_script(arguments: list[str]) -> tuple[list[str], list[str]]:
     return arguments, []
 
 
-def _fail(code: int, message: str, error: BaseException, debug: bool) -> int:
+def _report_failure(exit_code: int, message: str, error: BaseException, debug: bool) -> int:
     """Print an error in one line, with `debug` the traceback too; returns the code."""
     if debug:
         traceback.print_exception(error)
-    print(printable(f"fallline: {' '.join(message.split())}"), file=sys.stderr)
-    return code
+    print(escape_control_characters(f"fallline: {' '.join(message.split())}"), file=sys.stderr)
+    return exit_code
 
 
 serve_old_names(__name__)

@@ -11,22 +11,28 @@ from typing import TypeAlias
 import numpy as np
 
 from ..core.errors import InputError
-from ..core.models.tensors import Tensor, pytorch
-from ..data.source import EXPECTED, as_utf8, read_bytes
-from ._language_model import Kind, TextModel
+from ..core.models.tensors import Tensor, import_torch
+from ..data.source import EXPECTED_TABLE, as_utf8, read_bytes
+from ._language_model import TextModel, TextModelKind
 
 MIN_TOKENS = 1024  # with fewer the Gram matrices of even the smallest pretrained models are singular
 
 _PLAIN_TEXT = "a file of plain text"
-_DOCUMENTS = (b"%PDF-", b"PK\x03\x04", b"{\\rtf", b"PAR1", b"\xd0\xcf\x11\xe0")  # PDF, Word, RTF, Parquet, old Word
-_MAX_GARBLED = 0.01  # fraction of control and replacement characters; random bytes have ten times as many
+_DOCUMENT_SIGNATURES = (
+    b"%PDF-",
+    b"PK\x03\x04",
+    b"{\\rtf",
+    b"PAR1",
+    b"\xd0\xcf\x11\xe0",
+)  # PDF, Word, RTF, Parquet, old Word
+_MAX_GARBLED_FRACTION = 0.01  # fraction of control and replacement characters; random bytes have ten times as many
 
-_ROW_TOKENS = 128  # in a row of running text, and at most in an example or an answer
-_BATCH_TOKENS = 256  # in a batch of running text, whose logits take up to 250 MB
-_BATCH_EXAMPLES = 16
+_TOKENS_PER_ROW = 128  # in a row of running text, and at most in an example or an answer
+_TOKENS_PER_BATCH = 256  # in a batch of running text, whose logits take up to 250 MB
+_EXAMPLES_PER_BATCH = 16
 _EXAMPLE_CHARACTERS = 400  # a longer line is wrapped into several examples, of about 100 tokens
 _CHARACTERS_PER_TOKEN = 32  # read for each token that is needed; tokens have about 4
-_PASSAGES = 64  # into which this budget is divided, so that all parts of a long file are seen
+_NUM_PASSAGES = 64  # into which this budget is divided, so that all parts of a long file are seen
 _TEST_EVERY = 5  # one row or batch in so many is kept from the calibration, to measure the two models
 
 Batch: TypeAlias = dict[str, Tensor]
@@ -40,59 +46,61 @@ def read_text(path: Path, encoding: str | None) -> str:
     """
     try:
         data = read_bytes(path, "--text")
-        if data.startswith(_DOCUMENTS):
+        if data.startswith(_DOCUMENT_SIGNATURES):
             got = f"{path}, which is a document or an archive"
-            raise InputError("--text", got, f"{_PLAIN_TEXT}: export it as such")
+            raise InputError("--text", got, expected=f"{_PLAIN_TEXT}: export it as such")
 
         # `as_utf8` returns the converted bytes, and the name of their original encoding.
         text = as_utf8(data, encoding, str(path), "--text")[0].decode(errors="replace")
     except InputError as error:
         # The helpers above were written for tables, so their messages are reworded for text.
-        error.args = (str(error).replace(EXPECTED, _PLAIN_TEXT).replace("a table on", "text on"),)
+        error.args = (str(error).replace(EXPECTED_TABLE, _PLAIN_TEXT).replace("a table on", "text on"),)
         raise
 
     # Many control characters or undecodable bytes mean binary data, or the wrong encoding.
-    if len(re.findall("[\x01-\x08\x0e-\x1a\ufffd]", text)) > _MAX_GARBLED * len(text):
-        raise InputError("--text", f"{path}, which is no text", f"{_PLAIN_TEXT}, or its --encoding")
+    if len(re.findall("[\x01-\x08\x0e-\x1a\ufffd]", text)) > _MAX_GARBLED_FRACTION * len(text):
+        raise InputError("--text", got=f"{path}, which is no text", expected=f"{_PLAIN_TEXT}, or its --encoding")
     if not text.strip():
-        raise InputError("--text", f"{path}, which is empty", _PLAIN_TEXT)
+        raise InputError("--text", got=f"{path}, which is empty", expected=_PLAIN_TEXT)
     return unicodedata.normalize("NFC", text.strip())
 
 
-def cut_into_batches(text: str, source: TextModel, tokens: int) -> tuple[list[Batch], list[Batch]]:
-    """Return batches of up to `tokens` tokens for the calibration, and a quarter as many others for measurements."""
-    if len(text) > _CHARACTERS_PER_TOKEN * tokens:
-        size = _CHARACTERS_PER_TOKEN * tokens // _PASSAGES
-        starts = np.linspace(0, len(text) - size, _PASSAGES, dtype=int)
+def cut_into_batches(text: str, text_model: TextModel, num_tokens: int) -> tuple[list[Batch], list[Batch]]:
+    """Return batches of up to `num_tokens` tokens for the calibration, and a quarter as many others for measurements."""
+    if len(text) > _CHARACTERS_PER_TOKEN * num_tokens:
+        size = _CHARACTERS_PER_TOKEN * num_tokens // _NUM_PASSAGES
+        starts = np.linspace(0, len(text) - size, _NUM_PASSAGES, dtype=int)
         text = "\n".join(text[start : start + size] for start in starts)
 
-    max_length = min(_ROW_TOKENS, getattr(source.model.config, "max_position_embeddings", None) or _ROW_TOKENS)
-    cut = _cut_running_text if source.kind is Kind.CAUSAL else _cut_examples
-    return cut(text, source, _add_test_tokens(tokens), max_length)
+    max_length = min(
+        _TOKENS_PER_ROW, getattr(text_model.model.config, "max_position_embeddings", None) or _TOKENS_PER_ROW
+    )
+    cut = _cut_running_text if text_model.kind is TextModelKind.CAUSAL else _cut_examples
+    return cut(text, text_model, _add_test_tokens(num_tokens), max_length)
 
 
-def _add_test_tokens(tokens: int) -> int:
-    return tokens + tokens // (_TEST_EVERY - 1)
+def _add_test_tokens(num_tokens: int) -> int:
+    return num_tokens + num_tokens // (_TEST_EVERY - 1)
 
 
-def _refuse_short_text(tokens: int) -> InputError:
+def _short_text_error(num_tokens: int) -> InputError:
     """Return the error for a text of so many tokens, too few of which are distinct."""
     required = _add_test_tokens(MIN_TOKENS)
-    got = f"{tokens:,} tokens that repeat themselves" if tokens >= required else f"{tokens:,} tokens"
+    got = f"{num_tokens:,} tokens that repeat themselves" if num_tokens >= required else f"{num_tokens:,} tokens"
     return InputError(
-        "--text", got, f"at least {required:,}, which are about 1,000 words; ten times as many are better"
+        "--text", got, expected=f"at least {required:,}, which are about 1,000 words; ten times as many are better"
     )
 
 
 def _cut_running_text(
-    text: str, source: TextModel, max_tokens: int, row_length: int
+    text: str, text_model: TextModel, max_tokens: int, row_length: int
 ) -> tuple[list[Batch], list[Batch]]:
     """Tokenize a text for a causal language model, and return its batches for the calibration and for the test.
 
     The tokens are cut into rows of `row_length`, and duplicate rows are dropped. Random rows with at most `max_tokens`
     in all are used, one in `_TEST_EVERY` of them for the test.
     """
-    tokenizer = source.tokenizer
+    tokenizer = text_model.tokenizer
     token_ids = tokenizer(text, add_special_tokens=False, verbose=False).input_ids
 
     # If the tokenizer puts a beginning-of-sequence token before a text, every row gets it. Otherwise this is empty.
@@ -101,28 +109,32 @@ def _cut_running_text(
     starts = range(0, len(token_ids) - stride + 1, stride)
     rows = list(dict.fromkeys((*start_token, *token_ids[start : start + stride]) for start in starts))
     if len(rows) < _add_test_tokens(MIN_TOKENS) // row_length:
-        raise _refuse_short_text(len(token_ids))
+        raise _short_text_error(len(token_ids))
 
     drawn_indices = np.random.default_rng(0).permutation(len(rows))[: max_tokens // row_length]
-    token_matrix = pytorch().tensor([rows[row] for row in drawn_indices], device=source.model.device)
+    token_matrix = import_torch().tensor([rows[row] for row in drawn_indices], device=text_model.model.device)
     test_row_count = len(token_matrix) // _TEST_EVERY
-    calibration = [{"input_ids": batch} for batch in token_matrix[test_row_count:].split(_BATCH_TOKENS // row_length)]
-    test = [{"input_ids": batch} for batch in token_matrix[:test_row_count].split(_BATCH_TOKENS // row_length)]
+    calibration = [
+        {"input_ids": batch} for batch in token_matrix[test_row_count:].split(_TOKENS_PER_BATCH // row_length)
+    ]
+    test = [{"input_ids": batch} for batch in token_matrix[:test_row_count].split(_TOKENS_PER_BATCH // row_length)]
     return calibration, test
 
 
-def _cut_examples(text: str, source: TextModel, max_tokens: int, max_length: int) -> tuple[list[Batch], list[Batch]]:
+def _cut_examples(
+    text: str, text_model: TextModel, max_tokens: int, max_length: int
+) -> tuple[list[Batch], list[Batch]]:
     """Tokenize a text's lines as separate examples, and return their batches for the calibration and for the test.
 
     Long lines are wrapped, duplicates are dropped, and each example is cut to `max_length` tokens. Random examples with
     at most `max_tokens` in all are used, and one batch in `_TEST_EVERY` is for the test.
     """
-    tokenizer = source.tokenizer
+    tokenizer = text_model.tokenizer
     lines = [part for line in text.splitlines() for part in textwrap.wrap(line, _EXAMPLE_CHARACTERS)]
     encoded = tokenizer(lines, truncation=True, max_length=max_length).input_ids
     token_counts = {line: len(row) for line, row in zip(lines, encoded, strict=True) if row}
     if sum(token_counts.values()) < _add_test_tokens(MIN_TOKENS):
-        raise _refuse_short_text(sum(map(len, encoded)))
+        raise _short_text_error(sum(map(len, encoded)))
 
     # Take shuffled lines while they fit the budget. Sorting them by length lets the batches need little padding.
     distinct_lines = list(token_counts)
@@ -132,16 +144,16 @@ def _cut_examples(text: str, source: TextModel, max_tokens: int, max_length: int
 
     # Batches must be small enough that some are left for the test. Without a padding token, each has one example.
     can_pad = tokenizer.pad_token is not None
-    batch_size = min(_BATCH_EXAMPLES, max(1, example_count // _TEST_EVERY)) if can_pad else 1
+    batch_size = min(_EXAMPLES_PER_BATCH, max(1, example_count // _TEST_EVERY)) if can_pad else 1
     batches = []
     for start in range(0, example_count, batch_size):
         group = examples[start : start + batch_size]
         batch = tokenizer(group, padding=can_pad, truncation=True, max_length=max_length, return_tensors="pt")
-        batches.append({name: batch[name].to(source.model.device) for name in ("input_ids", "attention_mask")})
+        batches.append({name: batch[name].to(text_model.model.device) for name in ("input_ids", "attention_mask")})
 
     # A decoder needs inputs too, and gets the dense model's own answers.
-    if source.kind is Kind.ENCODER_DECODER:
-        batches = [_add_answers(source, batch, max_length) for batch in batches]
+    if text_model.kind is TextModelKind.ENCODER_DECODER:
+        batches = [_add_answers(text_model, batch, max_length) for batch in batches]
 
     # The test batches are spread evenly over the lengths.
     test = batches[_TEST_EVERY // 2 :: _TEST_EVERY]
@@ -149,13 +161,13 @@ def _cut_examples(text: str, source: TextModel, max_tokens: int, max_length: int
     return batches, test
 
 
-def _add_answers(source: TextModel, batch: Batch, max_length: int) -> Batch:
+def _add_answers(text_model: TextModel, batch: Batch, max_length: int) -> Batch:
     """Complete a batch by the dense model's greedy answers, which are the input that its decoder sees in use."""
-    torch = pytorch()
-    answers = source.model.generate(**batch, max_new_tokens=max_length - 1, do_sample=False, num_beams=1)
+    torch = import_torch()
+    answers = text_model.model.generate(**batch, max_new_tokens=max_length - 1, do_sample=False, num_beams=1)
 
     # The token at a position is read to predict the next, which counts up to and including the end of the answer.
-    end_tokens = source.model.generation_config.eos_token_id
+    end_tokens = text_model.model.generation_config.eos_token_id
     is_end = torch.isin(answers[:, 1:], torch.tensor([] if end_tokens is None else end_tokens).to(answers))
     is_token = is_end.cumsum(1) - is_end.long() == 0
     return batch | {"decoder_input_ids": answers[:, :-1], "decoder_attention_mask": is_token.long()}

@@ -16,17 +16,25 @@ from ..fitting.fit import fit as fit_model
 from ..fitting.formula import Formula
 from ..fitting.result import Fit
 
-__all__ = ["Bounds", "Data", "Point", "fit_formula", "half_band", "other_minima", "start_and_bound_options"]
+__all__ = [
+    "Bounds",
+    "FitData",
+    "ValuesByName",
+    "confidence_half_width",
+    "fit_formula",
+    "other_minima",
+    "start_and_bound_options",
+]
 
 _EXACT_FIT_RATIO = 1e-20  # a sum of squares below this fraction of that of the targets is due to rounding
 
 Numbers = Float[np.ndarray, " n"]
-Point = dict[str, float]
+ValuesByName = dict[str, float]
 Bounds = Mapping[str, tuple[float, float]]
 
 
 @dataclasses.dataclass(frozen=True)
-class Data:
+class FitData:
     """What a formula is fitted to: its inputs by name, the measured targets, and their standard errors if known."""
 
     inputs: Mapping[str, Numbers]
@@ -34,7 +42,7 @@ class Data:
     sigma: Numbers | None = None
 
 
-def start_and_bound_options(starts: Point, bounds: Bounds) -> dict[str, Any]:
+def start_and_bound_options(starts: ValuesByName, bounds: Bounds) -> dict[str, Any]:
     """Return the arguments `p0`, `lower` and `upper` of `fallline.fit`, which searches for a start that is None."""
     return {
         "p0": {name: starts.get(name) for name in bounds},
@@ -44,7 +52,13 @@ def start_and_bound_options(starts: Point, bounds: Bounds) -> dict[str, Any]:
 
 
 def fit_formula(
-    formula: Formula, data: Data, starts: Point, bounds: Bounds, *, progress: bool | str = "auto", **options: Any
+    formula: Formula,
+    data: FitData,
+    starts: ValuesByName,
+    bounds: Bounds,
+    *,
+    progress: bool | str = "auto",
+    **options: Any,
 ) -> Fit | None:
     """Fit the parameters that `bounds` names. Those without a value in `starts` are found by a multistart search.
 
@@ -86,7 +100,7 @@ def fit_formula(
     return result
 
 
-def half_band(result: Fit, inputs: Mapping[str, Numbers]) -> Numbers | None:
+def confidence_half_width(result: Fit, inputs: Mapping[str, Numbers]) -> Numbers | None:
     """Half the width of the 95% confidence band of the curve; None unless the data determine all parameters."""
     if result.solution.uncertainty is None or np.isinf(result.covariance).any():
         return None
@@ -94,7 +108,7 @@ def half_band(result: Fit, inputs: Mapping[str, Numbers]) -> Numbers | None:
     return band.upper - band.value
 
 
-def other_minima(result: Fit) -> list[tuple[float, Point]]:
+def other_minima(result: Fit) -> list[tuple[float, ValuesByName]]:
     """R² and the parameters of the other minima that fit better than a constant."""
     minima = []
     for values in result.search.others:

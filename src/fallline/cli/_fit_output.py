@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from ..core.results.certificate import Verdict
-from ..core.results.records import environment, in_words
-from ..data.reading import printable
+from ..core.results.records import environment, format_metrics
+from ..data.reading import escape_control_characters
 from ..fitting.formula import Formula
 from ..fitting.result import Fit
-from ..problems.instance import Output, Sheet
-from ..report.fit import Picture, line_over, write_fit
-from ._fit_one import Bounds, Data, half_band, other_minima
-from .app import EXIT, NOT_CONVERGED, print_json, print_read, wrap
+from ..problems.instance import OutputFile, OutputTable
+from ..report.fit import FitPlot, choose_curve_points, write_fit
+from ._fit_one import Bounds, FitData, confidence_half_width, other_minima
+from .app import EXIT_CODES, NOT_CONVERGED, print_file_readings, print_json, wrap_text
 
 if TYPE_CHECKING:
-    from .fit_data import Columns
+    from .fit_data import FitColumns
 
 __all__ = ["NamedColumns", "SingleFit", "as_sheet", "show_fit"]
 
@@ -30,35 +30,35 @@ NamedColumns = list[tuple[str, np.ndarray | list[str]]]  # not a dictionary, sin
 
 
 class SingleFit(NamedTuple):
-    """The `result` of fitting the equation `left` = `model` to `data`, which come from these `columns` of a table."""
+    """The `result` of fitting the equation `left_side` = `model` to `data`, which come from these `columns` of a table."""
 
     result: Fit
-    left: Formula
+    left_side: Formula
     model: Formula
-    data: Data
-    columns: Columns
+    data: FitData
+    columns: FitColumns
     bounds: Bounds
     loss: str | None
 
 
-def show_fit(fit: SingleFit, heading: Mapping[str, str], out: Path | None, *, json: bool, quiet: bool) -> int:
-    """Write the report into `out`, print the fit, and return the exit code. `heading` has command and formula."""
+def show_fit(fit: SingleFit, heading: Mapping[str, str], report_folder: Path | None, *, json: bool, quiet: bool) -> int:
+    """Write the report into `report_folder`, print the fit, and return the exit code. `heading` has command and formula."""
     about = {**heading, **_as_json(fit)}
-    if out is not None:
+    if report_folder is not None:
         picture = _make_picture(fit)
         outputs = _make_outputs(fit)
-        write_fit(out, about, picture, _format_parameters(fit.result), _describe_search(fit), outputs)
+        write_fit(report_folder, about, picture, _format_parameters(fit.result), _describe_search(fit), outputs)
 
     if json:
         print_json(about)
     elif not quiet:
-        _print_fit(fit, about, out)
-    return EXIT.get(fit.result.solution.status.ending, NOT_CONVERGED)
+        _print_fit(fit, about, report_folder)
+    return EXIT_CODES.get(fit.result.solution.status.ending, NOT_CONVERGED)
 
 
-def as_sheet(columns: NamedColumns) -> Sheet:
+def as_sheet(columns: NamedColumns) -> OutputTable:
     """Turn pairs of a heading and a column into a table for a CSV file."""
-    return Sheet([heading for heading, _ in columns], [values for _, values in columns])
+    return OutputTable([heading for heading, _ in columns], [values for _, values in columns])
 
 
 def _as_json(fit: SingleFit) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def _as_json(fit: SingleFit) -> dict[str, Any]:
         "degrees of freedom": row_count - free_parameter_count,
         "status": solution.status.name,
         "verdict": str(solution.status if solution.certificate is None else solution.certificate.verdict),
-        "parameters": _estimates(result),
+        "parameters": _values_and_errors(result),
         "measures": solution.measures,
     }
 
@@ -92,20 +92,24 @@ def _as_json(fit: SingleFit) -> dict[str, Any]:
         "warnings": list(solution.warnings),
         "starts": {"tried": result.search.tried, "ended here": result.search.reached},
         "other minima": [{"R²": r2, "parameters": point} for r2, point in other_minima(result)],
-        "read": [fit.columns.reading.about()],
+        "read": [fit.columns.reading.as_json_dict()],
         **environment(),
     }
 
 
-def _print_fit(fit: SingleFit, about: Mapping[str, Any], out: Path | None) -> None:
+def _print_fit(fit: SingleFit, record: Mapping[str, Any], report_folder: Path | None) -> None:
     """Print the data that were read, the solution, and any other local minima.
 
-    `about` is the fit's JSON record, and `out` the folder of its report, if one was written. If the fit has not
+    `record` is the fit's JSON record, and `report_folder` the folder of its report, if one was written. If the fit has not
     converged, advice goes to stderr.
     """
     solution = fit.result.solution
-    print_read([fit.columns.reading])
-    print(printable(f"{about['formula']}, {about['rows']} rows, {about['degrees of freedom']} degrees of freedom"))
+    print_file_readings([fit.columns.reading])
+    print(
+        escape_control_characters(
+            f"{record['formula']}, {record['rows']} rows, {record['degrees of freedom']} degrees of freedom"
+        )
+    )
     if fit.result.loss_scale is not None:
         print(f"{fit.loss} loss of scale {fit.result.loss_scale:.3g} (--loss-scale)")
 
@@ -114,15 +118,19 @@ def _print_fit(fit: SingleFit, about: Mapping[str, Any], out: Path | None) -> No
         print("\n".join(f"  {name}  {value}" for name, value in _format_parameters(fit.result)))
 
     print(_describe_search(fit))
-    for minimum in about["other minima"]:
-        print(wrap(f"another minimum: R² {minimum['R²']:.3g} at {in_words(minimum['parameters'], 3)}", "", "  "))
-    if out is not None:
-        print(f"report: {out / 'index.html'}")
+    for minimum in record["other minima"]:
+        print(
+            wrap_text(
+                f"another minimum: R² {minimum['R²']:.3g} at {format_metrics(minimum['parameters'], 3)}", "", "  "
+            )
+        )
+    if report_folder is not None:
+        print(f"report: {report_folder / 'index.html'}")
     if not solution.status.converged:
         print(f"fallline: {solution.status.name}: {solution.status.advice}", file=sys.stderr)
 
 
-def _estimates(result: Fit) -> dict[str, dict[str, float | None]]:
+def _values_and_errors(result: Fit) -> dict[str, dict[str, float | None]]:
     """Return each parameter's value and standard error. The error is None if it is unknown."""
     uncertainty = result.solution.uncertainty
     errors = {}
@@ -148,9 +156,9 @@ def _describe_search(fit: SingleFit) -> str:
     names = list(solution.x)
     is_global_minimum = solution.certificate and solution.certificate.verdict is Verdict.GLOBAL_MINIMUM
 
-    # `linear` lists the parameters in which the model is linear. If that is all of them, and the loss is not a robust
+    # `find_linear_names` lists the parameters in which the model is linear. If that is all of them, and the loss is not a robust
     # one (which would have a scale), the problem is convex.
-    is_convex = fit.model.linear(names) == names and fit.result.loss_scale is None
+    is_convex = fit.model.find_linear_names(names) == names and fit.result.loss_scale is None
     if is_global_minimum or is_convex:
         return "No parameters fit better."
 
@@ -161,7 +169,7 @@ def _describe_search(fit: SingleFit) -> str:
     return f"{search.tried} starts were tried: {search.reached} led to a fit as good as this, none to a better one."
 
 
-def _make_picture(fit: SingleFit) -> Picture:
+def _make_picture(fit: SingleFit) -> FitPlot:
     """Prepare the plot of the fit: against the model's input if it has one, else against the fitted values."""
     result = fit.result
     data = fit.data
@@ -170,7 +178,7 @@ def _make_picture(fit: SingleFit) -> Picture:
     if len(data.inputs) == 1:
         ((name, x),) = data.inputs.items()
         x_label = fit.columns.labels.get(name, name)
-        curve_x = line_over(x)
+        curve_x = choose_curve_points(x)
         curve_inputs = {name: curve_x}
         model_terms = result.predict(curve_inputs, components=True)
     else:
@@ -185,38 +193,38 @@ def _make_picture(fit: SingleFit) -> Picture:
         model_terms = {}
 
     # The syntax tree of the left side is a string if that side is a plain column, and not an expression such as log(y).
-    y_label = fit.columns.labels[fit.left.tree] if isinstance(fit.left.tree, str) else fit.left.text
+    y_label = fit.columns.labels[fit.left_side.tree] if isinstance(fit.left_side.tree, str) else fit.left_side.text
     curve_y = result.predict(curve_inputs)
-    band = half_band(result, curve_inputs)
-    return Picture((x_label, y_label), x, data.targets, data.sigma, fitted, curve_x, curve_y, band, model_terms)
+    band = confidence_half_width(result, curve_inputs)
+    return FitPlot((x_label, y_label), x, data.targets, data.sigma, fitted, curve_x, curve_y, band, model_terms)
 
 
-def _make_outputs(fit: SingleFit) -> dict[str, Output]:
+def _make_outputs(fit: SingleFit) -> dict[str, OutputFile]:
     """Build the report's two CSV files, by file name: the parameters, and the data rows with their fitted values.
 
     Each table is first collected as a list of (heading, column) pairs.
     """
-    estimates = _estimates(fit.result)
+    estimates = _values_and_errors(fit.result)
     parameter_table: NamedColumns = [("parameter", list(estimates))]
     for key in ("value", "standard error"):
         parameter_table.append((key, np.array([estimate[key] for estimate in estimates.values()], float)))
 
     columns = fit.columns
-    row_table: NamedColumns = [("line", columns.lines), *columns.dates.items()]
+    row_table: NamedColumns = [("line", columns.line_numbers), *columns.dates.items()]
     row_table += [(columns.labels[name], values) for name, values in columns.values.items()]
 
     # If the left side is an expression such as log(y), and not a plain column name, add its values too.
-    if not isinstance(fit.left.tree, str):
-        row_table.append((fit.left.text, columns.targets))
+    if not isinstance(fit.left_side.tree, str):
+        row_table.append((fit.left_side.text, columns.targets))
 
     fitted = fit.result.predict(fit.data.inputs)
     row_table += [("fitted", fitted), ("residual", columns.targets - fitted)]
-    band_half_width = half_band(fit.result, fit.data.inputs)
+    band_half_width = confidence_half_width(fit.result, fit.data.inputs)
     if band_half_width is not None:
         row_table += [("lower 95%", fitted - band_half_width), ("upper 95%", fitted + band_half_width)]
     return {
-        "parameters.csv": Output("the parameters with their standard errors", as_sheet(parameter_table)),
-        "fitted.csv": Output(
+        "parameters.csv": OutputFile("the parameters with their standard errors", as_sheet(parameter_table)),
+        "fitted.csv": OutputFile(
             "each row with its fitted value, its residual and the confidence band", as_sheet(row_table)
         ),
     }

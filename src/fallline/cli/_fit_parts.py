@@ -10,85 +10,89 @@ from typing import NamedTuple
 import numpy as np
 
 from ..core.errors import InputError
-from ..data.reading import Reading, counted, listed, ranges
+from ..data.reading import ReadSummary, format_count, format_line_ranges, format_name_list
 from ..data.table import Table
 from ..fitting.equation import parse_equation
-from ..fitting.formula import ARGUMENT, Formula
-from ._fit_ranges import Range
-from .fit_data import Columns, input_columns, read_columns
+from ..fitting.formula import FORMULA_ARGUMENT, Formula
+from ._fit_ranges import ColumnRange
+from .fit_data import FitColumns, input_columns, read_columns
 
-__all__ = ["Parts", "Request", "by_columns", "equation_for_each", "by_groups"]
+__all__ = ["FitRequest", "StackedDataSets", "equation_for_each", "split_by_columns", "split_by_groups"]
 
-_WELL = re.compile(r"[A-P]\d\d?")  # the name of a well of a microplate
-_MAX_LISTED_GAPS = 3  # if more columns lack values, one note covers them all
+_WELL_NAME = re.compile(r"[A-P]\d\d?")  # the name of a well of a microplate
+_MAX_LISTED_INCOMPLETE = 3  # if more columns lack values, one note covers them all
 _MAX_LISTED_UNUSED = 6
-_EACH = "y"  # stands for each of the fitted columns
+_COLUMN_PLACEHOLDER = "y"  # stands for each of the fitted columns
 
 
-class Request(NamedTuple):
+class FitRequest(NamedTuple):
     """The equation, and the flags that say how its columns are read."""
 
-    left: Formula
+    left_side: Formula
     model: Formula
-    sigma: str | None
+    sigma_column: str | None
     time_unit: str | None
     time_origin: str | None
-    ranges: Sequence[Range]
-    by: Sequence[str]
+    ranges: Sequence[ColumnRange]
+    group_columns: Sequence[str]
 
 
-class Parts(NamedTuple):
+class StackedDataSets(NamedTuple):
     """The rows of all data sets, one below the other, each with the label of its set and its line.
 
-    `inputs` have the names that the formula uses; `axes` are their labels with units. `empty` has, by label, why a
+    `inputs` have the names that the formula uses; `axis_labels` are their labels with units. `empty_reasons` has, by label, why a
     column has no rows.
     """
 
     labels: np.ndarray
-    lines: np.ndarray
+    line_numbers: np.ndarray
     inputs: dict[str, np.ndarray]
     targets: np.ndarray
     sigma: np.ndarray | None
-    axes: dict[str, str]
-    reading: Reading
-    empty: dict[str, str]
+    axis_labels: dict[str, str]
+    reading: ReadSummary
+    empty_reasons: dict[str, str]
 
 
-def by_groups(table: Table, request: Request) -> Parts:
+def split_by_groups(table: Table, request: FitRequest) -> StackedDataSets:
     """Split the table into data sets, each of the rows that agree in the columns of `--by`."""
-    columns = _read(table, request, date_columns=())
-    return Parts(
-        labels=np.array(columns.groups, object),
-        lines=columns.lines,
+    columns = _read_request_columns(table, request, date_columns=())
+    return StackedDataSets(
+        labels=np.array(columns.group_labels, object),
+        line_numbers=columns.line_numbers,
         inputs={name: columns.values[name] for name in request.model.names if name in columns.values},
         targets=columns.targets,
-        sigma=None if request.sigma is None else columns.values[request.sigma],
-        axes=columns.labels,
+        sigma=None if request.sigma_column is None else columns.values[request.sigma_column],
+        axis_labels=columns.labels,
         reading=columns.reading,
-        empty={},
+        empty_reasons={},
     )
 
 
 def equation_for_each(
-    text: str, table: Table, items: Sequence[str], reserved: Collection[str], parameters: Collection[str]
+    text: str, table: Table, items: Sequence[str], reserved_columns: Collection[str], parameters: Collection[str]
 ) -> tuple[Formula, Formula, list[str]]:
     """Parse an equation for `--each`, in which y is a placeholder for each selected column in turn.
 
-    `items` are the values of `--each`, each a comma-separated list of column selectors. `reserved` names columns with
+    `items` are the values of `--each`, each a comma-separated list of column selectors. `reserved_columns` names columns with
     another role (`--by`, `--sigma`), and `parameters` names that the user has declared to be parameters.
 
     Return the left side, the model, and the selected columns without duplicates.
     """
-    names = list(dict.fromkeys([*table.names, *table.aliases, _EACH]))
+    names = list(dict.fromkeys([*table.names, *table.aliases, _COLUMN_PLACEHOLDER]))
 
     # Reserve columns named like microplate wells, so that the parser does not take a parameter a1 for a typo of A1.
-    wells = list(filter(_WELL.fullmatch, names))
-    left, model = parse_equation(text, names, parameters=parameters, reserved=[*wells, *reserved])
-    if left.names != (_EACH,) or _EACH in model.names:
-        raise InputError(ARGUMENT, repr(text), "y left of '=' and nowhere else: with --each it stands for each column")
+    wells = list(filter(_WELL_NAME.fullmatch, names))
+    left, model = parse_equation(text, names, parameters=parameters, reserved_columns=[*wells, *reserved_columns])
+    if left.names != (_COLUMN_PLACEHOLDER,) or _COLUMN_PLACEHOLDER in model.names:
+        raise InputError(
+            FORMULA_ARGUMENT,
+            got=repr(text),
+            expected="y left of '=' and nowhere else: with --each it stands for each column",
+        )
 
-    # A table may repeat a heading; `copies` lists all columns that have it.
-    used_columns = {copy for name in (*model.names, *reserved) for copy in table.copies(name)}
+    # A table may repeat a heading; `duplicate_column_names` lists all columns that have it.
+    used_columns = {copy for name in (*model.names, *reserved_columns) for copy in table.duplicate_column_names(name)}
     selected = []
     for item in items:
         for selector in item.split(","):
@@ -107,63 +111,76 @@ def _select_columns(table: Table, selector: str, used_columns: Collection[str]) 
 
     # An exact heading wins, even if it contains a colon or a wildcard.
     if selector in table.names or not (selector == "all" or colon or is_pattern):
-        return table.copies(table.find(selector, "--each"))
+        return table.duplicate_column_names(table.resolve_column_name(selector, "--each"))
 
-    # `table.copies` lists the columns that share a heading; take the first for each name.
-    all_columns = [table.copies(name)[0] for name in table.names]
+    # `table.duplicate_column_names` lists the columns that share a heading; take the first for each name.
+    all_columns = [table.duplicate_column_names(name)[0] for name in table.names]
     if colon:
-        first_position = table.position(table.find(first.strip(), "--each"))
-        last_position = table.position(table.find(last.strip(), "--each"))
+        first_position = table.column_position(table.resolve_column_name(first.strip(), "--each"))
+        last_position = table.column_position(table.resolve_column_name(last.strip(), "--each"))
         candidates = all_columns[first_position : last_position + 1]
     elif is_pattern:
         pattern = selector.replace("[", "[[]")  # escape "[", so that a heading such as "Abs [nm]" matches literally
         candidates = [name for name in all_columns if fnmatch.fnmatchcase(name, pattern)]
     else:
-        candidates = [name for name in all_columns if name != table.index]
+        candidates = [name for name in all_columns if name != table.index_column]
 
     selected = [name for name in candidates if name not in used_columns]
     if selector == "all":
-        selected = [name for name in selected if _varies(table, name)]
+        selected = [name for name in selected if _column_varies(table, name)]
     if not selected:
-        raise InputError("--each", repr(selector), f"columns that the formula does not use, of {listed(all_columns)}")
+        raise InputError(
+            "--each",
+            got=repr(selector),
+            expected=f"columns that the formula does not use, of {format_name_list(all_columns)}",
+        )
     return selected
 
 
-def _varies(table: Table, name: str) -> bool:
+def _column_varies(table: Table, name: str) -> bool:
     """Return whether a column has different numbers. A constant one, such as a set temperature, is no measurement."""
-    return table.kind(name) == "numbers" and np.nanmin(table.numbers(name)) < np.nanmax(table.numbers(name))
+    return table.column_kind(name) == "numbers" and np.nanmin(table.read_numbers(name)) < np.nanmax(
+        table.read_numbers(name)
+    )
 
 
 class _ColumnData(NamedTuple):
     """What was read for one fitted column, and which columns gave its inputs, by the formula's names, and errors."""
 
     name: str
-    columns: Columns
+    columns: FitColumns
     input_sources: dict[str, str]
     sigma_source: str | None
 
 
-def by_columns(table: Table, request: Request, fitted: Sequence[str]) -> Parts:
-    """Build one data set for each column in `fitted`, and stack the rows of all sets into one `Parts`.
+def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence[str]) -> StackedDataSets:
+    """Build one data set for each column in `fitted_columns`, and stack the rows of all sets into one `StackedDataSets`.
 
-    Each row is labeled with its column's name and, with `--by`, with its group too. Empty columns get no rows, and are
-    listed in `Parts.empty` with that reason.
+    Each row is labeled with its column's name and, with `--group_columns`, with its group too. Empty columns get no rows, and are
+    listed in `StackedDataSets.empty_reasons` with that reason.
     """
     input_names = input_columns(table, request.model)
 
     # All date columns are passed to every read, so that the data sets share one origin and unit of time.
-    date_columns = [copy for name in input_names for copy in table.copies(name) if table.kind(copy) == "dates"]
-    empty = {name: "the column is empty" for name in fitted if table.kind(name) == "nothing"}
-    data_sets = [_read_for_column(table, request, name, date_columns) for name in fitted if name not in empty]
+    date_columns = [
+        copy
+        for name in input_names
+        for copy in table.duplicate_column_names(name)
+        if table.column_kind(copy) == "dates"
+    ]
+    empty = {name: "the column is empty" for name in fitted_columns if table.column_kind(name) == "nothing"}
+    data_sets = [_read_for_column(table, request, name, date_columns) for name in fitted_columns if name not in empty]
     if not data_sets:
-        raise InputError("--each", f"only empty columns ({listed(fitted)})", "some with numbers")
+        raise InputError(
+            "--each", got=f"only empty columns ({format_name_list(fitted_columns)})", expected="some with numbers"
+        )
 
     labels = []
     for data_set in data_sets:
-        if request.by:
-            labels += [f"{data_set.name}, {group}" for group in data_set.columns.groups]
+        if request.group_columns:
+            labels += [f"{data_set.name}, {group}" for group in data_set.columns.group_labels]
         else:
-            labels += [data_set.name] * len(data_set.columns.lines)
+            labels += [data_set.name] * len(data_set.columns.line_numbers)
 
     def stack_input(name: str) -> np.ndarray:
         """Concatenate, over all data sets, the column that supplies the formula's input `name`."""
@@ -175,83 +192,90 @@ def by_columns(table: Table, request: Request, fitted: Sequence[str]) -> Parts:
 
     # The axis labels come from the first data set, with its source columns renamed to the formula's names.
     first_set = data_sets[0]
-    return Parts(
+    return StackedDataSets(
         labels=np.array(labels, object),
-        lines=np.concatenate([data_set.columns.lines for data_set in data_sets]),
+        line_numbers=np.concatenate([data_set.columns.line_numbers for data_set in data_sets]),
         inputs={name: stack_input(name) for name in input_names},
         targets=np.concatenate([data_set.columns.targets for data_set in data_sets]),
         sigma=np.concatenate(sigma_columns) if sigma_columns else None,
-        axes={
+        axis_labels={
             name: first_set.columns.labels[source].replace(source, name)
             for name, source in first_set.input_sources.items()
         },
         reading=_merge_readings(table, [data_set.columns.reading for data_set in data_sets]),
-        empty=empty,
+        empty_reasons=empty,
     )
 
 
-def _read_for_column(table: Table, request: Request, column: str, date_columns: Sequence[str]) -> _ColumnData:
+def _read_for_column(table: Table, request: FitRequest, column: str, date_columns: Sequence[str]) -> _ColumnData:
     """Read the data for the equation in which the placeholder y is replaced by `column`.
 
     Tables that stand side by side in one file repeat their headings. Of the columns with one heading, an input is then
     taken from the nearest to the left of `column` (`side=-1`), and the standard errors from the nearest to its right
     (`side=1`). `date_columns` together determine the unit and origin of time.
     """
-    input_sources = {name: _nearest_copy(table, name, column, side=-1) for name in input_columns(table, request.model)}
-    sigma_source = request.sigma and _nearest_copy(table, request.sigma, column, side=1)
+    input_sources = {
+        name: _nearest_column_named(table, name, column, side=-1) for name in input_columns(table, request.model)
+    }
+    sigma_source = request.sigma_column and _nearest_column_named(table, request.sigma_column, column, side=1)
 
     # Rewrite the request in terms of the chosen columns.
     model = request.model
     for name, source in input_sources.items():
-        model = model.substituted(name, source)
+        model = model.substitute(name, source)
 
     column_request = request._replace(
-        left=request.left.substituted(_EACH, column),
+        left_side=request.left_side.substitute(_COLUMN_PLACEHOLDER, column),
         model=model,
-        sigma=sigma_source,
-        ranges=[span._replace(column=_nearest_copy(table, span.column, column, side=-1)) for span in request.ranges],
+        sigma_column=sigma_source,
+        ranges=[
+            span._replace(column=_nearest_column_named(table, span.column, column, side=-1)) for span in request.ranges
+        ],
     )
-    return _ColumnData(column, _read(table, column_request, date_columns), input_sources, sigma_source)
+    return _ColumnData(column, _read_request_columns(table, column_request, date_columns), input_sources, sigma_source)
 
 
-def _read(table: Table, request: Request, date_columns: Sequence[str]) -> Columns:
+def _read_request_columns(table: Table, request: FitRequest, date_columns: Sequence[str]) -> FitColumns:
     """Read the columns of a request. The `date_columns` together decide the unit and origin of time."""
     return read_columns(
         table,
-        request.left,
+        request.left_side,
         request.model,
-        request.sigma,
+        request.sigma_column,
         request.time_unit,
         request.time_origin,
         ranges=request.ranges,
-        by=request.by,
-        same_time=date_columns,
+        group_columns=request.group_columns,
+        shared_time_columns=date_columns,
     )
 
 
-def _nearest_copy(table: Table, name: str, column: str, side: int) -> str:
+def _nearest_column_named(table: Table, name: str, column: str, side: int) -> str:
     """Of the columns of one name, the nearest to `column`: if possible on the left (−1) or on the right (1)."""
-    distances = {copy: side * (table.position(copy) - table.position(column)) for copy in table.copies(name)}
+    distances = {
+        copy: side * (table.column_position(copy) - table.column_position(column))
+        for copy in table.duplicate_column_names(name)
+    }
     return min(distances, key=lambda copy: (distances[copy] < 0, abs(distances[copy])))
 
 
-def _merge_readings(table: Table, readings: Sequence[Reading]) -> Reading:
-    """Merge the `Reading` of each fitted column into one. A `Reading` tells the user what was read from the file."""
+def _merge_readings(table: Table, readings: Sequence[ReadSummary]) -> ReadSummary:
+    """Merge the `ReadSummary` of each fitted column into one. A `ReadSummary` tells the user what was read from the file."""
     used_columns = list(dict.fromkeys(name for reading in readings for name in reading.columns))
     skipped_lines_by_reason = {reason: lines for reading in readings for reason, lines in reading.left_out.items()}
     notes = list(dict.fromkeys(note for reading in readings for note in reading.notes))
 
     # Each column with missing values has a reason of its own. If there are many, replace them by a single note.
     gap_reasons = [reason for reason in skipped_lines_by_reason if reason.startswith("without a value")]
-    if len(gap_reasons) > _MAX_LISTED_GAPS:
+    if len(gap_reasons) > _MAX_LISTED_INCOMPLETE:
         lines = np.concatenate([skipped_lines_by_reason.pop(reason) for reason in gap_reasons])
-        notes.append(f"{counted(len(gap_reasons), 'column')} lack values, in {ranges(lines)}")
+        notes.append(f"{format_count(len(gap_reasons), 'column')} lack values, in {format_line_ranges(lines)}")
 
     row_count = max(reading.rows or 0 for reading in readings)
-    content = f"{counted(row_count, 'row')} of the columns {listed(used_columns)}"
-    unused_columns = [name for name in table.names if table.copies(name)[0] not in used_columns]
+    content = f"{format_count(row_count, 'row')} of the columns {format_name_list(used_columns)}"
+    unused_columns = [name for name in table.names if table.duplicate_column_names(name)[0] not in used_columns]
     if unused_columns:
-        content += f"; not used: {listed(unused_columns, _MAX_LISTED_UNUSED)}"
-    return Reading(
+        content += f"; not used: {format_name_list(unused_columns, _MAX_LISTED_UNUSED)}"
+    return ReadSummary(
         table.file, readings[0].format, content, tuple(used_columns), row_count, skipped_lines_by_reason, tuple(notes)
     )

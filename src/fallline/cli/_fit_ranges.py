@@ -11,12 +11,12 @@ import numpy as np
 from ..core.errors import InputError
 from ..data.table import Table
 
-__all__ = ["Range", "in_ranges", "read_ranges"]
+__all__ = ["ColumnRange", "mask_rows_in_ranges", "read_ranges"]
 
-_EXPECTED = "FROM:TO such as 0:10, :10 or t=2:, or FROM..TO for dates and times"
+_EXPECTED_FORMAT = "FROM:TO such as 0:10, :10 or t=2:, or FROM..TO for dates and times"
 
 
-class Range(NamedTuple):
+class ColumnRange(NamedTuple):
     """A column, and the ends of an interval as they were typed; empty for an open end."""
 
     column: str
@@ -24,25 +24,25 @@ class Range(NamedTuple):
     high: str
 
 
-def read_ranges(items: Sequence[str], table: Table, inputs: Sequence[str]) -> list[Range]:
+def read_ranges(items: Sequence[str], table: Table, inputs: Sequence[str]) -> list[ColumnRange]:
     """Parse the items of `--range`, such as `t=0:10`. Without a name, the column is the only one of the `inputs`."""
     ranges = []
     for item in items:
         name, _, interval = item.rpartition("=")
         endpoints = interval.split(".." if ".." in interval else ":")
         if len(endpoints) != 2 or not any(endpoints):
-            raise InputError("--range", repr(item), _EXPECTED)
+            raise InputError("--range", got=repr(item), expected=_EXPECTED_FORMAT)
         if not name and len(inputs) != 1:
             example = f"{inputs[0] if inputs else 'x'}={interval}"
-            raise InputError("--range", repr(item), f"the name of its column in front, such as {example}")
+            raise InputError("--range", got=repr(item), expected=f"the name of its column in front, such as {example}")
 
-        column = table.find(name.strip(), "--range") if name else inputs[0]
-        ranges.append(Range(column, low=endpoints[0].strip(), high=endpoints[1].strip()))
+        column = table.resolve_column_name(name.strip(), "--range") if name else inputs[0]
+        ranges.append(ColumnRange(column, low=endpoints[0].strip(), high=endpoints[1].strip()))
     return ranges
 
 
-def in_ranges(
-    ranges: Sequence[Range], values: Mapping[str, np.ndarray], parse_time: Callable[[str], float] | None
+def mask_rows_in_ranges(
+    ranges: Sequence[ColumnRange], values: Mapping[str, np.ndarray], parse_time: Callable[[str], float] | None
 ) -> np.ndarray:
     """Flag the rows that lie, for each column that has ranges, in at least one of them, endpoints included.
 
@@ -53,14 +53,14 @@ def in_ranges(
         low = _parse_endpoint(low_text, parse_time) if low_text else -math.inf
         high = _parse_endpoint(high_text, parse_time) if high_text else math.inf
         if low > high:
-            raise InputError("--range", f"{low_text}:{high_text}", "the lower end first")
+            raise InputError("--range", got=f"{low_text}:{high_text}", expected="the lower end first")
         is_in_range = (low <= values[column]) & (values[column] <= high)
         masks[column] = masks.get(column, False) | is_in_range
 
     is_selected = np.all(list(masks.values()), axis=0)
     if not is_selected.any():
         spans = ", ".join(f"{name} is from {values[name].min():g} to {values[name].max():g}" for name in masks)
-        raise InputError("--range", "one without any row", f"one that meets the data: {spans}")
+        raise InputError("--range", got="one without any row", expected=f"one that meets the data: {spans}")
     return is_selected
 
 
@@ -71,5 +71,5 @@ def _parse_endpoint(text: str, parse_time: Callable[[str], float] | None) -> flo
     except ValueError:
         value = math.nan if parse_time is None else parse_time(text)
     if math.isnan(value):
-        raise InputError("--range", repr(text), _EXPECTED)
+        raise InputError("--range", got=repr(text), expected=_EXPECTED_FORMAT)
     return value

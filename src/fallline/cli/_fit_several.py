@@ -11,23 +11,23 @@ import numpy as np
 
 from ..core.results.records import environment
 from ..core.results.status import Ending
-from ..data.reading import printable
+from ..data.reading import escape_control_characters
 from ..fitting.fit import fit
 from ..fitting.formula import Formula
 from ..fitting.many import Fits
 from ..fitting.result import Fit
-from ..problems.instance import Output
-from ..report._fits import Panel, write_fits
-from ..report.fit import line_over
-from ..solvers.covariance import rounded
+from ..problems.instance import OutputFile
+from ..report._fits import FitPanel, write_fits
+from ..report.fit import choose_curve_points
+from ..solvers.covariance import format_to_error
 from ._fit_output import NamedColumns, as_sheet
-from ._fit_parts import Parts
-from .app import EXIT, NOT_CONVERGED, print_json, print_read
+from ._fit_parts import StackedDataSets
+from .app import EXIT_CODES, NOT_CONVERGED, print_file_readings, print_json
 
-__all__ = ["Member", "fit_parts", "show_members"]
+__all__ = ["DataSetFit", "fit_data_sets", "show_data_set_fits"]
 
 
-class Member(NamedTuple):
+class DataSetFit(NamedTuple):
     """The fit of one data set: the indices of its `rows`, and each parameter with its standard error."""
 
     label: str
@@ -39,15 +39,19 @@ class Member(NamedTuple):
     warnings: list[str]
 
 
-def fit_parts(model: Formula, parts: Parts, parameter_names: Sequence[str], options: Mapping[str, Any]) -> list[Member]:
-    """Fit the model to each data set in `parts`, and return one `Member` with the results for each set.
+def fit_data_sets(
+    model: Formula, data_sets: StackedDataSets, parameter_names: Sequence[str], options: Mapping[str, Any]
+) -> list[DataSetFit]:
+    """Fit the model to each data set in `data_sets`, and return one `DataSetFit` with the results for each set.
 
     `options` go to `fallline.fit`. Data sets without rows come last, with NaN for each of the `parameter_names`.
     """
-    labels = list(parts.labels)
-    has_sigma = parts.sigma is not None
-    inputs = parts.inputs or {"line": parts.lines}  # a constant has no input, but `fit` needs one
-    result = fit(model, y=parts.targets, data=inputs, by=labels, sigma=parts.sigma, absolute_sigma=has_sigma, **options)
+    labels = list(data_sets.labels)
+    has_sigma = data_sets.sigma is not None
+    inputs = data_sets.inputs or {"line": data_sets.line_numbers}  # a constant has no input, but `fit` needs one
+    result = fit(
+        model, y=data_sets.targets, data=inputs, by=labels, sigma=data_sets.sigma, absolute_sigma=has_sigma, **options
+    )
 
     rows_by_label: dict[str, list[int]] = {}
     for row, label in enumerate(labels):
@@ -57,26 +61,26 @@ def fit_parts(model: Formula, parts: Parts, parameter_names: Sequence[str], opti
     members = []
     for i, (label, rows) in enumerate(rows_by_label.items()):
         if isinstance(result, Fits):
-            members.append(_member_of_independent_fits(result, i, label, np.array(rows)))
+            members.append(_extract_independent_fit(result, i, label, np.array(rows)))
         else:
-            members.append(_member_of_global_fit(result, i, label, np.array(rows)))
+            members.append(_extract_from_global_fit(result, i, label, np.array(rows)))
 
     all_nan = dict.fromkeys(parameter_names, np.nan)
-    for label, reason in parts.empty.items():
+    for label, reason in data_sets.empty_reasons.items():
         no_rows = np.zeros(0, int)
-        members.append(Member(label, no_rows, all_nan, all_nan, r2=np.nan, status="no data", warnings=[reason]))
+        members.append(DataSetFit(label, no_rows, all_nan, all_nan, r2=np.nan, status="no data", warnings=[reason]))
     return members
 
 
-def _member_of_independent_fits(fits: Fits, i: int, label: str, rows: np.ndarray) -> Member:
+def _extract_independent_fit(fits: Fits, i: int, label: str, rows: np.ndarray) -> DataSetFit:
     """Extract the result for data set `i` from fits that share no parameter."""
     values = dict(zip(fits.names, fits.values[i].tolist(), strict=True))
     errors = dict(zip(fits.names, np.sqrt(np.diagonal(fits.covariance[i])).tolist(), strict=True))
     warnings = [fits.reasons[label]] if label in fits.reasons else []
-    return Member(label, rows, values, errors, float(fits.r2[i]), str(fits.status[i]), warnings)
+    return DataSetFit(label, rows, values, errors, float(fits.r2[i]), str(fits.status[i]), warnings)
 
 
-def _member_of_global_fit(global_fit: Fit, i: int, label: str, rows: np.ndarray) -> Member:
+def _extract_from_global_fit(global_fit: Fit, i: int, label: str, rows: np.ndarray) -> DataSetFit:
     """Extract the result for data set `i` from a joint fit of all data sets, which share some parameters.
 
     `label` is the name of the data set, and `rows` are its indices among the stacked rows of all sets.
@@ -88,95 +92,96 @@ def _member_of_global_fit(global_fit: Fit, i: int, label: str, rows: np.ndarray)
     values = dict(zip(curve.model.names, global_fit.values[curve.places].tolist(), strict=True))
     errors = dict(zip(curve.model.names, all_errors[curve.places].tolist(), strict=True))
 
-    # `squares` is the residual sum of squares at the given parameters, or for None that of the best constant.
-    total_squares = curve.squares(None)
-    r2 = 1 - curve.squares(global_fit.values) / total_squares if total_squares else np.nan
+    # `sum_of_squares` is the residual sum of squares at the given parameters, or for None that of the best constant.
+    total_squares = curve.sum_of_squares(None)
+    r2 = 1 - curve.sum_of_squares(global_fit.values) / total_squares if total_squares else np.nan
 
     warnings = list(global_fit.judgments[i].warnings)
 
     # The warnings about the joint fit are attached to the first data set, so that they appear only once.
     if i == 0:
         warnings = [*global_fit.solution.warnings, *warnings]
-    return Member(label, rows, values, errors, r2, global_fit.status.name, warnings)
+    return DataSetFit(label, rows, values, errors, r2, global_fit.status.name, warnings)
 
 
-def show_members(
-    members: Sequence[Member],
-    left: Formula,
+def show_data_set_fits(
+    data_set_fits: Sequence[DataSetFit],
+    left_side: Formula,
     model: Formula,
-    parts: Parts,
+    data_sets: StackedDataSets,
     heading: Mapping[str, str],
-    out: Path | None,
+    report_folder: Path | None,
     *,
     json: bool,
     quiet: bool,
 ) -> int:
-    """Show the fits of the equation `left` = `model` to several data sets, and return the exit code.
+    """Show the fits of the equation `left_side` = `model` to several data sets, and return the exit code.
 
-    `members` has the result for each data set, `parts` their stacked rows, and `heading` the command line and the
-    formula as text. A report is written if the folder `out` is given. The exit code is 0 if every data set with rows
+    `data_set_fits` has the result for each data set, `data_sets` their stacked rows, and `heading` the command line and the
+    formula as text. A report is written if the folder `report_folder` is given. The exit code is 0 if every data set with rows
     has converged.
     """
     record = {
         **heading,
-        "rows": len(parts.targets),
-        "fits": [_member_as_json(member) for member in members],
-        "read": [parts.reading.about()],
+        "rows": len(data_sets.targets),
+        "fits": [_data_set_fit_as_json(member) for member in data_set_fits],
+        "read": [data_sets.reading.as_json_dict()],
         **environment(),
     }
 
-    status_counts = Counter(member.status for member in members)
+    status_counts = Counter(member.status for member in data_set_fits)
     statuses = ", ".join(f"{count} {status}" for status, count in status_counts.most_common())
-    summary = f"{len(members)} fits: {statuses}"
-    table = _tabulate(members)
-    warnings = [f"{member.label}: {warning}" for member in members for warning in member.warnings]
+    summary = f"{len(data_set_fits)} fits: {statuses}"
+    table = _tabulate_fits(data_set_fits)
+    warnings = [f"{member.label}: {warning}" for member in data_set_fits for warning in member.warnings]
 
-    if out is not None:
-        fitted = _fitted_values(members, model, parts)
-        panels = [_make_panel(member, model, parts, fitted) for member in members if len(member.rows)]
-        x_label = parts.axes[next(iter(parts.inputs))] if len(parts.inputs) == 1 else "fitted value"
-        outputs = _make_outputs(members, left, parts, fitted)
-        write_fits(out, record, summary, table, warnings, panels, (x_label, left.text), outputs)
+    if report_folder is not None:
+        fitted = _fitted_values(data_set_fits, model, data_sets)
+        panels = [_make_panel(member, model, data_sets, fitted) for member in data_set_fits if len(member.rows)]
+        x_label = data_sets.axis_labels[next(iter(data_sets.inputs))] if len(data_sets.inputs) == 1 else "fitted value"
+        outputs = _make_outputs(data_set_fits, left_side, data_sets, fitted)
+        write_fits(report_folder, record, summary, table, warnings, panels, (x_label, left_side.text), outputs)
 
     if json:
         print_json(record)
     elif not quiet:
-        print_read([parts.reading])
-        lines = [f"{heading['formula']}, {summary}", *_align(table), *(f"warning: {text}" for text in warnings)]
-        print(printable("\n".join(lines)))
-        if out is not None:
-            print(f"report: {out / 'index.html'}")
+        print_file_readings([data_sets.reading])
+        lines = [f"{heading['formula']}, {summary}", *_align_columns(table), *(f"warning: {text}" for text in warnings)]
+        print(escape_control_characters("\n".join(lines)))
+        if report_folder is not None:
+            print(f"report: {report_folder / 'index.html'}")
 
     if "interrupted" in status_counts:
-        return EXIT[Ending.INTERRUPTED]
+        return EXIT_CODES[Ending.INTERRUPTED]
     return 0 if set(status_counts) <= {"converged", "no data"} else NOT_CONVERGED
 
 
-def _member_as_json(member: Member) -> dict[str, Any]:
+def _data_set_fit_as_json(data_set_fit: DataSetFit) -> dict[str, Any]:
     parameters = {
-        name: {"value": value, "standard error": member.errors[name]} for name, value in member.values.items()
+        name: {"value": value, "standard error": data_set_fit.errors[name]}
+        for name, value in data_set_fit.values.items()
     }
     return {
-        "label": member.label,
-        "rows": len(member.rows),
-        "status": member.status,
+        "label": data_set_fit.label,
+        "rows": len(data_set_fit.rows),
+        "status": data_set_fit.status,
         "parameters": parameters,
-        "measures": {"R²": member.r2},
-        "warnings": member.warnings,
+        "measures": {"R²": data_set_fit.r2},
+        "warnings": data_set_fit.warnings,
     }
 
 
-def _align(table: Sequence[Sequence[str]]) -> list[str]:
+def _align_columns(table: Sequence[Sequence[str]]) -> list[str]:
     """Join the cells of each row to a line, with the columns aligned to the left."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in table]
 
 
-def _tabulate(members: Sequence[Member]) -> list[list[str]]:
+def _tabulate_fits(data_set_fits: Sequence[DataSetFit]) -> list[list[str]]:
     """Format the fits as a table of text: a row of headings, and a row for each data set."""
-    names = list(members[0].values)
+    names = list(data_set_fits[0].values)
     rows = [["", *names, "R²", "rows", "status"]]
-    for member in members:
+    for member in data_set_fits:
         estimates = [_format_estimate(member.values[name], member.errors[name]) for name in names]
         r2 = "" if np.isnan(member.r2) else f"{member.r2:.4f}"
         rows.append([member.label, *estimates, r2, str(len(member.rows)), member.status])
@@ -187,57 +192,63 @@ def _format_estimate(value: float, error: float) -> str:
     """Write a value with its standard error, as far as they are known."""
     if np.isnan(error):
         return "" if np.isnan(value) else f"{value:.6g}"
-    return f"{rounded(value, error)} ± {rounded(error, error)}"
+    return f"{format_to_error(value, error)} ± {format_to_error(error, error)}"
 
 
-def _evaluate(model: Formula, inputs: Mapping[str, np.ndarray], member: Member, row_count: int) -> np.ndarray:
+def _evaluate_model(
+    model: Formula, inputs: Mapping[str, np.ndarray], data_set_fit: DataSetFit, num_rows: int
+) -> np.ndarray:
     """Evaluate the model with the member's parameters. A constant is repeated for each row."""
     with np.errstate(all="ignore"):
-        return model({**inputs, **member.values}, np) + np.zeros(row_count)
+        return model({**inputs, **data_set_fit.values}, np) + np.zeros(num_rows)
 
 
-def _fitted_values(members: Sequence[Member], model: Formula, parts: Parts) -> np.ndarray:
+def _fitted_values(data_set_fits: Sequence[DataSetFit], model: Formula, data_sets: StackedDataSets) -> np.ndarray:
     """Compute the fitted value of each row, with the parameters of its data set."""
-    fitted = np.full(len(parts.targets), np.nan)
-    for member in members:
-        inputs = {name: column[member.rows] for name, column in parts.inputs.items()}
-        fitted[member.rows] = _evaluate(model, inputs, member, len(member.rows))
+    fitted = np.full(len(data_sets.targets), np.nan)
+    for member in data_set_fits:
+        inputs = {name: column[member.rows] for name, column in data_sets.inputs.items()}
+        fitted[member.rows] = _evaluate_model(model, inputs, member, len(member.rows))
     return fitted
 
 
-def _make_panel(member: Member, model: Formula, parts: Parts, fitted: np.ndarray) -> Panel:
+def _make_panel(data_set_fit: DataSetFit, model: Formula, data_sets: StackedDataSets, fitted: np.ndarray) -> FitPanel:
     """Prepare the plot of one data set: against the model's input if it has one, else against the fitted values."""
-    if len(parts.inputs) == 1:
-        ((name, column),) = parts.inputs.items()
-        x = column[member.rows]
-        curve_x = line_over(x)
-        curve_y = _evaluate(model, {name: curve_x}, member, len(curve_x))
+    if len(data_sets.inputs) == 1:
+        ((name, column),) = data_sets.inputs.items()
+        x = column[data_set_fit.rows]
+        curve_x = choose_curve_points(x)
+        curve_y = _evaluate_model(model, {name: curve_x}, data_set_fit, len(curve_x))
     else:
-        x = fitted[member.rows]
+        x = fitted[data_set_fit.rows]
         curve_x = curve_y = np.sort(x)
-    return Panel(member.label, x, parts.targets[member.rows], curve_x, curve_y, bool(member.warnings))
+    return FitPanel(
+        data_set_fit.label, x, data_sets.targets[data_set_fit.rows], curve_x, curve_y, bool(data_set_fit.warnings)
+    )
 
 
-def _make_outputs(members: Sequence[Member], left: Formula, parts: Parts, fitted: np.ndarray) -> dict[str, Output]:
+def _make_outputs(
+    data_set_fits: Sequence[DataSetFit], left_side: Formula, data_sets: StackedDataSets, fitted: np.ndarray
+) -> dict[str, OutputFile]:
     """Build the report's two CSV files, by file name: the parameters of each data set, and all data rows.
 
-    `members` has the result for each data set, `left` is the left side of the equation, and `fitted` the model's value
-    for each row of `parts`. Each table is first collected as a list of (heading, column) pairs.
+    `data_set_fits` has the result for each data set, `left_side` is the left side of the equation, and `fitted` the model's value
+    for each row of `data_sets`. Each table is first collected as a list of (heading, column) pairs.
     """
-    parameter_table: NamedColumns = [("data set", [member.label for member in members])]
-    for name in members[0].values:
-        parameter_table.append((name, np.array([member.values[name] for member in members])))
-        parameter_table.append((f"{name} standard error", np.array([member.errors[name] for member in members])))
-    parameter_table.append(("R²", np.array([member.r2 for member in members])))
-    parameter_table.append(("status", [member.status for member in members]))
-    parameter_table.append(("warnings", ["; ".join(member.warnings) for member in members]))
+    parameter_table: NamedColumns = [("data set", [member.label for member in data_set_fits])]
+    for name in data_set_fits[0].values:
+        parameter_table.append((name, np.array([member.values[name] for member in data_set_fits])))
+        parameter_table.append((f"{name} standard error", np.array([member.errors[name] for member in data_set_fits])))
+    parameter_table.append(("R²", np.array([member.r2 for member in data_set_fits])))
+    parameter_table.append(("status", [member.status for member in data_set_fits]))
+    parameter_table.append(("warnings", ["; ".join(member.warnings) for member in data_set_fits]))
 
-    row_table: NamedColumns = [("data set", list(parts.labels)), ("line", parts.lines)]
-    row_table += [(parts.axes[name], values) for name, values in parts.inputs.items()]
-    row_table += [(left.text, parts.targets), ("fitted", fitted), ("residual", parts.targets - fitted)]
+    row_table: NamedColumns = [("data set", list(data_sets.labels)), ("line", data_sets.line_numbers)]
+    row_table += [(data_sets.axis_labels[name], values) for name, values in data_sets.inputs.items()]
+    row_table += [(left_side.text, data_sets.targets), ("fitted", fitted), ("residual", data_sets.targets - fitted)]
     return {
-        "parameters.csv": Output(
+        "parameters.csv": OutputFile(
             "the parameters of each data set with their standard errors", as_sheet(parameter_table)
         ),
-        "fitted.csv": Output("each row with its fitted value and its residual", as_sheet(row_table)),
+        "fitted.csv": OutputFile("each row with its fitted value and its residual", as_sheet(row_table)),
     }

@@ -15,18 +15,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..core.errors import InputError, first_names, in_one_line, warn
-from ..core.models.tensors import Module, Tensor, pytorch
+from ..core.errors import InputError, join_first_names, summarize_error, warn_user
+from ..core.models.tensors import Module, Tensor, import_torch
 from ..networks._pruning.wrappers import merge_adapters
 
-_EXPECTED = "a text model with its tokenizer, in a folder or on the Hugging Face hub"
-_INSTALL = "pip install 'fallline[torch]'"
+_EXPECTED_MODEL = "a text model with its tokenizer, in a folder or on the Hugging Face hub"
+_INSTALL_COMMAND = "pip install 'fallline[torch]'"
 _TASKS_WITHOUT_NEW_HEAD = (None, "CAUSAL_LM", "SEQ_2_SEQ_LM", "FEATURE_EXTRACTION")  # of an adapter
 _SENTENCE_FILES = ("modules.json", "config_sentence_transformers.json", "sentence_bert_config.json")
-_ROUNDING = 16  # machine epsilons by which two computations of the same logits may differ
+_LOGIT_ERROR_IN_EPSILONS = 16  # machine epsilons by which two computations of the same logits may differ
 
 
-class Kind(enum.Enum):
+class TextModelKind(enum.Enum):
     """How a model reads text."""
 
     CAUSAL = "predicts each next token of running text"
@@ -35,12 +35,12 @@ class Kind(enum.Enum):
 
 
 class TextModel(NamedTuple):
-    """A model with its tokenizer. `extras` are the files and folders that Sentence Transformers keeps beside them."""
+    """A model with its tokenizer. `extra_files` are the files and folders that Sentence Transformers keeps beside them."""
 
     model: Module
     tokenizer: Module
-    kind: Kind
-    extras: Sequence[Path]
+    kind: TextModelKind
+    extra_files: Sequence[Path]
 
 
 def load_text_model(name: str, device: str) -> TextModel:
@@ -50,15 +50,17 @@ def load_text_model(name: str, device: str) -> TextModel:
     an `InputError` about the command's argument.
     """
     try:
-        torch = pytorch()
+        torch = import_torch()
         transformers = importlib.import_module("transformers")
     except ImportError as error:
-        raise InputError("prune", "no PyTorch or Transformers", f"both: {_INSTALL}") from error
+        raise InputError("prune", got="no PyTorch or Transformers", expected=f"both: {_INSTALL_COMMAND}") from error
     try:
         # Try the device before the slow loading.
         torch.zeros(1, device=device).item()
     except (RuntimeError, AssertionError, ImportError) as error:
-        raise InputError("--device", device, f"a device of this machine ({in_one_line(error)})") from error
+        raise InputError(
+            "--device", got=device, expected=f"a device of this machine ({summarize_error(error)})"
+        ) from error
 
     transformers.logging.set_verbosity_error()
     try:
@@ -70,12 +72,16 @@ def load_text_model(name: str, device: str) -> TextModel:
         raise
     except Exception as error:  # the hub, safetensors and tokenizers have errors of their own
         if "trust_remote_code" in str(error):
-            raise InputError("MODEL", f"{name}, which needs its own code", "an architecture of Transformers") from error
-        raise InputError("MODEL", f"{name}, which fails to load with {in_one_line(error)}", _EXPECTED) from error
+            raise InputError(
+                "MODEL", got=f"{name}, which needs its own code", expected="an architecture of Transformers"
+            ) from error
+        raise InputError(
+            "MODEL", got=f"{name}, which fails to load with {summarize_error(error)}", expected=_EXPECTED_MODEL
+        ) from error
 
     # Without a tokenizer's files, Transformers may return an empty tokenizer instead of failing.
     if not tokenizer("a text", add_special_tokens=False).input_ids:
-        raise InputError("MODEL", f"{name}, which has no tokenizer", _EXPECTED)
+        raise InputError("MODEL", got=f"{name}, which has no tokenizer", expected=_EXPECTED_MODEL)
 
     kind = _find_kind(model)
     return TextModel(model.to(device), tokenizer, kind, extras)
@@ -89,7 +95,9 @@ def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
     """
     config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     if getattr(config, "quantization_config", None):
-        raise InputError("MODEL", f"{name}, which is quantized", "the original model: quantize it after pruning")
+        raise InputError(
+            "MODEL", got=f"{name}, which is quantized", expected="the original model: quantize it after pruning"
+        )
 
     named_class = getattr(transformers, (config.architectures or [""])[0], None)
     has_named_class = isinstance(named_class, type) and issubclass(named_class, transformers.PreTrainedModel)
@@ -97,7 +105,7 @@ def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
     model, loading_info = loader.from_pretrained(name, trust_remote_code=False, output_loading_info=True)
     if model.main_input_name != "input_ids":
         got = f"{name}, a {type(model).__name__}, which reads {model.main_input_name} and not text"
-        raise InputError("MODEL", got, f"{_EXPECTED}; `fl.networks.prune` takes others")
+        raise InputError("MODEL", got, expected=f"{_EXPECTED_MODEL}; `fl.networks.prune` takes others")
 
     # Missing weights would be initialized at random. Only BERT's pooler may be missing, since embedding models do not
     # use it and are often stored without it.
@@ -106,11 +114,13 @@ def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
 
     # If the class was only guessed, unused weights show that the guess was wrong.
     if missing or (unused and not has_named_class):
-        problem = f"lacks {first_names(missing, 2)}" if missing else f"also has {first_names(unused, 2)}"
+        problem = f"lacks {join_first_names(missing, 2)}" if missing else f"also has {join_first_names(unused, 2)}"
         got = f"{name}, whose checkpoint is not that of a {type(model).__name__}: it {problem}"
-        raise InputError("MODEL", got, "the class of its weights under `architectures` in config.json")
+        raise InputError("MODEL", got, expected="the class of its weights under `architectures` in config.json")
     if unused:
-        warn(f"{type(model).__name__} has no use for {first_names(unused, 2)} of the checkpoint, which are not saved")
+        warn_user(
+            f"{type(model).__name__} has no use for {join_first_names(unused, 2)} of the checkpoint, which are not saved"
+        )
     return model
 
 
@@ -119,11 +129,11 @@ def _load_with_adapter(transformers: ModuleType, name: str) -> Module:
     try:
         peft = importlib.import_module("peft")
     except ImportError as error:
-        raise InputError("MODEL", f"{name}, an adapter, without PEFT", _INSTALL) from error
+        raise InputError("MODEL", got=f"{name}, an adapter, without PEFT", expected=_INSTALL_COMMAND) from error
     config = peft.PeftConfig.from_pretrained(name)
     if config.is_prompt_learning or config.task_type not in _TASKS_WITHOUT_NEW_HEAD:
         got = f"{name}, an adapter with a prompt or a head of its own"
-        raise InputError("MODEL", got, "a whole model: save the result of PEFT's `merge_and_unload()`")
+        raise InputError("MODEL", got, expected="a whole model: save the result of PEFT's `merge_and_unload()`")
     base = _load_checkpoint(transformers, config.base_model_name_or_path)
     return merge_adapters(peft.PeftModel.from_pretrained(base, name)).eval()
 
@@ -142,7 +152,9 @@ def _find_sentence_files(transformers: ModuleType, name: str) -> list[Path]:
 
     # The folders will be copied with the pruned model, so they must not lead out of the model's own folder.
     if any(Path(folder).name != folder or folder == ".." for folder in folders):
-        raise InputError("MODEL", f"{name}, whose modules.json has the paths {folders}", "names of its own subfolders")
+        raise InputError(
+            "MODEL", got=f"{name}, whose modules.json has the paths {folders}", expected="names of its own subfolders"
+        )
 
     if not Path(name).is_dir():
         patterns = [*_SENTENCE_FILES, *(f"{folder}/*" for folder in folders)]
@@ -151,25 +163,25 @@ def _find_sentence_files(transformers: ModuleType, name: str) -> list[Path]:
     return [path for path in paths if path.exists()]
 
 
-def _find_kind(model: Module) -> Kind:
+def _find_kind(model: Module) -> TextModelKind:
     """Tell how a model reads text. It is causal if a prediction ignores the later tokens, which BERT's does not."""
     if not model.can_generate():
-        return Kind.ENCODER
+        return TextModelKind.ENCODER
     if model.config.is_encoder_decoder:
-        return Kind.ENCODER_DECODER
+        return TextModelKind.ENCODER_DECODER
 
-    torch = pytorch()
+    torch = import_torch()
     with torch.no_grad():
         first, second = (model(torch.tensor([[3, later]])).logits[0, 0] for later in (4, 5))
-    is_causal = (first - second).norm() <= _ROUNDING * torch.finfo(model.dtype).eps * first.norm()
-    return Kind.CAUSAL if is_causal else Kind.ENCODER
+    is_causal = (first - second).norm() <= _LOGIT_ERROR_IN_EPSILONS * torch.finfo(model.dtype).eps * first.norm()
+    return TextModelKind.CAUSAL if is_causal else TextModelKind.ENCODER
 
 
-def save_text_model(source: TextModel, pruned: Module, folder: Path) -> None:
-    """Write a pruned model into a folder, with the tokenizer and the further files of its `source`."""
+def save_text_model(text_model: TextModel, pruned: Module, folder: Path) -> None:
+    """Write a pruned model into a folder, with the tokenizer and the further files of its `text_model`."""
     pruned.save_pretrained(folder)
-    source.tokenizer.save_pretrained(folder)
-    for path in source.extras:
+    text_model.tokenizer.save_pretrained(folder)
+    for path in text_model.extra_files:
         if path.is_dir():
             shutil.copytree(path, folder / path.name)
         else:
@@ -177,13 +189,13 @@ def save_text_model(source: TextModel, pruned: Module, folder: Path) -> None:
 
 
 def measure_models(
-    models: Sequence[Module], batches: Sequence[Mapping[str, Tensor]], kind: Kind
+    models: Sequence[Module], batches: Sequence[Mapping[str, Tensor]], kind: TextModelKind
 ) -> list[dict[str, float]]:
     """Return for each model its "tokens per second" on its fastest batch, and for causal models its "perplexity".
 
     The models take turns on each batch, so that other load on the machine affects all alike.
     """
-    torch = pytorch()
+    torch = import_torch()
     loss_sums = np.zeros(len(models))
     best_speeds = np.zeros(len(models))
     for batch in batches:
@@ -197,13 +209,13 @@ def measure_models(
             output.flatten()[0].item()
             best_speeds[model_index] = max(best_speeds[model_index], tokens.numel() / (time.perf_counter() - start))
 
-            if kind is Kind.CAUSAL:
+            if kind is TextModelKind.CAUSAL:
                 # The logits at each position predict the next token. Each batch counts by its number of rows.
                 loss = torch.nn.functional.cross_entropy(output[:, :-1].flatten(0, 1).float(), tokens[:, 1:].flatten())
                 loss_sums[model_index] += len(tokens) * loss.item()
 
     figures: list[dict[str, float]] = [{"tokens per second": math.ceil(speed)} for speed in best_speeds]
-    if kind is not Kind.CAUSAL:
+    if kind is not TextModelKind.CAUSAL:
         return figures
     row_count = sum(len(batch["input_ids"]) for batch in batches)
     perplexities = torch.tensor(loss_sums / row_count).exp().tolist()  # PyTorch overflows to infinity without a warning

@@ -9,33 +9,35 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["Activity", "IdleTimes", "activities"]
+from .._deprecated import serve_old_names
+
+__all__ = ["IdleTimes", "ProcessActivity", "read_process_activities"]
 
 _IDLE_FRACTION = 0.01  # of a processor; the threads of JAX use less than this while a process waits
-_MIN_WORK = 0.05  # seconds of processor time beyond that fraction which count as work
+_MIN_WORK_SECONDS = 0.05  # seconds of processor time beyond that fraction which count as work
 _SECONDS_PER_DAY = 86400
 
 
-class Activity(NamedTuple):
+class ProcessActivity(NamedTuple):
     """What a process is doing."""
 
     group: int
     """Its process group."""
     state: str
     """One letter, as `ps` has it: R runs, S sleeps, D waits for a disk (U on macOS), T is stopped, Z has ended."""
-    seconds: float
+    processor_seconds: float
     """Processor time so far."""
 
 
-def activities() -> dict[int, Activity]:
+def read_process_activities() -> dict[int, ProcessActivity]:
     """All processes, by their process ids."""
-    return _from_proc() if sys.platform == "linux" else _from_ps()
+    return _read_from_proc() if sys.platform == "linux" else _read_from_ps()
 
 
-def _from_proc() -> dict[int, Activity]:
+def _read_from_proc() -> dict[int, ProcessActivity]:
     """Read the activity of all processes from Linux's /proc."""
     ticks_per_second = os.sysconf("SC_CLK_TCK")
-    by_pid: dict[int, Activity] = {}
+    by_pid: dict[int, ProcessActivity] = {}
     for entry in filter(str.isdigit, os.listdir("/proc")):
         try:
             stat = Path("/proc", entry, "stat").read_bytes()
@@ -48,66 +50,69 @@ def _from_proc() -> dict[int, Activity]:
         state, _, group = fields[:3]
         user_ticks, system_ticks = fields[11:13]
         seconds = (int(user_ticks) + int(system_ticks)) / ticks_per_second
-        by_pid[int(entry)] = Activity(int(group), state.decode(), seconds)
+        by_pid[int(entry)] = ProcessActivity(int(group), state.decode(), seconds)
     return by_pid
 
 
-def _from_ps() -> dict[int, Activity]:
+def _read_from_ps() -> dict[int, ProcessActivity]:
     """Read the activity of all processes from the command `ps`, on systems without /proc."""
     command = ["ps", "-A", "-o", "pid=", "-o", "pgid=", "-o", "state=", "-o", "time="]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    by_pid: dict[int, Activity] = {}
+    by_pid: dict[int, ProcessActivity] = {}
     for pid, group, state, processor_time in map(str.split, output.splitlines()):
         days, _, clock = processor_time.rpartition("-")  # [[days-]hours:]minutes:seconds
         seconds = 0.0
         for part in clock.split(":"):
             seconds = 60 * seconds + float(part)
-        by_pid[int(pid)] = Activity(int(group), state[0], seconds + _SECONDS_PER_DAY * int(days or 0))
+        by_pid[int(pid)] = ProcessActivity(int(group), state[0], seconds + _SECONDS_PER_DAY * int(days or 0))
     return by_pid
 
 
 class IdleTimes:
     """For how many seconds process groups have been idle, or stopped by a signal."""
 
-    def __init__(self, leaders: list[int]):
+    def __init__(self, leader_pids: list[int]):
         """Follow the process groups whose leaders have these process ids. Each list has an entry for each group."""
-        self.leaders = leaders
-        self.idle = [0.0] * len(leaders)
-        self.stopped = [0.0] * len(leaders)
-        self._processor_seconds = [0.0] * len(leaders)
-        self._work = [0.0] * len(leaders)  # recent processor time beyond what a waiting process uses
+        self.leader_pids = leader_pids
+        self.idle_seconds = [0.0] * len(leader_pids)
+        self.stopped_seconds = [0.0] * len(leader_pids)
+        self._processor_seconds = [0.0] * len(leader_pids)
+        self._recent_work_seconds = [0.0] * len(leader_pids)  # recent processor time beyond what a waiting process uses
         self._update_time = time.monotonic()
 
-    def update(self, longest: float) -> None:
-        """Poll the processes, and update for how many seconds each group has been `idle` or `stopped`.
+    def update(self, max_seconds: float) -> None:
+        """Poll the processes, and update for how many seconds each group has been `idle_seconds` or `stopped_seconds`.
 
-        One call adds at most `longest` seconds, since the launcher itself may have been suspended in between.
+        One call adds at most `max_seconds` seconds, since the launcher itself may have been suspended in between.
         """
         now = time.monotonic()
-        elapsed = min(now - self._update_time, longest)
+        elapsed = min(now - self._update_time, max_seconds)
         self._update_time = now
 
-        by_pid = activities()
-        for i, leader in enumerate(self.leaders):
+        by_pid = read_process_activities()
+        for i, leader in enumerate(self.leader_pids):
             group = [process for process in by_pid.values() if process.group == leader]
-            processor_seconds = sum(process.seconds for process in group)
+            processor_seconds = sum(process.processor_seconds for process in group)
             change = abs(processor_seconds - self._processor_seconds[i])  # the sum falls when a child ends
             self._processor_seconds[i] = processor_seconds
 
             # Accumulate the CPU time in excess of the small share that even a waiting process uses.
-            self._work[i] = max(0.0, self._work[i] + change - _IDLE_FRACTION * elapsed)
+            self._recent_work_seconds[i] = max(0.0, self._recent_work_seconds[i] + change - _IDLE_FRACTION * elapsed)
 
             # The state letters are those of `ps`: R is running, D and U wait for a disk, and T is stopped by a signal.
             runs_or_waits_for_disk = any(process.state in "RDU" for process in group)
-            if runs_or_waits_for_disk or self._work[i] > _MIN_WORK:
-                self.idle[i] = 0.0
-                self._work[i] = 0.0
+            if runs_or_waits_for_disk or self._recent_work_seconds[i] > _MIN_WORK_SECONDS:
+                self.idle_seconds[i] = 0.0
+                self._recent_work_seconds[i] = 0.0
             else:
-                self.idle[i] += elapsed
+                self.idle_seconds[i] += elapsed
 
             is_stopped = leader in by_pid and by_pid[leader].state == "T"
-            self.stopped[i] = self.stopped[i] + elapsed if is_stopped else 0.0
+            self.stopped_seconds[i] = self.stopped_seconds[i] + elapsed if is_stopped else 0.0
 
     def reset(self) -> None:
         """Start to count again, because something happened for which the processes may have waited."""
-        self.idle = [0.0] * len(self.leaders)
+        self.idle_seconds = [0.0] * len(self.leader_pids)
+
+
+serve_old_names(__name__)

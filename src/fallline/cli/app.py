@@ -14,31 +14,32 @@ import jax
 from cyclopts import App, Parameter
 
 from .. import __version__
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
-from ..core.results.records import plain
+from ..core.results.records import to_json_values
 from ..core.results.status import Ending
 from ..data.options import TableOptions
-from ..data.reading import Reading, printable
+from ..data.reading import ReadSummary, escape_control_characters
 
 __all__ = [
     "DIVERGED",
-    "EXIT",
+    "EXIT_CODES",
     "INTERRUPTED",
     "NOT_CONVERGED",
     "NOT_REPRODUCED",
     "WORKER_LOST",
     "Flag",
-    "Options",
-    "Reader",
-    "Settings",
+    "OptionFlags",
+    "SetFlags",
+    "TableReaderFlags",
     "app",
     "check_seed",
-    "command_line",
+    "format_command_line",
+    "print_file_readings",
     "print_json",
-    "print_measured",
-    "print_read",
+    "print_metrics",
     "use_precision",
-    "wrap",
+    "wrap_text",
 ]
 
 app = App(
@@ -55,12 +56,12 @@ WORKER_LOST = 4
 NOT_CONVERGED = 5
 NOT_REPRODUCED = 6
 INTERRUPTED = 130
-EXIT = {Ending.CONVERGED: 0, Ending.DIVERGED: DIVERGED, Ending.INTERRUPTED: INTERRUPTED}
+EXIT_CODES = {Ending.CONVERGED: 0, Ending.DIVERGED: DIVERGED, Ending.INTERRUPTED: INTERRUPTED}
 
-Settings = Annotated[tuple[str, ...], Parameter(name="--set", consume_multiple=False, negative=())]
-Options = Annotated[tuple[str, ...], Parameter(name="--option", consume_multiple=False, negative=())]
+SetFlags = Annotated[tuple[str, ...], Parameter(name="--set", consume_multiple=False, negative=())]
+OptionFlags = Annotated[tuple[str, ...], Parameter(name="--option", consume_multiple=False, negative=())]
 Flag = Annotated[bool, Parameter(negative=())]
-Reader = Annotated[TableOptions | None, Parameter(name="*", group="Reading tables")]
+TableReaderFlags = Annotated[TableOptions | None, Parameter(name="*", group="Reading tables")]
 
 
 def use_precision(bits: str) -> None:
@@ -71,16 +72,16 @@ def use_precision(bits: str) -> None:
 def check_seed(seed: int) -> None:
     """Refuse anything but a seed that JAX accepts."""
     if not 0 <= seed < 2**32:
-        raise InputError("--seed", seed, "a whole number from 0 to 2³² − 1")
+        raise InputError("--seed", got=seed, expected="a whole number from 0 to 2³² − 1")
 
 
-def command_line(name: str, *words: str, **given: object) -> str:
-    """Write the shell command that repeats a run, from its positional `words` and the flags in `given`.
+def format_command_line(name: str, *positional: str, **flags: object) -> str:
+    """Write the shell command that repeats a run, from its positional `positional` and the flags in `flags`.
 
     A flag whose value is a tuple is repeated for each item, and one whose value is None is left out.
     """
-    tokens = ["fallline", name, *words]
-    for flag, value in given.items():
+    tokens = ["fallline", name, *positional]
+    for flag, value in flags.items():
         items = value if isinstance(value, tuple) else (value,)
         for item in items:
             if item is not None:
@@ -90,31 +91,39 @@ def command_line(name: str, *words: str, **given: object) -> str:
 
 def print_json(content: object) -> int:
     """Print a result as JSON, in ASCII if the terminal's encoding needs that. Return the exit code 0."""
-    text = json.dumps(plain(content), indent=2, ensure_ascii=False)
+    text = json.dumps(to_json_values(content), indent=2, ensure_ascii=False)
     try:
         text.encode(getattr(sys.stdout, "encoding", None) or "utf-8")
     except UnicodeEncodeError:
-        text = json.dumps(plain(content), indent=2)
+        text = json.dumps(to_json_values(content), indent=2)
 
     # JSON escapes the control characters below 0x20, but a terminal also obeys these.
     print(re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text))
     return 0
 
 
-def print_measured(measured: Mapping[str, float | str]) -> None:
+def print_metrics(metrics: Mapping[str, float | str]) -> None:
     """Print what a problem reports about a point, such as an error or an accuracy, one value on each line."""
-    for name, value in measured.items():
-        print(printable(f"{name}: {value}" if isinstance(value, str) else f"{name}: {value:.6g}"))
+    for name, value in metrics.items():
+        print(escape_control_characters(f"{name}: {value}" if isinstance(value, str) else f"{name}: {value:.6g}"))
 
 
-def print_read(readings: Iterable[Reading]) -> None:
+def print_file_readings(readings: Iterable[ReadSummary]) -> None:
     """Print what was read from each file."""
     for reading in readings:
         print(reading, flush=True)
 
 
-def wrap(text: str, first: str, rest: str) -> str:
-    """Text in lines of at most 100 characters. `first` indents the first line, `rest` the others."""
+def wrap_text(text: str, first_indent: str, later_indent: str) -> str:
+    """Text in lines of at most 100 characters. `first_indent` indents the first line, `later_indent` the others."""
     return textwrap.fill(
-        text, 100, initial_indent=first, subsequent_indent=rest, break_long_words=False, break_on_hyphens=False
+        text,
+        100,
+        initial_indent=first_indent,
+        subsequent_indent=later_indent,
+        break_long_words=False,
+        break_on_hyphens=False,
     )
+
+
+serve_old_names(__name__)

@@ -12,17 +12,17 @@ from ..core.results.records import environment
 from ..report import folder as reports
 from .app import (
     Flag,
-    Options,
-    Reader,
+    OptionFlags,
+    TableReaderFlags,
     app,
     check_seed,
-    command_line,
+    format_command_line,
+    print_file_readings,
     print_json,
-    print_measured,
-    print_read,
+    print_metrics,
     use_precision,
 )
-from .target import Target, check_code, find_problem, is_built_in, parse_settings, with_reader
+from .target import CommandProblem, add_reader_options, confirm_foreign_code, find_problem, is_built_in, parse_settings
 
 
 @app.command
@@ -31,7 +31,7 @@ def certify(
     /,
     *,
     at: Path | None = None,
-    option: Options = (),
+    option: OptionFlags = (),
     tolerance: float | None = None,
     curvature_tolerance: float = 1e-4,
     failure_probability: float = 1e-3,
@@ -42,7 +42,7 @@ def certify(
     trust: Flag = False,
     json: Flag = False,
     quiet: Flag = False,
-    reader: Reader = None,
+    reader: TableReaderFlags = None,
 ) -> int:
     """Classify a point as a minimum, a saddle (with a direction of negative curvature), or not stationary.
 
@@ -76,7 +76,7 @@ def certify(
         Print nothing but errors.
     """
     check_seed(seed)
-    option = with_reader(option, reader, problem)
+    option = add_reader_options(option, reader, problem)
     problem_options = parse_settings("--option", option)
 
     # If a folder has the name of a built-in problem, `--at` means the problem.
@@ -85,18 +85,18 @@ def certify(
         _refuse_flags_for_run(Path(problem), {"--at": at, "--out": out, "--option": problem_options})
         subject = _read_run(Path(problem), trust=trust)
     elif at is None:
-        raise InputError("--at", "nothing", f"a file with the point: {problem} is not the folder of a run")
+        raise InputError("--at", got="nothing", expected=f"a file with the point: {problem} is not the folder of a run")
     else:
         if out is not None:
-            reports.check_folder(out)
-        subject = _Subject(problem, problem_options, point_file=at, report_folder=out, precision="64")
+            reports.check_report_folder(out)
+        subject = _CertifyInput(problem, problem_options, point_file=at, report_folder=out, precision="64")
 
     bits = precision or subject.precision
     use_precision(bits)
     target = find_problem(subject.problem, subject.options)
     certificate = certify_point(
         target.problem,
-        target.point(subject.point_file, "--at"),
+        target.read_point(subject.point_file, "--at"),
         key=seed,
         tolerance=tolerance,
         curvature_tolerance=curvature_tolerance,
@@ -113,12 +113,12 @@ def certify(
         "max-hvp": max_hvp,
     }
     about: dict[str, Any] = {
-        "command": command_line("certify", problem, **flags, seed=seed, precision=bits),
-        "problem": target.about(),
+        "command": format_command_line("certify", problem, **flags, seed=seed, precision=bits),
+        "problem": target.describe_problem(),
         "precision": int(bits),
         "seed": seed,
-        "measure": target.measure(certificate.x),
-        **target.read(),
+        "measure": target.compute_metrics(certificate.x),
+        **target.describe_readings(),
         **environment(),
     }
     if subject.report_folder is not None:
@@ -127,15 +127,15 @@ def certify(
     if json:
         print_json({**about, **certificate.evidence()})
     elif not quiet:
-        print_read(target.readings)
+        print_file_readings(target.readings)
         print(certificate)
-        print_measured(about["measure"])
+        print_metrics(about["measure"])
         if subject.report_folder is not None:
             print(f"report: {subject.report_folder / 'index.html'}")
     return 0
 
 
-class _Subject(NamedTuple):
+class _CertifyInput(NamedTuple):
     """What is certified, where the report goes, and the precision in bits that applies without `--precision`."""
 
     problem: str
@@ -149,14 +149,16 @@ def _refuse_flags_for_run(folder: Path, flags: dict[str, object]) -> None:
     """Raise an `InputError` if one of these flags has a value, since the run in `folder` decides what they would."""
     for flag, value in flags.items():
         if value:
-            raise InputError(flag, "given", f"nothing: point, options and report belong to the run in {folder}")
+            raise InputError(
+                flag, got="given", expected=f"nothing: point, options and report belong to the run in {folder}"
+            )
 
 
-def _read_run(folder: Path, *, trust: bool) -> _Subject:
+def _read_run(folder: Path, *, trust: bool) -> _CertifyInput:
     """Read the problem of a folder that `solve --out` wrote. Ask before using code that may be somebody else's."""
     run = reports.read_run(folder)
-    check_code(run["problem"]["name"], folder / "run.json", Path.cwd(), trust=trust)
-    return _Subject(
+    confirm_foreign_code(run["problem"]["name"], folder / "run.json", Path.cwd(), trust=trust)
+    return _CertifyInput(
         problem=run["problem"]["name"],
         options=run["problem"]["options"],
         point_file=folder / "point.npz",
@@ -165,8 +167,8 @@ def _read_run(folder: Path, *, trust: bool) -> _Subject:
     )
 
 
-def _draw_direction(target: Target, certificate: Certificate) -> dict[str, Any]:
+def _draw_direction(target: CommandProblem, certificate: Certificate) -> dict[str, Any]:
     """Return the problem's pictures of the direction of negative curvature, if the point is a saddle."""
     if certificate.verdict is not Verdict.STRICT_SADDLE:
         return {}
-    return dict(target.draw(certificate.direction))
+    return dict(target.draw_point(certificate.direction))

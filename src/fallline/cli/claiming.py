@@ -21,9 +21,9 @@ from ..claims.evidence import claims_of, confirm, evidence, is_stale, source_has
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError
 from ..core.results.records import write_json
-from ..report.findings import effect_in_words, write_findings
-from ..report.folder import check_folder
-from .app import NOT_REPRODUCED, Flag, app, command_line, print_json
+from ..report.findings import describe_effect, write_findings
+from ..report.folder import check_report_folder
+from .app import NOT_REPRODUCED, Flag, app, format_command_line, print_json
 
 
 @app.command
@@ -60,10 +60,10 @@ def claim(
     methods = _select_methods(names, only_stale=stale)
     claims = {method.id: _require_claims(method) for method in methods}
     if commit and scale != Scale.SMALL:
-        raise InputError("--commit", f"given at the scale {scale}", f"the scale {Scale.SMALL}")
+        raise InputError("--commit", got=f"given at the scale {scale}", expected=f"the scale {Scale.SMALL}")
     if out is not None:
         for method in methods:
-            check_folder(out / method.id)
+            check_report_folder(out / method.id)
     for method in methods:
         # `source_hash` caches its result. Call it now, so that an edit during the run cannot change the saved hash.
         source_hash(method.claim)
@@ -74,7 +74,7 @@ def claim(
 
     evidence_by_method: dict[str, dict[str, Any]] = {}
     for method in methods:
-        record = _measure_method(method, claims[method.id], Scale(scale), quiet, say)
+        record = _run_method_claims(method, claims[method.id], Scale(scale), quiet, say)
         evidence_by_method[method.id] = record
         if stale:
             jax.clear_caches()  # a run over all methods would keep thousands of compiled programs
@@ -82,7 +82,7 @@ def claim(
             evidence_folder().mkdir(exist_ok=True)
             write_json(evidence_folder() / f"{method.id}.json", record)
         if out is not None:
-            write_findings(out / method.id, method, record, command_line("claim", method.id, scale=scale))
+            write_findings(out / method.id, method, record, format_command_line("claim", method.id, scale=scale))
             say(f"report: {out / method.id / 'index.html'}")
 
     if json:
@@ -94,39 +94,39 @@ def claim(
 def _select_methods(names: tuple[str, ...], *, only_stale: bool) -> list[Entry]:
     """Look up the named methods, each once. `only_stale` keeps those whose code has changed, by default of all."""
     if not (names or only_stale):
-        raise InputError("NAMES", "nothing", "methods, as `fallline list` prints them")
+        raise InputError("NAMES", got="nothing", expected="methods, as `fallline list` prints them")
     unique_names = dict.fromkeys(name.replace("_", "-") for name in names or catalog())
     methods = [entry(name) for name in unique_names]
     return [method for method in methods if not only_stale or is_stale(method)]
 
 
-def _measure_method(
-    method: Entry, claims: tuple[Claim, ...], scale: Scale, quiet: bool, say: Callable[[str], None]
+def _run_method_claims(
+    method: Entry, claims: tuple[Claim, ...], scale: Scale, quiet: bool, print_progress: Callable[[str], None]
 ) -> dict[str, Any]:
     """Run the experiments for the claims of a method, and return the method's evidence as a JSON record.
 
-    `say` prints a line of progress. A claim in `method.revised` was reworded after its results had been seen, so it is
+    `print_progress` prints a line of progress. A claim in `method.revised` was reworded after its results had been seen, so it is
     confirmed on fresh seeds, except at the smoke scale.
     """
-    measure = functools.partial(_measure_claim, scale=scale, quiet=quiet)
+    measure = functools.partial(_run_claim, scale=scale, quiet=quiet)
     findings: list[Finding] = []
     confirmations: list[Finding] = []
     for method_claim in claims:
         finding = measure(method_claim)
         findings.append(finding)
-        say(f"{method.id}: {finding}")
+        print_progress(f"{method.id}: {finding}")
 
         needs_confirmation = method_claim.name in method.revised and scale != Scale.SMOKE
         confirmation = confirm(method, method_claim.name, measure) if needs_confirmation else None
         if confirmation:
             confirmations.append(confirmation)
-            say(f"{method.id}, on fresh seeds: {confirmation}")
+            print_progress(f"{method.id}, on fresh seeds: {confirmation}")
 
     record = evidence(method, findings, confirmations)
     for claim_record in record["claims"]:
         for effect in claim_record["effects"]:
-            say(f"  {effect_in_words(effect)}")
-    say(f"  label of {method.id}: {record['label']}")
+            print_progress(f"  {describe_effect(effect)}")
+    print_progress(f"  label of {method.id}: {record['label']}")
     return record
 
 
@@ -145,11 +145,11 @@ def _require_claims(method: Entry) -> tuple[Claim, ...]:
             raise
         claims = ()
     if not claims:
-        raise InputError("NAMES", method.id, "methods that have claims")
+        raise InputError("NAMES", got=method.id, expected="methods that have claims")
     return claims
 
 
-def _measure_claim(method_claim: Claim, scale: Scale, quiet: bool) -> Finding:
+def _run_claim(method_claim: Claim, scale: Scale, quiet: bool) -> Finding:
     """Run the experiment of a claim with progress bars, and return its finding.
 
     A solver answers Ctrl-C by returning early, which would falsify the verdict. So Ctrl-C is detected here too, and

@@ -19,7 +19,7 @@ import types
 _MAX_MESSAGE_LENGTH = 400  # characters; the message must fit into one datagram
 
 
-class _Launcher:
+class _LauncherConnection:
     """The connection of this process to the launcher, through a socket in their common `folder`."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ def main() -> None:
 
     The message to the launcher has the exit `code`, negative for a signal, and any error message as `words`.
     """
-    launcher = _Launcher()
+    launcher = _LauncherConnection()
     launcher.answer_queries()
 
     # Set up sys.argv, sys.path and the main module as `python script.py` would.
@@ -70,7 +70,7 @@ def main() -> None:
         exec(program, module.__dict__)
     except SystemExit as request:
         has_message = not (request.code is None or isinstance(request.code, int))
-        launcher.send(code=_exit_code(request), words=_shorten(request.code) if has_message else "")
+        launcher.send(code=_exit_code(request), words=_shorten_message(request.code) if has_message else "")
         raise
     except KeyboardInterrupt:
         launcher.send(code=-signal.SIGINT, words="")
@@ -79,19 +79,19 @@ def main() -> None:
         # Print the traceback as Python would, without the frame of this function.
         error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
         sys.excepthook(type(error), error, error.__traceback__)
-        launcher.send(code=1, words=_shorten(f"{type(error).__name__}: {error}"))
+        launcher.send(code=1, words=_shorten_message(f"{type(error).__name__}: {error}"))
         sys.exit(1)
     launcher.send(code=0, words="")
 
 
-def _exit_code(request: SystemExit) -> int:
+def _exit_code(exit_request: SystemExit) -> int:
     """The exit code with which Python would end."""
-    if request.code is None:
+    if exit_request.code is None:
         return 0
-    return request.code & 0xFF if isinstance(request.code, int) else 1
+    return exit_request.code & 0xFF if isinstance(exit_request.code, int) else 1
 
 
-def _shorten(message: object) -> str:
+def _shorten_message(message: object) -> str:
     """Put a message into one line of limited length, which keeps its beginning and its end."""
     line = " ".join(str(message).split())
     half = _MAX_MESSAGE_LENGTH // 2

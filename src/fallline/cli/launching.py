@@ -57,11 +57,11 @@ def launch(
     check_count("processes", processes, 1)
     check_positive("--heartbeat", heartbeat)
     if heartbeat < 4 * _CHECK_SECONDS:
-        raise InputError("--heartbeat", heartbeat, f"at least {4 * _CHECK_SECONDS:g} seconds")
+        raise InputError("--heartbeat", got=heartbeat, expected=f"at least {4 * _CHECK_SECONDS:g} seconds")
     if patience is not None and not patience >= heartbeat:
-        raise InputError("--patience", patience, f"at least the {heartbeat:g} seconds of --heartbeat")
+        raise InputError("--patience", got=patience, expected=f"at least the {heartbeat:g} seconds of --heartbeat")
     if not script.is_file():
-        raise InputError("script", script, "a Python file")
+        raise InputError("script", got=script, expected="a Python file")
 
     # The folder holds a Unix socket, whose path has a length limit. Use /tmp if the default location is too long.
     temporary_root = None if len(tempfile.gettempdir()) < _MAX_TEMPORARY_PATH else "/tmp"
@@ -70,43 +70,43 @@ def launch(
         environment = {"JAX_PLATFORMS": "cpu", "NCCL_SOCKET_IFNAME": "lo", **os.environ}
         group = Processes(processes, [str(script), *arguments], Path(folder), environment)
         on_cpu = environment["JAX_PLATFORMS"] == "cpu"
-        return _Launch(group, processes, script, on_cpu, heartbeat, patience).run()
+        return _LaunchSupervisor(group, processes, script, on_cpu, heartbeat, patience).run()
 
 
 class _Failure(NamedTuple):
     """Why a run cannot continue: the message, the exit code, and the process whose last output belongs to it."""
 
     message: str
-    code: int
+    exit_code: int
     rank: int | None = None
 
 
 @dataclasses.dataclass(frozen=True)
-class _Launch:
+class _LaunchSupervisor:
     """Waits for the processes, and finds out why a run cannot continue."""
 
     processes: Processes
-    count: int
+    num_processes: int
     script: Path
     on_cpu: bool
-    heartbeat: float
-    patience: float | None
+    heartbeat_seconds: float
+    patience_seconds: float | None
 
     def run(self) -> int:
         """Wait until all processes have ended or one has failed, stop those that are left, and return the exit code."""
         # Turn SIGTERM into SystemExit, so that the `finally` clause below still stops the processes.
         previous_handler = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         try:
-            failure = self._watch()
+            failure = self._wait_for_end_or_failure()
         except KeyboardInterrupt:
             print("fallline: interrupted; press Ctrl-C again to stop at once", file=sys.stderr)
             failure = _Failure("", INTERRUPTED)
 
             # Forward Ctrl-C, and wait for the processes to finish by themselves. A second Ctrl-C ends the wait.
             with contextlib.suppress(KeyboardInterrupt):
-                self.processes.send(signal.SIGINT)  # a running `minimize` then returns its current point
-                self._watch()
-                self.processes.leave()
+                self.processes.send_signal(signal.SIGINT)  # a running `minimize` then returns its current point
+                self._wait_for_end_or_failure()
+                self.processes.wait_for_exit()
         finally:
             self.processes.stop()
             signal.signal(signal.SIGTERM, previous_handler)
@@ -116,23 +116,23 @@ class _Launch:
 
         # The message is printed only now, so that it follows all output of the processes.
         if failure.message:
-            print(f"fallline: {self._explain(failure)}", file=sys.stderr)
-        return failure.code
+            print(f"fallline: {self._explain_failure(failure)}", file=sys.stderr)
+        return failure.exit_code
 
-    def _watch(self) -> _Failure | None:
+    def _wait_for_end_or_failure(self) -> _Failure | None:
         """Wait until all processes have ended or the run cannot continue. Return the failure, if there is one."""
         last_check_time = time.monotonic()
-        while self.processes.living():
+        while self.processes.living_ranks():
             # Handle the next message from a process, waiting for one at most until the next check.
-            self.processes.read(_CHECK_SECONDS)
-            if self.processes.output_closed:
+            self.processes.handle_next_message(_CHECK_SECONDS)
+            if self.processes.is_output_closed:
                 raise BrokenPipeError
 
-            # Look for a failed process after each message, and for a hung one (`_standstill`) at regular intervals.
+            # Look for a failed process after each message, and for a hung one (`_find_blocking_process`) at regular intervals.
             failure = self._first_failure()
             is_check_due = time.monotonic() - last_check_time >= _CHECK_SECONDS
-            if failure is None and is_check_due and self.processes.living():
-                failure = self._standstill()
+            if failure is None and is_check_due and self.processes.living_ranks():
+                failure = self._find_blocking_process()
                 last_check_time = time.monotonic()
             if failure is not None:
                 return failure
@@ -142,84 +142,86 @@ class _Launch:
         """If any process has failed, return the failure of the one that most likely caused it; otherwise None.
 
         The blame goes first to a process with an error of its own, then to one that exited normally but too early, and
-        last to one that only lost its connection to another (`lost_another`). `processes.ends` maps ranks to how they
+        last to one that only lost its connection to another (`has_lost_peer`). `processes.script_exits` maps ranks to how they
         ended, in the order of ending, and grows while messages are handled. A negative exit code is a signal.
         """
-        ends = self.processes.ends
-        failed = [rank for rank, end in ends.items() if end.code]
+        ends = self.processes.script_exits
+        failed = [rank for rank, end in ends.items() if end.exit_code]
         if not failed:
             return None
 
         def failed_by_themselves() -> list[int]:
-            return [rank for rank, end in ends.items() if end.code and not end.lost_another]
+            return [rank for rank, end in ends.items() if end.exit_code and not end.has_lost_peer]
 
         # The message of the process that caused the failure may arrive a little later.
-        self.processes.until(lambda: bool(failed_by_themselves()), seconds=1.0)
-        left_early = [rank for rank, end in ends.items() if not end.code]
+        self.processes.handle_messages_until(lambda: bool(failed_by_themselves()), seconds=1.0)
+        left_early = [rank for rank, end in ends.items() if not end.exit_code]
         rank = (failed_by_themselves() or left_early or failed)[0]
 
-        code = ends[rank].code
+        code = ends[rank].exit_code
         if code < 0:
-            return self._blame(rank, f"was killed by {signal.Signals(-code).name}")
+            return self._make_failure(rank, f"was killed by {signal.Signals(-code).name}")
         if code == 0:
-            return self._blame(rank, "ended with exit code 0 while others still needed it")
-        return self._blame(rank, f"ended with exit code {code}", code)
+            return self._make_failure(rank, "ended with exit code 0 while others still needed it")
+        return self._make_failure(rank, f"ended with exit code {code}", code)
 
-    def _standstill(self) -> _Failure | None:
+    def _find_blocking_process(self) -> _Failure | None:
         """Return a failure if a process holds up the run, and None otherwise.
 
-        Such a process has been suspended by a signal for `heartbeat` seconds, has exited without connecting to the
+        Such a process has been suspended by a signal for `heartbeat_seconds` seconds, has exited without connecting to the
         others, or keeps the others waiting.
         """
         idle_times = self.processes.idle_times
         idle_times.update(2 * _CHECK_SECONDS)
-        living = self.processes.living()
+        living = self.processes.living_ranks()
         for rank in living:
-            if idle_times.stopped[rank] >= self.heartbeat:
-                return self._blame(rank, f"{self._frozen_text}, stopped by a signal")
+            if idle_times.stopped_seconds[rank] >= self.heartbeat_seconds:
+                return self._make_failure(rank, f"{self._frozen_text}, stopped by a signal")
 
         # While a process is suspended, the others may be idle only because of it. Judge them later.
-        if any(idle_times.stopped[rank] for rank in living):
+        if any(idle_times.stopped_seconds[rank] for rank in living):
             return None
 
         # A process creates its `.joined` file when it connects to the others.
-        joined = {rank for rank in range(self.count) if (self.processes.folder / f"{rank}.joined").exists()}
-        for rank, end in self.processes.ends.items():
-            if end.code == 0 and joined and rank not in joined:
-                return self._blame(rank, "ended with exit code 0 before it joined the others")
+        joined = {rank for rank in range(self.num_processes) if (self.processes.folder / f"{rank}.joined").exists()}
+        for rank, end in self.processes.script_exits.items():
+            if end.exit_code == 0 and joined and rank not in joined:
+                return self._make_failure(rank, "ended with exit code 0 before it joined the others")
 
-        if self.count == 1 or not self.on_cpu:  # with GPUs, a process that computes looks idle
+        if self.num_processes == 1 or not self.on_cpu:  # with GPUs, a process that computes looks idle
             return None
-        return self._check_waiting({rank: idle_times.idle[rank] for rank in living}, joined)
+        return self._check_waiting({rank: idle_times.idle_seconds[rank] for rank in living}, joined)
 
-    def _check_waiting(self, idle_seconds: dict[int, float], joined: set[int]) -> _Failure | None:
+    def _check_waiting(self, idle_seconds: dict[int, float], joined_ranks: set[int]) -> _Failure | None:
         """Return a failure if processes have waited too long for another one, and None otherwise.
 
-        `idle_seconds` maps the rank of each living process to how long it has been idle, and `joined` has the ranks
-        that have connected to the others. The limit is `patience` seconds while some process is busy, and `heartbeat`
+        `idle_seconds` maps the rank of each living process to how long it has been idle, and `joined_ranks` has the ranks
+        that have connected to the others. The limit is `patience_seconds` seconds while some process is busy, and `heartbeat_seconds`
         seconds if all are idle.
         """
         idle_ranks = {rank for rank, seconds in idle_seconds.items() if seconds >= _IDLE_SECONDS}
         busy_ranks = idle_seconds.keys() - idle_ranks
         longest_idle = max(idle_seconds.values())
-        is_out_of_patience = self.patience is not None and longest_idle >= self.patience
-        are_all_idle_too_long = not busy_ranks and longest_idle >= self.heartbeat
+        is_out_of_patience = self.patience_seconds is not None and longest_idle >= self.patience_seconds
+        are_all_idle_too_long = not busy_ranks and longest_idle >= self.heartbeat_seconds
         if not (is_out_of_patience or are_all_idle_too_long):
             return None
 
-        # `ask` signals all processes, and collects in `answers` the ranks that reply. A process that waits for another
+        # `request_locations` signals all processes, and collects in `answering_ranks` the ranks that reply. A process that waits for another
         # one is blocked inside JAX, and cannot reply.
-        ended_count_before = len(self.processes.ends)
-        self.processes.ask()
-        waiting_ranks = (idle_ranks & joined) - self.processes.answers
-        has_progressed = len(self.processes.ends) > ended_count_before
+        ended_count_before = len(self.processes.script_exits)
+        self.processes.request_locations()
+        waiting_ranks = (idle_ranks & joined_ranks) - self.processes.answering_ranks
+        has_progressed = len(self.processes.script_exits) > ended_count_before
         if has_progressed or not waiting_ranks:
             self.processes.idle_times.reset()
             return None
 
         if busy_ranks:
             rank = min(busy_ranks)
-            return self._blame(rank, f"lets others wait for more than {self.patience:g} s{self._location(rank)}")
+            return self._make_failure(
+                rank, f"lets others wait for more than {self.patience_seconds:g} s{self._describe_location(rank)}"
+            )
         return self._explain_deadlock(idle_seconds)
 
     def _explain_deadlock(self, idle_seconds: dict[int, float]) -> _Failure | None:
@@ -229,52 +231,52 @@ class _Launch:
         success.
         """
         # A process that answered the launcher's query is not blocked in JAX, so it is frozen on its own account.
-        for rank in self.processes.answers:
-            if idle_seconds[rank] >= self.heartbeat:
-                return self._blame(rank, f"{self._frozen_text}{self._location(rank)}")
-        if min(idle_seconds.values()) < self.heartbeat:
+        for rank in self.processes.answering_ranks:
+            if idle_seconds[rank] >= self.heartbeat_seconds:
+                return self._make_failure(rank, f"{self._frozen_text}{self._describe_location(rank)}")
+        if min(idle_seconds.values()) < self.heartbeat_seconds:
             return None
 
-        # `ends` has the ranks whose script has finished, even if the process has not exited yet.
-        finished_ranks = list(self.processes.ends)
+        # `script_exits` has the ranks whose script has finished, even if the process has not exited yet.
+        finished_ranks = list(self.processes.script_exits)
         if (
-            len(finished_ranks) == self.count
+            len(finished_ranks) == self.num_processes
         ):  # all scripts are done; they wait for a process that ended without telling JAX
-            return _Failure(message="", code=0)
+            return _Failure(message="", exit_code=0)
         if finished_ranks:
-            return self._blame(finished_ranks[0], "ended with exit code 0 while others still needed it")
-        locations = ", ".join(f"process {rank}{self._location(rank)}" for rank in sorted(idle_seconds))
+            return self._make_failure(finished_ranks[0], "ended with exit code 0 while others still needed it")
+        locations = ", ".join(f"process {rank}{self._describe_location(rank)}" for rank in sorted(idle_seconds))
         return _Failure(f"all processes wait for one another and are stopped: {locations}", WORKER_LOST)
 
     @property
     def _frozen_text(self) -> str:
-        return f"is frozen: no sign of life for {self.heartbeat:g} s"
+        return f"is frozen: no sign of life for {self.heartbeat_seconds:g} s"
 
-    def _location(self, rank: int) -> str:
-        return self.processes.place(rank, self.script)
+    def _describe_location(self, rank: int) -> str:
+        return self.processes.script_location(rank, self.script)
 
-    def _blame(self, rank: int, event: str, code: int = WORKER_LOST) -> _Failure:
+    def _make_failure(self, rank: int, event: str, code: int = WORKER_LOST) -> _Failure:
         """Build the failure that says what has happened to this process."""
-        consequence = f"; the other {self.count - 1} are stopped" if self.count > 1 else ""
-        return _Failure(f"process {rank} of {self.count} {event}{consequence}", code, rank)
+        consequence = f"; the other {self.num_processes - 1} are stopped" if self.num_processes > 1 else ""
+        return _Failure(f"process {rank} of {self.num_processes} {event}{consequence}", code, rank)
 
-    def _explain(self, failure: _Failure) -> str:
+    def _explain_failure(self, failure: _Failure) -> str:
         """Return a failure's message, extended by the process's exception, or else by its last line on stderr.
 
         If the error output shows that JAX's port was in use, return advice on that instead.
         """
         if failure.rank is None:
             return failure.message
-        error_lines = self.processes.last_lines[failure.rank]
+        error_lines = self.processes.last_error_lines[failure.rank]
         port_in_use = _PORT_IN_USE.search("\n".join(error_lines))
         if port_in_use:
             advice = "choose another one in the script's call of jax.distributed.initialize"
             return f"port {port_in_use[1]} is taken; {advice}"
 
-        # `end.words` is the error message that the process has reported to the launcher.
-        end = self.processes.ends.get(failure.rank)
-        if end and end.words:
-            return f"{failure.message}; its last message: {end.words}"
+        # `end.error_message` is the error message that the process has reported to the launcher.
+        end = self.processes.script_exits.get(failure.rank)
+        if end and end.error_message:
+            return f"{failure.message}; its last message: {end.error_message}"
         if error_lines:
             return f"{failure.message}; its last message: {error_lines[-1]}"
         return failure.message

@@ -15,8 +15,8 @@ from ..claims.labels import Label, label, outcome
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError, check_choice
 from ..problems import PROBLEMS, instance, options
-from ..report.findings import check_in_words, effect_in_words, revision_in_words
-from .app import Flag, app, print_json, wrap
+from ..report.findings import describe_check, describe_effect, describe_revision
+from .app import Flag, app, print_json, wrap_text
 from .target import optax_factories
 
 _NO_EVIDENCE = str(Label.NO_EVIDENCE)
@@ -40,7 +40,7 @@ def list_(*, json: Flag = False) -> int:
             "title": method.title,
             "kind": method.kind,
             "room": method.room,
-            **_summarize(method, committed(method.id), checks_staleness=json),
+            **_summarize_method(method, committed(method.id), checks_staleness=json),
         }
         for method in catalog().values()
     }
@@ -51,7 +51,7 @@ def list_(*, json: Flag = False) -> int:
 
     _print_groups({"problems": problems, **_group_by_subpackage(methods)})
     print("optimizers of Optax, by their own names")
-    print(wrap(", ".join(optax_names), "  ", "  "))
+    print(wrap_text(", ".join(optax_names), "  ", "  "))
     return 0
 
 
@@ -73,11 +73,11 @@ def _print_groups(groups: Mapping[str, Mapping[str, str]]) -> None:
     """Print each heading, and below it names and descriptions in two columns that all groups share."""
     width = max(len(name) for descriptions in groups.values() for name in descriptions)
     for heading, descriptions in groups.items():
-        print(wrap(heading, "", "  "))
+        print(wrap_text(heading, "", "  "))
         for name, description in descriptions.items():
             for line_index, line in enumerate(description.splitlines()):
                 left_column = name if line_index == 0 else ""
-                print(wrap(line, f"  {left_column:{width}}  ", " " * (width + 4)))
+                print(wrap_text(line, f"  {left_column:{width}}  ", " " * (width + 4)))
         print()
 
 
@@ -97,7 +97,7 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
     name = name.replace("_", "-")
     if name in PROBLEMS:
         if bibtex:
-            raise InputError("--bibtex", "given", f"a method: {name} is a built-in problem")
+            raise InputError("--bibtex", got="given", expected=f"a method: {name} is a built-in problem")
         _show_problem(name, json=json)
         return 0
 
@@ -130,7 +130,7 @@ def _describe_interface(method: Entry) -> dict[str, Any]:
         "module": method.module,
         "kinds": method.kinds,
         "needs": list(method.needs),
-        "options": {name: _default_of(parameter) for name, parameter in parameters.items()},
+        "options": {name: _printable_default(parameter) for name, parameter in parameters.items()},
     }
     if standing(method):
         about["standing"] = standing(method)
@@ -150,7 +150,7 @@ def _method_as_json(method: Entry) -> dict[str, Any]:
         "bibtex": method.source.bibtex(),
         "checked_against": method.checked_against,
         "headline": dataclasses.asdict(method.headline),
-        **_summarize(method, evidence, checks_staleness=True),
+        **_summarize_method(method, evidence, checks_staleness=True),
         "claims": _claims_with_evidence(method, evidence),
         **old_method_keys(method),
     }
@@ -166,12 +166,12 @@ def _print_method(method: Entry) -> None:
     for paragraph in method.description().split("\n\n"):
         is_preformatted = paragraph.startswith((" ", "|", "- "))  # formulas, tables and lists
         print()
-        print(paragraph if is_preformatted else wrap(paragraph, "", ""))
+        print(paragraph if is_preformatted else wrap_text(paragraph, "", ""))
 
     # The headline is the main result of the method's paper; "result" says how well our experiments reproduce it.
     headline_rows = {
         "headline": method.headline.statement,
-        "result": _format_label(_summarize(method, evidence, checks_staleness=False)),
+        "result": _format_label(_summarize_method(method, evidence, checks_staleness=False)),
         "paper's scale": method.headline.paper_scale,
         "our scale": method.headline.our_scale,
     }
@@ -187,19 +187,19 @@ def _print_method(method: Entry) -> None:
 
 def _print_claim(method: Entry, claim: Mapping[str, Any]) -> None:
     """Print a claim with its outcome, and below it the measured effects, the checks, and any remarks."""
-    print(wrap(f"{claim['name']} ({claim['role']}), {claim['outcome']}: {claim['statement']}", "  ", "    "))
+    print(wrap_text(f"{claim['name']} ({claim['role']}), {claim['outcome']}: {claim['statement']}", "  ", "    "))
     details = [
-        *map(effect_in_words, claim["effects"]),
-        *map(check_in_words, claim["checks"]),
-        revision_in_words(method, claim),
+        *map(describe_effect, claim["effects"]),
+        *map(describe_check, claim["checks"]),
+        describe_revision(method, claim),
         claim["finding"],
     ]
     for detail in details:
         if detail:
-            print(wrap(detail, "    ", "      "))
+            print(wrap_text(detail, "    ", "      "))
 
 
-def _summarize(method: Entry, evidence: Mapping[str, Any] | None, *, checks_staleness: bool) -> dict[str, Any]:
+def _summarize_method(method: Entry, evidence: Mapping[str, Any] | None, *, checks_staleness: bool) -> dict[str, Any]:
     """Say what a method is for, and what its evidence shows.
 
     Whether the sources have changed since the evidence was saved is found out only with `checks_staleness`.
@@ -258,10 +258,10 @@ def _print_table(rows: Mapping[str, object]) -> None:
             text = ", ".join(value) or "none"
         else:
             text = str(value)
-        print(wrap(text, f"{heading:{width}}  ", " " * (width + 2)))
+        print(wrap_text(text, f"{heading:{width}}  ", " " * (width + 2)))
 
 
-def _default_of(parameter: inspect.Parameter) -> object:
+def _printable_default(parameter: inspect.Parameter) -> object:
     """Return the default of a parameter as `show` prints it. A function or a class is shown by its name."""
     if parameter.default is parameter.empty:
         return "(needed)"

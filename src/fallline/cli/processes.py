@@ -18,11 +18,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from ..distributed.processes import Invitation
+from .._deprecated import serve_old_names
+from ..distributed.processes import LaunchSettings
 from . import launched
 from .activity import IdleTimes
 
-__all__ = ["End", "Processes"]
+__all__ = ["Processes", "ScriptExit"]
 
 _GRACE_SECONDS = 3.0  # seconds between SIGTERM and SIGKILL
 _POLL_SECONDS = 0.5  # between two checks whether the run is over, while a pipe is silent
@@ -31,17 +32,17 @@ _KEPT_ERROR_LINES = 20  # enough to find the cause at the end of a traceback
 _MAX_KEPT_LINE_LENGTH = 500
 
 # JAX's error messages where another process is gone.
-_LOST_ANOTHER = re.compile(r"\bgloo\b|coordination ?service|distributed service", re.IGNORECASE)
+_LOST_PEER_PATTERN = re.compile(r"\bgloo\b|coordination ?service|distributed service", re.IGNORECASE)
 # Runs until the launcher has ended, in whatever way, and then kills all processes of the run that are left.
-_CLEAN_UP = 'while read -r group; do set -- "$@" "-$group"; done; kill -s KILL -- "$@"; rm -rf "$0"'
+_CLEAN_UP_SCRIPT = 'while read -r group; do set -- "$@" "-$group"; done; kill -s KILL -- "$@"; rm -rf "$0"'
 
 
-class End(NamedTuple):
+class ScriptExit(NamedTuple):
     """How the script of a process ended: its exit code, or minus the number of a signal, and its error message."""
 
-    code: int
-    words: str
-    lost_another: bool
+    exit_code: int
+    error_message: str
+    has_lost_peer: bool
     """Whether it ended because another one was gone."""
 
 
@@ -49,7 +50,7 @@ class Processes:
     """`count` processes that run one script with the same arguments, numbered by rank.
 
     All events arrive as messages at one socket, so that their order is clear: a process reports that its script has
-    ended, or answers `ask`; a thread of the launcher reports that a process has exited.
+    ended, or answers `request_locations`; a thread of the launcher reports that a process has exited.
     """
 
     def __init__(self, count: int, command: list[str], folder: Path, environment: Mapping[str, str]):
@@ -59,11 +60,11 @@ class Processes:
         """
         self.folder = folder
         self._environment = environment
-        self.ends: dict[int, End] = {}  # how each rank's script ended, in the order of ending
-        self.gone: set[int] = set()  # the ranks whose process has exited
-        self.answers: set[int] = set()  # the ranks that replied to the last `ask`
-        self.last_lines = [deque[str](maxlen=_KEPT_ERROR_LINES) for _ in range(count)]  # of stderr
-        self.output_closed = False  # whether the program that read our output has ended
+        self.script_exits: dict[int, ScriptExit] = {}  # how each rank's script ended, in the order of ending
+        self.exited_ranks: set[int] = set()  # the ranks whose process has exited
+        self.answering_ranks: set[int] = set()  # the ranks that replied to the last `request_locations`
+        self.last_error_lines = [deque[str](maxlen=_KEPT_ERROR_LINES) for _ in range(count)]  # of stderr
+        self.is_output_closed = False  # whether the program that read our output has ended
         self._is_over = False
 
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -72,7 +73,7 @@ class Processes:
         # This shell reads the ids of process groups from its stdin. If the launcher dies, the pipe closes, and the
         # shell kills those groups and removes the folder.
         self._cleaner = subprocess.Popen(
-            ["/bin/sh", "-c", _CLEAN_UP, str(folder)],
+            ["/bin/sh", "-c", _CLEAN_UP_SCRIPT, str(folder)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -83,10 +84,10 @@ class Processes:
         self._output_readers: list[threading.Thread] = []
         self._error_readers: list[threading.Thread] = []
         for rank in range(count):
-            self._start(Invitation(str(folder), count, rank), command)
+            self._start_process(LaunchSettings(str(folder), count, rank), command)
         self.idle_times = IdleTimes([child.pid for child in self._children])
 
-    def _start(self, invitation: Invitation, command: list[str]) -> None:
+    def _start_process(self, invitation: LaunchSettings, command: list[str]) -> None:
         """Start one process in a process group of its own, with threads that follow its exit and its output.
 
         `invitation` holds the rank, the number of processes and the shared folder, which are passed on as environment
@@ -94,7 +95,7 @@ class Processes:
         """
         child = subprocess.Popen(
             [sys.executable, "-u", launched.__file__, *command],
-            env={**self._environment, **invitation.environment()},
+            env={**self._environment, **invitation.to_environment()},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -107,16 +108,16 @@ class Processes:
         self._cleaner.stdin.write(b"%d\n" % child.pid)
         self._cleaner.stdin.flush()
 
-        _start_thread(self._wait, invitation.rank)
+        _start_thread(self._report_when_exited, invitation.rank)
         self._output_readers.append(_start_thread(self._pass_on_output, invitation.rank))
         self._error_readers.append(_start_thread(self._pass_on_errors, invitation.rank))
 
     # Messages
 
-    def read(self, seconds: float) -> None:
+    def handle_next_message(self, seconds: float) -> None:
         """Handle the next message, if one arrives within `seconds`.
 
-        A message is a JSON object with a "rank", and is one of three kinds: a reply to `ask` (the key "answers"), the
+        A message is a JSON object with a "rank", and is one of three kinds: a reply to `request_locations` (the key "answers"), the
         exit code of a process that has exited ("gone"), or the end of its script (the exit "code", and the error
         message in "words").
         """
@@ -129,47 +130,47 @@ class Processes:
 
         rank = message["rank"]
         if "answers" in message:
-            self.answers.add(rank)
+            self.answering_ranks.add(rank)
         elif "gone" in message:
             self._record_exit(rank, message["gone"])
         else:
             # Recognize JAX's errors that only say that another process has disappeared.
-            lost_another = bool(_LOST_ANOTHER.search(message["words"]))
-            self._record_end(rank, End(message["code"], message["words"], lost_another))
+            lost_another = bool(_LOST_PEER_PATTERN.search(message["words"]))
+            self._record_script_exit(rank, ScriptExit(message["code"], message["words"], lost_another))
 
-    def until(self, done: Callable[[], bool], seconds: float) -> None:
-        """Handle messages until `done()` is true, for at most `seconds`."""
+    def handle_messages_until(self, is_done: Callable[[], bool], seconds: float) -> None:
+        """Handle messages until `is_done()` is true, for at most `seconds`."""
         deadline = time.monotonic() + seconds
-        while not done() and time.monotonic() < deadline:
-            self.read(deadline - time.monotonic())
+        while not is_done() and time.monotonic() < deadline:
+            self.handle_next_message(deadline - time.monotonic())
 
-    def ask(self) -> None:
+    def request_locations(self) -> None:
         """Ask all processes where they are. Those that wait inside of JAX do not answer, but still write their line."""
-        self.answers.clear()
-        living = self.living()
+        self.answering_ranks.clear()
+        living = self.living_ranks()
         for rank in living:
             (self.folder / f"{rank}.stack").write_text("")
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._children[rank].pid, signal.SIGURG)
-        self.until(lambda: self.answers >= living, 1.0)
+        self.handle_messages_until(lambda: self.answering_ranks >= living, 1.0)
 
-    def place(self, rank: int, script: Path) -> str:
-        """The line of the script where a process was at the last `ask`."""
+    def script_location(self, rank: int, script: Path) -> str:
+        """The line of the script where a process was at the last `request_locations`."""
         stack = (self.folder / f"{rank}.stack").read_text(errors="replace")
         match = re.search(rf'File "{re.escape(str(script))}", line (\d+)', stack)
         return f", at {script.name}:{match[1]}" if match else ""
 
-    def living(self) -> set[int]:
+    def living_ranks(self) -> set[int]:
         """The ranks of the processes that have not exited."""
-        return set(range(len(self._children))) - self.gone
+        return set(range(len(self._children))) - self.exited_ranks
 
-    def _record_end(self, rank: int, end: End) -> None:
-        """Store how a script has ended. A later report replaces an earlier one, and moves to the end of `ends`."""
-        self.ends.pop(rank, None)
-        self.ends[rank] = end
+    def _record_script_exit(self, rank: int, script_exit: ScriptExit) -> None:
+        """Store how a script has ended. A later report replaces an earlier one, and moves to the end of `script_exits`."""
+        self.script_exits.pop(rank, None)
+        self.script_exits[rank] = script_exit
         self.idle_times.reset()  # the others may have waited for this
 
-    def _wait(self, rank: int) -> None:
+    def _report_when_exited(self, rank: int) -> None:
         """Send a message when a process has exited."""
         code = self._children[rank].wait()
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out:
@@ -178,31 +179,31 @@ class Processes:
     def _record_exit(self, rank: int, code: int) -> None:
         """Note that a process has exited. Its code replaces what its script has reported only if it adds a failure."""
         if code:
-            self.send(signal.SIGTERM, [rank])  # to the processes that it started
+            self.send_signal(signal.SIGTERM, [rank])  # to the processes that it started
             self._error_readers[rank].join(1.0)  # to have all of its error output
-        self.gone.add(rank)
+        self.exited_ranks.add(rank)
 
-        reported_end = self.ends.get(rank)
-        if reported_end is None or (code and not reported_end.code):
-            lost_another = bool(code and _LOST_ANOTHER.search("\n".join(self.last_lines[rank])))
-            self._record_end(rank, End(code, words="", lost_another=lost_another))
+        reported_end = self.script_exits.get(rank)
+        if reported_end is None or (code and not reported_end.exit_code):
+            lost_another = bool(code and _LOST_PEER_PATTERN.search("\n".join(self.last_error_lines[rank])))
+            self._record_script_exit(rank, ScriptExit(code, error_message="", has_lost_peer=lost_another))
 
     # Output
 
     def _pass_on_output(self, rank: int) -> None:
         """Print the output of a process with its rank, except for a line that JAX's library Gloo always prints."""
-        for line in self._lines(self._children[rank].stdout):
-            if not line.startswith("[Gloo] Rank ") and not self.output_closed:
-                self.output_closed = not _print(f"[{rank}] {line}", sys.stdout)
+        for line in self._read_lines(self._children[rank].stdout):
+            if not line.startswith("[Gloo] Rank ") and not self.is_output_closed:
+                self.is_output_closed = not _try_print(f"[{rank}] {line}", sys.stdout)
 
     def _pass_on_errors(self, rank: int) -> None:
         """Print the error output of a process with its rank, and keep the last lines."""
-        for line in self._lines(self._children[rank].stderr):
+        for line in self._read_lines(self._children[rank].stderr):
             if line.strip():
-                self.last_lines[rank].append(line.strip()[:_MAX_KEPT_LINE_LENGTH])
-            _print(f"[{rank}] {line}", sys.stderr)
+                self.last_error_lines[rank].append(line.strip()[:_MAX_KEPT_LINE_LENGTH])
+            _try_print(f"[{rank}] {line}", sys.stderr)
 
-    def _lines(self, pipe: IO[bytes] | None) -> Iterator[str]:
+    def _read_lines(self, pipe: IO[bytes] | None) -> Iterator[str]:
         """Yield the lines from a pipe until it is closed. A very long line is yielded in pieces.
 
         Once the run is over, a silent pipe also ends the loop, since a leftover child process may keep it open forever.
@@ -232,27 +233,29 @@ class Processes:
 
     # Stopping
 
-    def send(self, number: int, ranks: Iterable[int] | None = None) -> None:
+    def send_signal(self, signal_number: int, ranks: Iterable[int] | None = None) -> None:
         """Send a signal to processes, by default all that have not exited, and to those that they have started."""
-        for rank in self.living() if ranks is None else ranks:
+        for rank in self.living_ranks() if ranks is None else ranks:
             with contextlib.suppress(ProcessLookupError, PermissionError):  # PermissionError: macOS, if it has exited
-                os.killpg(self._children[rank].pid, number)
+                os.killpg(self._children[rank].pid, signal_number)
 
-    def leave(self) -> None:
+    def wait_for_exit(self) -> None:
         """Wait a while for the processes to end by themselves."""
-        self.until(lambda: not self.living(), _GRACE_SECONDS)
+        self.handle_messages_until(lambda: not self.living_ranks(), _GRACE_SECONDS)
 
     def stop(self) -> None:
         """Stop the remaining processes by SIGTERM, then by SIGKILL, print the rest of their output, and clean up."""
-        # Give the processes whose script has failed one second to exit by themselves (`gone` has the ranks that
+        # Give the processes whose script has failed one second to exit by themselves (`exited_ranks` has the ranks that
         # exited).
-        self.until(lambda: {rank for rank, end in self.ends.items() if end.code} <= self.gone, 1.0)
+        self.handle_messages_until(
+            lambda: {rank for rank, end in self.script_exits.items() if end.exit_code} <= self.exited_ranks, 1.0
+        )
 
-        # After each signal, `leave` waits up to a grace period for all processes to exit.
-        self.send(signal.SIGTERM)
-        self.leave()
-        self.send(signal.SIGKILL)
-        self.leave()
+        # After each signal, `wait_for_exit` waits up to a grace period for all processes to exit.
+        self.send_signal(signal.SIGTERM)
+        self.wait_for_exit()
+        self.send_signal(signal.SIGKILL)
+        self.wait_for_exit()
 
         # The flag lets the reader threads finish. The clean-up shell, a safeguard against a crash, is no longer needed.
         self._is_over = True
@@ -269,7 +272,7 @@ def _start_thread(work: Callable[[int], None], rank: int) -> threading.Thread:
     return thread
 
 
-def _print(line: str, out: IO[str] | None) -> bool:
+def _try_print(line: str, out: IO[str] | None) -> bool:
     """Print a line; returns False if the output is closed."""
     try:
         if out is not None:  # a stream that was closed from the beginning is None
@@ -278,3 +281,6 @@ def _print(line: str, out: IO[str] | None) -> bool:
     except OSError:
         return False
     return True
+
+
+serve_old_names(__name__)

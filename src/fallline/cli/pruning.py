@@ -13,10 +13,10 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from ..core.arrays.memory import shown_bytes
-from ..core.errors import InputError, check_count, check_fraction, check_positive, in_one_line, warn
+from ..core.arrays.memory import format_bytes
+from ..core.errors import InputError, check_count, check_fraction, check_positive, summarize_error, warn_user
 from ..core.results.status import Ending
-from ..data.reading import printable
+from ..data.reading import escape_control_characters
 from .app import NOT_CONVERGED, Flag, app, print_json
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def prune(
         Print nothing but errors, warnings and the JSON.
     """
     from .. import networks  # other commands start faster without it
-    from ..networks._pruning.configuration import NOT_LOADABLE
+    from ..networks._pruning.configuration import NOT_LOADABLE_WARNING
     from ._calibration_text import MIN_TOKENS, cut_into_batches, read_text
     from ._language_model import load_text_model, measure_models, save_text_model
 
@@ -96,7 +96,7 @@ def prune(
     content = read_text(text, encoding)
 
     with _create_folder(out) as folder:
-        with _hide_bars(quiet):
+        with _hide_progress_bars(quiet):
             source = load_text_model(model, device)
         calibration, test = cut_into_batches(content, source, tokens)
         pruned = networks.prune(
@@ -114,12 +114,12 @@ def prune(
             raise KeyboardInterrupt
 
         # This warning says that Transformers could not load the narrower model again, so saving it would be useless.
-        if NOT_LOADABLE in pruned.warnings:
+        if NOT_LOADABLE_WARNING in pruned.warnings:
             expected = f"weights or 2:4, since the configuration of {model} has no such width"
-            raise InputError("--pattern", "units", expected)
+            raise InputError("--pattern", got="units", expected=expected)
 
         before, after = measure_models([source.model, pruned.model], test, source.kind)
-        with _hide_bars(quiet), _blame_disk(out):
+        with _hide_progress_bars(quiet), _report_as_disk_error(out):
             save_text_model(source, pruned.model, folder)
 
     # `before` and `after` have the measured figures of the dense and the pruned model. Add their sizes.
@@ -132,7 +132,7 @@ def prune(
         print_json({"before": before, "after": after, **measured, "success": is_usable, "out": str(out)})
     elif not quiet:
         _print_report(before, after, pruned, has_zeros=speedup is None and pattern != "units")
-        print(printable(f"saved in {out}"))
+        print(escape_control_characters(f"saved in {out}"))
     return 0 if is_usable else NOT_CONVERGED
 
 
@@ -145,54 +145,63 @@ def _check_flags(
     """
     if speedup is not None:
         if not 1 < speedup < math.inf:
-            raise InputError("--speedup", speedup, "a factor above 1, such as 2 for half of the time")
+            raise InputError("--speedup", got=speedup, expected="a factor above 1, such as 2 for half of the time")
         if sparsity is not None or pattern == "2:4":
-            raise InputError("--speedup", speedup, "no --sparsity or --pattern beside it: it decides what is removed")
+            raise InputError(
+                "--speedup", got=speedup, expected="no --sparsity or --pattern beside it: it decides what is removed"
+            )
     else:
         check_fraction("--sparsity", sparsity)
 
         # The pattern keeps two of every four weights, which is always half.
         if pattern == "2:4" and sparsity != 0.5:
-            raise InputError("--sparsity", sparsity, "0.5 for the pattern 2:4")
+            raise InputError("--sparsity", got=sparsity, expected="0.5 for the pattern 2:4")
     if distill is not None:
         check_count("--distill", distill, 0)
     if seconds is not None:
         check_positive("--seconds", seconds)
 
 
-def _check_perplexity(before: dict[str, float], after: dict[str, float]) -> bool:
+def _check_perplexity(dense_metrics: dict[str, float], pruned_metrics: dict[str, float]) -> bool:
     """Return whether the perplexity, if the model has one, is still usable. Warn if it is not."""
-    if "perplexity" not in before or after["perplexity"] <= _MAX_PERPLEXITY_RATIO * before["perplexity"]:
+    if (
+        "perplexity" not in dense_metrics
+        or pruned_metrics["perplexity"] <= _MAX_PERPLEXITY_RATIO * dense_metrics["perplexity"]
+    ):
         return True
-    warn(f"the perplexity rose by more than a factor of {_MAX_PERPLEXITY_RATIO}: prune less, or give more --tokens")
+    warn_user(
+        f"the perplexity rose by more than a factor of {_MAX_PERPLEXITY_RATIO}: prune less, or give more --tokens"
+    )
     return False
 
 
 @contextlib.contextmanager
-def _blame_disk(out: Path) -> Generator[None]:
+def _report_as_disk_error(out: Path) -> Generator[None]:
     """Report a failure to write the model as one of the disk. Safetensors and Tokenizers raise errors of their own."""
     try:
         yield
     except Exception as error:
         if not isinstance(error, OSError) and "os error" not in str(error):
             raise
-        got = f"{out}, whose disk did not take the model ({in_one_line(error)})"
-        raise InputError("--out", got, "a folder on a disk with enough free space") from error
+        got = f"{out}, whose disk did not take the model ({summarize_error(error)})"
+        raise InputError("--out", got, expected="a folder on a disk with enough free space") from error
 
 
-def _hide_bars(quiet: bool) -> contextlib.AbstractContextManager:
+def _hide_progress_bars(quiet: bool) -> contextlib.AbstractContextManager:
     """Return a context in which Transformers' own progress bars appear only where ours would."""
     is_shown = not quiet and sys.stderr is not None and sys.stderr.isatty()
     return contextlib.nullcontext() if is_shown else contextlib.redirect_stderr(io.StringIO())
 
 
-def _print_report(before: dict[str, float], after: dict[str, float], pruned: PrunedModel, *, has_zeros: bool) -> None:
+def _print_report(
+    dense_metrics: dict[str, float], pruned_metrics: dict[str, float], pruned: PrunedModel, *, has_zeros: bool
+) -> None:
     """Print the figures of the dense and the pruned model side by side, and then how close and how fast it is."""
-    formats = {"perplexity": "{:,.1f}".format, "bytes": shown_bytes}
+    formats = {"perplexity": "{:,.1f}".format, "bytes": format_bytes}
     print(f"{'':18}{'before':>15}{'after':>15}")
-    for name in before:
+    for name in dense_metrics:
         show = formats.get(name, "{:,}".format)
-        print(f"{name:18}{show(before[name]):>15}{show(after[name]):>15}")
+        print(f"{name:18}{show(dense_metrics[name]):>15}{show(pruned_metrics[name]):>15}")
 
     print(pruned.quality)
     if pruned.speedup is not None:
@@ -210,14 +219,16 @@ def _create_folder(out: Path) -> Generator[Path]:
     """
     try:
         if os.path.lexists(out) and (not out.is_dir() or any(out.iterdir())):
-            raise InputError("--out", f"{out}, which exists", "a new or empty folder: nothing is overwritten")
+            raise InputError(
+                "--out", got=f"{out}, which exists", expected="a new or empty folder: nothing is overwritten"
+            )
         target = out.resolve()
         target.parent.mkdir(parents=True, exist_ok=True)
 
         # The temporary folder lies in or beside the target, so that its files can be moved by renaming.
         staging = tempfile.TemporaryDirectory(prefix=".fallline-", dir=target if target.exists() else target.parent)
     except OSError as error:
-        raise InputError("--out", out, f"a folder that can be written ({error.strerror})") from error
+        raise InputError("--out", got=out, expected=f"a folder that can be written ({error.strerror})") from error
     with staging as folder:
         yield Path(folder)
         target.mkdir(exist_ok=True)
@@ -228,4 +239,6 @@ def _create_folder(out: Path) -> Generator[Path]:
         for file in files:
             file.rename(target / file.name)
         if has_name_conflict:
-            raise InputError("--out", f"{out}, which was filled meanwhile", f"a new folder; the model is in {target}")
+            raise InputError(
+                "--out", got=f"{out}, which was filled meanwhile", expected=f"a new folder; the model is in {target}"
+            )

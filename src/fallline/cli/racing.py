@@ -13,27 +13,27 @@ from ..core.algorithms.solver import Solver
 from ..core.errors import InputError, check_choice, check_count
 from ..core.results.records import environment
 from ..core.results.status import Ending
-from ..core.running._interrupts import interruptible
+from ..core.running._interrupts import deferring_interrupts
 from ..report import folder as reports
-from ..report.race import row_of, write_race
+from ..report.race import row_as_json, write_race
 from ..solvers.race import Race
 from ..solvers.race import race as run_race
 from .app import (
     DIVERGED,
     INTERRUPTED,
     Flag,
-    Options,
-    Reader,
-    Settings,
+    OptionFlags,
+    SetFlags,
+    TableReaderFlags,
     app,
-    command_line,
+    format_command_line,
+    print_file_readings,
     print_json,
-    print_read,
     use_precision,
 )
-from .target import choose_solver, find_problem, parse_settings, usable_options, with_reader
+from .target import add_reader_options, choose_solver, find_problem, parse_settings, translate_optax_errors
 
-Weights = Annotated[tuple[str, ...], Parameter(name="--weights", consume_multiple=False, negative=())]
+WeightFlags = Annotated[tuple[str, ...], Parameter(name="--weights", consume_multiple=False, negative=())]
 
 
 @app.command
@@ -42,17 +42,17 @@ def race(
     /,
     *,
     with_: Annotated[str, Parameter(name="--with")],
-    set_: Settings = (),
-    option: Options = (),
+    set_: SetFlags = (),
+    option: OptionFlags = (),
     cost: float = 1000.0,
-    weights: Weights = (),
+    weights: WeightFlags = (),
     seeds: int = 3,
     init: Path | None = None,
     precision: Literal["32", "64"] = "64",
     out: Path | None = None,
     json: Flag = False,
     quiet: Flag = False,
-    reader: Reader = None,
+    reader: TableReaderFlags = None,
 ) -> int:
     """Benchmark several solvers from the same initial points, with the same budget of function evaluations.
 
@@ -87,18 +87,18 @@ def race(
     """
     check_count("--seeds", seeds, 1)
     use_precision(precision)
-    option = with_reader(option, reader, problem)
+    option = add_reader_options(option, reader, problem)
     target = find_problem(problem, parse_settings("--option", option))
     solver_names = _parse_solver_labels(with_)
     solver_options = _parse_solver_options(solver_names, set_)
     solvers: dict[str, Solver] = {
         label: choose_solver(name, solver_options[label], 0) for label, name in solver_names.items()
     }
-    starts = target.starts(None if init is None else str(init))
+    starts = target.initial_point_function(None if init is None else str(init))
     if out is not None:
-        reports.check_folder(out)
+        reports.check_report_folder(out)
 
-    with usable_options(with_, set_), interruptible(may_raise=False):
+    with translate_optax_errors(with_, set_), deferring_interrupts(may_raise=False):
         result = run_race(
             target.problem,
             starts,
@@ -111,8 +111,8 @@ def race(
 
     flags = {"with": with_, "set": set_, "option": option, "cost": f"{cost:.17g}", "weights": weights}
     about = {
-        "command": command_line("race", problem, **flags, seeds=seeds, init=init, precision=precision),
-        "problem": target.about(),
+        "command": format_command_line("race", problem, **flags, seeds=seeds, init=init, precision=precision),
+        "problem": target.describe_problem(),
         "solvers": {label: {"name": name, "options": solver_options[label]} for label, name in solver_names.items()},
         "cost": cost,
         "weights": dict(result.weights),
@@ -121,15 +121,15 @@ def race(
         "precision": int(precision),
         "init": None if init is None else str(init),
         "interrupted": result.interrupted,
-        **target.read(),
+        **target.describe_readings(),
     }
     if out is not None:
         write_race(out, result, about)
 
     if json:
-        print_json({**about, "table": [row_of(row) for row in result.table()], **environment()})
+        print_json({**about, "table": [row_as_json(row) for row in result.table()], **environment()})
     elif not quiet:
-        print_read(target.readings)
+        print_file_readings(target.readings)
         print(result)
         if out is not None:
             print(f"report: {out / 'index.html'}")
@@ -145,9 +145,13 @@ def _parse_solver_labels(with_: str) -> dict[str, str]:
         label, equals, name = (part.strip() for part in item.partition("="))
         name = name if equals else label
         if not label or not name or "." in label:
-            raise InputError("--with", repr(with_), "solvers separated by commas, each SOLVER or LABEL=SOLVER")
+            raise InputError(
+                "--with", got=repr(with_), expected="solvers separated by commas, each SOLVER or LABEL=SOLVER"
+            )
         if label in solver_names:
-            raise InputError("--with", f"{label} twice", "each label once: write LABEL=SOLVER for another one")
+            raise InputError(
+                "--with", got=f"{label} twice", expected="each label once: write LABEL=SOLVER for another one"
+            )
 
         solver_names[label] = name
     return solver_names
@@ -160,7 +164,7 @@ def _parse_solver_options(solver_names: Mapping[str, str], set_: tuple[str, ...]
     for key, value in parse_settings("--set", set_).items():
         label, dot, name = key.partition(".")
         if not dot or not name:
-            raise InputError("--set", repr(key), "SOLVER.NAME=VALUE")
+            raise InputError("--set", got=repr(key), expected="SOLVER.NAME=VALUE")
         check_choice("--set", label, labels)
         solver_options[labels[label]][name] = value
     return solver_options

@@ -20,37 +20,45 @@ from jaxtyping import PyTree
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError
 from ..core.errors import InputError
-from ..core.results.calls import COST
-from ..core.results.records import environment, has_form, write_json
-from ..core.results.result import trial_runs
+from ..core.results.calls import DEFAULT_ORACLE_COSTS
+from ..core.results.records import environment, matches_schema, write_json
+from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._interrupts import interruptible
+from ..core.running._interrupts import deferring_interrupts
 from ..core.running.stopping import StoppingRule, gradient_norm
 from ..report import folder as reports
 from ..report._staging import staged_folder
 from ..report.outputs import write_outputs
 from .app import (
-    EXIT,
+    EXIT_CODES,
     NOT_CONVERGED,
     Flag,
-    Options,
-    Reader,
-    Settings,
+    OptionFlags,
+    SetFlags,
+    TableReaderFlags,
     app,
     check_seed,
-    command_line,
+    format_command_line,
+    print_file_readings,
     print_json,
-    print_measured,
-    print_read,
+    print_metrics,
     use_precision,
 )
-from .target import Target, check_code, choose_solver, find_problem, parse_settings, usable_options, with_reader
+from .target import (
+    CommandProblem,
+    add_reader_options,
+    choose_solver,
+    confirm_foreign_code,
+    find_problem,
+    parse_settings,
+    translate_optax_errors,
+)
 
 _CALL_FILE = "solve.json"  # in the folder of the checkpoints, for `resume`
-_FORMAT = 1
-_CALL_FIELD_TYPES = {  # the fields of `_Call` in that file
+_FORMAT_VERSION = 1
+_CALL_FIELD_TYPES = {  # the fields of `_SolveCall` in that file
     "problem": str,
     "solver": (str, None),
     "set": [str],
@@ -65,7 +73,7 @@ _CALL_FIELD_TYPES = {  # the fields of `_Call` in that file
 
 
 @dataclasses.dataclass(frozen=True)
-class _Call:
+class _SolveCall:
     """The arguments of `solve` that determine its result, and the folder of its report."""
 
     problem: str
@@ -87,9 +95,9 @@ def solve(
     /,
     *,
     with_: Annotated[str | None, Parameter(name="--with")] = None,
-    set_: Settings = (),
+    set_: SetFlags = (),
     data: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
-    option: Options = (),
+    option: OptionFlags = (),
     steps: int = 10_000,
     tolerance: float | None = None,
     init: Path | None = None,
@@ -99,7 +107,7 @@ def solve(
     checkpoint: Path | None = None,
     json: Flag = False,
     quiet: Flag = False,
-    reader: Reader = None,
+    reader: TableReaderFlags = None,
 ) -> int:
     """Minimize a problem from its initial point.
 
@@ -141,11 +149,11 @@ def solve(
     if data is not None:
         is_piped = str(data) == "-" or data.is_fifo()
         if is_piped and checkpoint is not None:
-            raise InputError("--data", data, "a file, which `resume` can read again, with --checkpoint")
+            raise InputError("--data", got=data, expected="a file, which `resume` can read again, with --checkpoint")
         option = (*option, f"data={data if is_piped else data.resolve()}")
-    option = with_reader(option, reader, problem)
+    option = add_reader_options(option, reader, problem)
 
-    call = _Call(
+    call = _SolveCall(
         problem=problem,
         solver=with_,
         set=set_,
@@ -160,13 +168,13 @@ def solve(
 
     # Check the output folders before the run starts.
     if out is not None:
-        reports.check_folder(out)
+        reports.check_report_folder(out)
     if checkpoint is not None:
         if (checkpoint / _CALL_FILE).exists():
             expected = f"a new or an empty folder (fallline resume {checkpoint} continues the run that is there)"
-            raise InputError("--checkpoint", checkpoint, expected)
-        reports.check_folder(checkpoint, "--checkpoint")
-    return _run(call, checkpoint, json, quiet)
+            raise InputError("--checkpoint", got=checkpoint, expected=expected)
+        reports.check_report_folder(checkpoint, "--checkpoint")
+    return _run_call(call, checkpoint, json, quiet)
 
 
 @app.command
@@ -197,30 +205,32 @@ def resume(
     quiet
         Print nothing but errors.
     """
-    working_directory, call = _read(folder)
+    working_directory, call = _read_saved_call(folder)
     folder = folder.resolve()
     if not os.path.isdir(working_directory):
-        raise InputError("FOLDER", folder, f"a run whose working directory still exists, {working_directory}")
+        raise InputError(
+            "FOLDER", got=folder, expected=f"a run whose working directory still exists, {working_directory}"
+        )
 
     # If the problem is a Python file that may come from somebody else, ask the user before running it.
-    check_code(call.problem, folder / _CALL_FILE, working_directory, trust=trust)
+    confirm_foreign_code(call.problem, folder / _CALL_FILE, working_directory, trust=trust)
 
     # The run's own folder may already hold its report from before the interruption. A new one must be empty.
     if out is not None:
-        reports.check_folder(out)
+        reports.check_report_folder(out)
         call = dataclasses.replace(call, out=str(out.resolve()))
     elif call.out is not None:
         out = working_directory / call.out
         call = dataclasses.replace(call, out=str(out))
-        reports.check_folder(out, checkpoint=folder)
+        reports.check_report_folder(out, checkpoint=folder)
     if steps is not None:
         call = dataclasses.replace(call, steps=steps)
 
     with contextlib.chdir(working_directory):  # relative paths in the call refer to this folder
-        return _run(call, folder, json, quiet)
+        return _run_call(call, folder, json, quiet)
 
 
-def _read(folder: Path) -> tuple[Path, _Call]:
+def _read_saved_call(folder: Path) -> tuple[Path, _SolveCall]:
     """Read the saved call of `solve` from a checkpoint folder. Return its working directory and its arguments.
 
     Raise `InputError` if the folder has no such file, and `CheckpointError` if the file is damaged.
@@ -231,20 +241,22 @@ def _read(folder: Path) -> tuple[Path, _Call]:
     try:
         saved = json_format.loads(file.read_text("utf-8"))
     except OSError as error:
-        raise InputError("FOLDER", folder, f"{expected} ({error.strerror})") from None
+        raise InputError("FOLDER", got=folder, expected=f"{expected} ({error.strerror})") from None
     except (ValueError, RecursionError) as error:
         raise damage_error from error
 
-    # `has_form` checks that a JSON object has these keys, with values of these types.
-    if has_form(saved, {"format": int}) and saved["format"] != _FORMAT:
-        raise CheckpointError(f"FOLDER: {file} of format {saved['format']} cannot be read; expected format {_FORMAT}")
-    if not has_form(saved, {"format": int, "folder": str, "call": _CALL_FIELD_TYPES}):
+    # `matches_schema` checks that a JSON object has these keys, with values of these types.
+    if matches_schema(saved, {"format": int}) and saved["format"] != _FORMAT_VERSION:
+        raise CheckpointError(
+            f"FOLDER: {file} of format {saved['format']} cannot be read; expected format {_FORMAT_VERSION}"
+        )
+    if not matches_schema(saved, {"format": int, "folder": str, "call": _CALL_FIELD_TYPES}):
         raise damage_error
 
     # JSON has turned the tuples into lists. Files of older releases lack "may_use_driver".
     fields: dict[str, Any] = {name: saved["call"][name] for name in _CALL_FIELD_TYPES}
     fields |= {"set": tuple(fields["set"]), "option": tuple(fields["option"])}
-    call = _Call(**fields, may_use_driver=saved["call"].get("may_use_driver") is True)
+    call = _SolveCall(**fields, may_use_driver=saved["call"].get("may_use_driver") is True)
 
     paths = (saved["folder"], call.problem, call.init, call.out)
     if any(path and "\0" in path for path in paths):  # no file system takes this character
@@ -256,7 +268,7 @@ def _read(folder: Path) -> tuple[Path, _Call]:
     return Path(saved["folder"]), call
 
 
-def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
+def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool) -> int:
     """Run the optimization that `call` describes, write and print its results, and return the exit code.
 
     `checkpoint` is the folder in which the run is saved, and from which it continues if it was saved there before.
@@ -271,33 +283,33 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
     driver = target.driver if call.may_use_driver and call.solver is None and call.init is None else None
     start = None
     if driver is None:
-        start = target.starts(call.init)(jax.random.key(call.seed))
+        start = target.initial_point_function(call.init)(jax.random.key(call.seed))
         driver = functools.partial(loop.run, target.problem, start, solver)
     elif call.tolerance is None:
         stop = "auto"
 
     if not (json or quiet):
-        print_read(target.readings)
+        print_file_readings(target.readings)
     progress = False if quiet else "auto"
 
     # Save the call for `resume`, and reword errors about damaged checkpoints and unusable `--set` options.
     with (
         _restart_advice(checkpoint),
-        _saved_call(checkpoint, call),
-        usable_options(solver.name, call.set),
-        trial_runs(),
-        interruptible(may_raise=False),
+        _save_call_for_resume(checkpoint, call),
+        translate_optax_errors(solver.name, call.set),
+        suppress_divergence_warnings(),
+        deferring_interrupts(may_raise=False),
     ):
         solution = driver(steps=call.steps, stop=stop, key=call.seed, checkpoint=checkpoint, progress=progress)
 
     # Let the problem add its own assessment of the result.
-    solution = target.judge(solution)
+    solution = target.review_solution(solution)
 
     solver_name = call.solver or (solution.status.solver if start is None else solver.name)
     record = _describe_run(call, target, solution, {"name": solver_name, "options": solver_options}, checkpoint)
 
     # The cost of each kind of oracle call, for the work that is reported. A plain function has the default costs.
-    oracle_costs = getattr(target.problem, "prices", COST)
+    oracle_costs = getattr(target.problem, "prices", DEFAULT_ORACLE_COSTS)
     if call.out is not None:
         if start is None:
             start = _start_of_driver(driver, call.seed)
@@ -309,10 +321,10 @@ def _run(call: _Call, checkpoint: Path | None, json: bool, quiet: bool) -> int:
             reports.write_run(folder, solution, start, record, pictures, oracle_costs)
 
     if json:
-        print_json({**record, **reports.summary(solution, oracle_costs), **environment()})
+        print_json({**record, **reports.summarize_solution(solution, oracle_costs), **environment()})
     elif not quiet:
         _print_run(solution, record, call.out, checkpoint)
-    return EXIT.get(solution.status.ending, NOT_CONVERGED)
+    return EXIT_CODES.get(solution.status.ending, NOT_CONVERGED)
 
 
 @contextlib.contextmanager
@@ -334,15 +346,15 @@ def _start_of_driver(driver: Callable[..., Solution], seed: int) -> PyTree:
 
 
 def _describe_run(
-    call: _Call, target: Target, solution: Solution, solver: dict[str, Any], checkpoint: Path | None
+    call: _SolveCall, target: CommandProblem, solution: Solution, solver: dict[str, Any], checkpoint: Path | None
 ) -> dict[str, Any]:
     """Return the JSON record of a run's arguments, with the problem's own metrics at the final point as "measure".
 
-    `solver` has the solver's name and options. `target.read()` adds an account of the data files that were read.
+    `solver` has the solver's name and options. `target.describe_readings()` adds an account of the data files that were read.
     """
     return {
-        "command": _command(call),
-        "problem": target.about(),
+        "command": _format_command(call),
+        "problem": target.describe_problem(),
         "solver": solver,
         "steps": call.steps,
         "tolerance": call.tolerance,
@@ -350,44 +362,46 @@ def _describe_run(
         "precision": int(call.precision),
         "init": call.init,
         "checkpoint": None if checkpoint is None else str(checkpoint.resolve()),
-        "measure": target.measure(solution.x),
-        **target.read(),
+        "measure": target.compute_metrics(solution.x),
+        **target.describe_readings(),
     }
 
 
-def _print_run(solution: Solution, about: dict[str, Any], out: str | None, checkpoint: Path | None) -> None:
+def _print_run(solution: Solution, record: dict[str, Any], report_folder: str | None, checkpoint: Path | None) -> None:
     """Print the solution and the files that were written, and on stderr what to do if it has not converged."""
     print(solution)
-    print_measured(about["measure"])
-    if out is not None:
-        for file_name, description in about.get("outputs", {}).items():
-            print(f"{description}: {Path(out) / file_name}")
-        print(f"report: {Path(out) / 'index.html'}")
+    print_metrics(record["measure"])
+    if report_folder is not None:
+        for file_name, description in record.get("outputs", {}).items():
+            print(f"{description}: {Path(report_folder) / file_name}")
+        print(f"report: {Path(report_folder) / 'index.html'}")
     if not solution.status.converged:
-        print(f"fallline: {solution.status.name}: {_advice(solution, checkpoint)}", file=sys.stderr)
+        print(f"fallline: {solution.status.name}: {_convergence_advice(solution, checkpoint)}", file=sys.stderr)
 
 
-def _write_outputs(folder: Path, target: Target, solution: Solution) -> dict[str, Any]:
+def _write_outputs(folder: Path, target: CommandProblem, solution: Solution) -> dict[str, Any]:
     """Write the files that hold the answer in the user's terms, and return the JSON entry that lists them."""
     outputs = target.outputs(solution.x)
     write_outputs(folder, outputs)
     return {"outputs": {name: output.description for name, output in outputs.items()}} if outputs else {}
 
 
-def _choose_method(call: _Call, target: Target, chosen: dict[str, Any]) -> tuple[Solver, StoppingRule | str]:
+def _choose_method(
+    call: _SolveCall, target: CommandProblem, chosen: dict[str, Any]
+) -> tuple[Solver, StoppingRule | str]:
     """The solver that the call names, or the problem's default, and its stopping rule."""
     stop = (target.stop or "auto") if call.tolerance is None else gradient_norm(call.tolerance)
     if call.solver is not None:
         return choose_solver(call.solver, chosen, call.seed), stop
     if target.solver is None:
-        raise InputError("--with", "nothing", f"a method or an optimizer: {target.name} has no default")
+        raise InputError("--with", got="nothing", expected=f"a method or an optimizer: {target.name} has no default")
     if chosen:
-        raise InputError("--set", ", ".join(chosen), "none without --with: they are options of a solver")
+        raise InputError("--set", got=", ".join(chosen), expected="none without --with: they are options of a solver")
     return target.solver, stop
 
 
 @contextlib.contextmanager
-def _saved_call(folder: Path | None, call: _Call) -> Generator[None]:
+def _save_call_for_resume(folder: Path | None, call: _SolveCall) -> Generator[None]:
     """Save `call` in the checkpoint folder, if there is one, so that `fallline resume` can repeat it.
 
     If the block raises an `InputError`, the call was unusable, and the file is put back as it was before.
@@ -400,10 +414,10 @@ def _saved_call(folder: Path | None, call: _Call) -> Generator[None]:
     previous_content = file.read_bytes() if file.exists() else None
 
     try:
-        write_json(file, {"format": _FORMAT, "folder": str(Path.cwd()), "call": dataclasses.asdict(call)})
+        write_json(file, {"format": _FORMAT_VERSION, "folder": str(Path.cwd()), "call": dataclasses.asdict(call)})
     except OSError as error:
         if previous_content is None:
-            raise InputError("--checkpoint", folder, f"a folder to write in ({error.strerror})") from None
+            raise InputError("--checkpoint", got=folder, expected=f"a folder to write in ({error.strerror})") from None
         # The run can still continue from its checkpoint; `minimize` warns that no new ones are written.
 
     try:
@@ -417,7 +431,7 @@ def _saved_call(folder: Path | None, call: _Call) -> Generator[None]:
         raise
 
 
-def _command(call: _Call) -> str:
+def _format_command(call: _SolveCall) -> str:
     """Write the shell command that repeats this call, without its report."""
     flags = {
         "with": call.solver,
@@ -429,10 +443,10 @@ def _command(call: _Call) -> str:
         "seed": call.seed,
         "precision": call.precision,
     }
-    return command_line("solve", call.problem, **flags)
+    return format_command_line("solve", call.problem, **flags)
 
 
-def _advice(solution: Solution, checkpoint: Path | None) -> str:
+def _convergence_advice(solution: Solution, checkpoint: Path | None) -> str:
     """Say what to do about a run that has not converged, including how to resume it if that can help."""
     advice = solution.status.advice
     if checkpoint is not None and solution.status.ending is Ending.INTERRUPTED:

@@ -20,7 +20,7 @@ import optax
 from jaxtyping import Array, PyTree
 from optax import contrib
 
-from .._deprecated import current_options, current_solver_name
+from .._deprecated import current_options, current_solver_name, serve_old_names
 from ..claims.registry import catalog
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
@@ -28,23 +28,23 @@ from ..core.errors import InputError, check_choice
 from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.running.stopping import StoppingRule
-from ..core.running.sweep import draws_starts
+from ..core.running.sweep import is_start_sampler
 from ..data.options import TableOptions
-from ..data.reading import Reading
+from ..data.reading import ReadSummary
 from ..problems import PROBLEMS, Instance, instance, options
-from ..problems.instance import Output
+from ..problems.instance import OutputFile
 from ..report.points import load_point
 
 __all__ = [
-    "Target",
-    "check_code",
+    "CommandProblem",
+    "add_reader_options",
     "choose_solver",
+    "confirm_foreign_code",
     "find_problem",
     "is_built_in",
     "optax_factories",
     "parse_settings",
-    "usable_options",
-    "with_reader",
+    "translate_optax_errors",
 ]
 
 _OPTAX_FOLDER = str(Path(optax.__file__).parent)
@@ -57,66 +57,68 @@ _UNUSABLE_OPTIMIZERS = {"dpsgd", "schedule_free", "sophia", "optimistic_adam"}
 
 
 @dataclasses.dataclass(frozen=True)
-class Target:
+class CommandProblem:
     """A problem from the command line, with its start and what reports need.
 
-    `chosen` has the problem's options, and `begin` its start. The other fields are those of `Instance`.
+    `chosen_options` has the problem's options, and `initial_point_source` its start. The other fields are those of `Instance`.
     """
 
     name: str
-    chosen: Mapping[str, Any]
+    chosen_options: Mapping[str, Any]
     problem: Problem | Callable[..., Any]
-    begin: Any  # a point, a function of a key, or None
+    initial_point_source: Any  # a point, a function of a key, or None
     description: str
     answer: str
-    measure: Callable[[PyTree], Mapping[str, float | str]]
-    draw: Callable[[PyTree], Mapping[str, Any]]
+    compute_metrics: Callable[[PyTree], Mapping[str, float | str]]
+    draw_point: Callable[[PyTree], Mapping[str, Any]]
     view: Callable[[PyTree, PyTree], Mapping[str, Any]] | None = None
     solver: Solver | None = None
     stop: StoppingRule | None = None
-    judge: Callable[[Solution], Solution] = lambda solution: solution
-    readings: Sequence[Reading] = ()
-    outputs: Callable[[PyTree], Mapping[str, Output]] = lambda x: {}
+    review_solution: Callable[[Solution], Solution] = lambda solution: solution
+    readings: Sequence[ReadSummary] = ()
+    outputs: Callable[[PyTree], Mapping[str, OutputFile]] = lambda x: {}
     driver: Callable[..., Solution] | None = None
 
-    def read(self) -> dict[str, Any]:
+    def describe_readings(self) -> dict[str, Any]:
         """What was read from the user's files, as an entry for JSON."""
-        return {"read": [reading.about() for reading in self.readings]} if self.readings else {}
+        return {"read": [reading.as_json_dict() for reading in self.readings]} if self.readings else {}
 
-    def start(self, key: Array) -> PyTree | None:
+    def initial_point(self, key: Array) -> PyTree | None:
         """The problem's own starting point, if it has one."""
-        if not draws_starts(self.begin):
-            return self.begin
+        if not is_start_sampler(self.initial_point_source):
+            return self.initial_point_source
         try:
-            return self.begin(key)
+            return self.initial_point_source(key)
         except InputError:
             raise
         except Exception as error:
-            raise InputError("x0", f"a function that fails with {_describe_error(error)}", "key -> point") from error
+            raise InputError(
+                "x0", got=f"a function that fails with {_describe_error(error)}", expected="key -> point"
+            ) from error
 
-    def starts(self, init: str | None) -> Callable[[Array], PyTree]:
+    def initial_point_function(self, init: str | None) -> Callable[[Array], PyTree]:
         """A function from a key to the starting point, which is in the file `init` or belongs to the problem.
 
         **Raises:** `InputError` where there is neither.
         """
         if init is not None:
-            point = self.point(Path(init), "--init")
+            point = self.read_point(Path(init), "--init")
             return lambda key: point
-        if self.begin is None:
+        if self.initial_point_source is None:
             expected = f"a file with the starting point, or `x0` in {self.name.split(':')[0]}"
-            raise InputError("--init", "nothing", expected)
-        return self.start
+            raise InputError("--init", got="nothing", expected=expected)
+        return self.initial_point
 
-    def point(self, file: Path, argument: str) -> PyTree:
+    def read_point(self, file: Path, argument: str) -> PyTree:
         """Read a point from a file, in the form of the problem's own start."""
-        return load_point(file, self.start(jax.random.key(0)), argument=argument)
+        return load_point(file, self.initial_point(jax.random.key(0)), argument_name=argument)
 
-    def about(self) -> dict[str, Any]:
+    def describe_problem(self) -> dict[str, Any]:
         """Facts about the problem for reports."""
         bound = self.problem.lower_bound if isinstance(self.problem, Problem) else None
         return {
             "name": self.name,
-            "options": dict(self.chosen),
+            "options": dict(self.chosen_options),
             "description": self.description,
             "answer": self.answer,
             "lower_bound": None if bound is None else float(bound),
@@ -133,9 +135,9 @@ def parse_settings(flag: str, settings: Sequence[str]) -> dict[str, Any]:
         name, equals, text = item.partition("=")
         name = name.strip().replace("-", "_")
         if not equals or not name:
-            raise InputError(flag, repr(item), "NAME=VALUE")
+            raise InputError(flag, got=repr(item), expected="NAME=VALUE")
         if name in values:
-            raise InputError(flag, f"{name} twice", "each name once")
+            raise InputError(flag, got=f"{name} twice", expected="each name once")
         values[name] = _parse_value(text.strip())
     return values
 
@@ -149,12 +151,12 @@ def _parse_value(text: str) -> object:
         return text
 
 
-def with_reader(option: tuple[str, ...], reader: TableOptions | None, problem: str) -> tuple[str, ...]:
+def add_reader_options(option: tuple[str, ...], reader: TableOptions | None, problem: str) -> tuple[str, ...]:
     """Append the flags of the table reader to the items of `--option`, as the problem's option `read`.
 
     **Raises:** `InputError` for such flags where the problem reads no table.
     """
-    reader_options = {} if reader is None else reader.given()
+    reader_options = {} if reader is None else reader.explicit_options()
     if not reader_options:
         return option
 
@@ -162,7 +164,9 @@ def with_reader(option: tuple[str, ...], reader: TableOptions | None, problem: s
     if not reads_table:
         first_flag = "--" + next(iter(reader_options)).replace("_", "-")
         tabular_problems = ", ".join(name for name in PROBLEMS if "read" in options(name))
-        raise InputError(first_flag, f"the problem {problem}", f"one that reads a table: {tabular_problems}")
+        raise InputError(
+            first_flag, got=f"the problem {problem}", expected=f"one that reads a table: {tabular_problems}"
+        )
     return (*option, f"read={reader_options!r}")
 
 
@@ -171,66 +175,70 @@ def is_built_in(name: str) -> bool:
     return name.replace("_", "-") in PROBLEMS
 
 
-def find_problem(name: str, chosen: Mapping[str, Any]) -> Target:
+def find_problem(name: str, chosen_options: Mapping[str, Any]) -> CommandProblem:
     """A built-in problem with its options, or `file.py:function`.
 
     **Raises:** `InputError` where there is no such problem, file or function, or the file fails.
     """
     if ".py" in name:
-        if chosen:
-            raise InputError("--option", ", ".join(chosen), "none: only built-in problems have options")
-        return _target_from_file(name)
+        if chosen_options:
+            raise InputError(
+                "--option", got=", ".join(chosen_options), expected="none: only built-in problems have options"
+            )
+        return _problem_from_file(name)
 
     if not is_built_in(name):
         check_choice("PROBLEM", name, [*PROBLEMS, "file.py:function"])
-    built_in = instance(name, **chosen)
+    built_in = instance(name, **chosen_options)
     hyphenated_name = name.replace("_", "-")
-    return _target_from_instance(hyphenated_name, {**options(hyphenated_name), **chosen}, built_in)
+    return _problem_from_instance(hyphenated_name, {**options(hyphenated_name), **chosen_options}, built_in)
 
 
-def _target_from_instance(name: str, chosen: Mapping[str, Any], source: Instance) -> Target:
+def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], source: Instance) -> CommandProblem:
     """Add the name and the chosen options of the command line to an instance of a problem."""
-    return Target(
+    return CommandProblem(
         name=name,
-        chosen=chosen,
+        chosen_options=chosen_options,
         problem=source.problem,
-        begin=source.start,
+        initial_point_source=source.start,
         description=source.description,
         answer=source.answer,
-        measure=source.measure,
-        draw=source.draw,
+        compute_metrics=source.measure,
+        draw_point=source.draw,
         view=source.view,
         solver=source.solver,
         stop=source.stop,
-        judge=source.judge,
+        review_solution=source.judge,
         readings=source.readings,
         outputs=source.outputs,
         driver=source.driver,
     )
 
 
-def check_code(name: str, kept: Path, begun: Path, *, trust: bool) -> None:
+def confirm_foreign_code(name: str, record_file: Path, working_directory: Path, *, trust: bool) -> None:
     """Ask the user before running the Python file of the problem `name`, if it may come from somebody else.
 
-    `name` is `file.py:function`, or a built-in problem, which needs no check. `kept` is the JSON file in a run's folder
-    that records the problem, and `begun` is the working directory in which the run started. `trust` skips the question.
+    `name` is `file.py:function`, or a built-in problem, which needs no check. `record_file` is the JSON file in a run's folder
+    that records the problem, and `working_directory` is the working directory in which the run started. `trust` skips the question.
 
     **Raises:** `InputError` if the answer is no, or if there is no terminal to ask.
     """
     if trust or ".py" not in name:
         return
     file_name = name.rpartition(":")[0]
-    code_file = begun / file_name
-    if not _may_be_foreign(code_file, kept, begun):
+    code_file = working_directory / file_name
+    if not _may_be_foreign(code_file, record_file, working_directory):
         return
 
-    run_folder = kept.parent
+    run_folder = record_file.parent
     if sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
         question = f"{run_folder} uses the code in {code_file}, which can do anything that you can do. Run it? [y/N] "
         print(question, end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return
-    raise InputError("--trust", "nothing", f"--trust to run {code_file}: it came with {run_folder}, so read it first")
+    raise InputError(
+        "--trust", got="nothing", expected=f"--trust to run {code_file}: it came with {run_folder}, so read it first"
+    )
 
 
 def _may_be_foreign(code_file: Path, record_file: Path, working_directory: Path) -> bool:
@@ -247,7 +255,7 @@ def _may_be_foreign(code_file: Path, record_file: Path, working_directory: Path)
     return is_inside_by_name or is_inside_by_links or has_other_owner or has_altered_directory
 
 
-def _target_from_file(name: str) -> Target:
+def _problem_from_file(name: str) -> CommandProblem:
     """Load the problem that `name`, of the form `file.py:attribute`, refers to.
 
     The attribute is an objective function, a `Problem`, or an `Instance`, which brings its own start, metrics and
@@ -255,30 +263,30 @@ def _target_from_file(name: str) -> Target:
     """
     file, _, attribute = name.rpartition(":")
     if not file.endswith(".py") or not attribute:
-        raise InputError("PROBLEM", repr(name), "file.py:function")
+        raise InputError("PROBLEM", got=repr(name), expected="file.py:function")
     path = Path(file)
     if not path.is_file():
-        raise InputError("PROBLEM", repr(name), f"a file; there is no {path}")
+        raise InputError("PROBLEM", got=repr(name), expected=f"a file; there is no {path}")
 
     module = _import_file(path)
     problem = getattr(module, attribute, None)
     if isinstance(problem, Instance):
-        return _target_from_instance(name, {}, problem)
+        return _problem_from_instance(name, {}, problem)
     if not (callable(problem) or isinstance(problem, Problem)):
         functions = [key for key, value in vars(module).items() if inspect.isfunction(value) and key[:1] != "_"]
         expected = f"a function or a problem in {path}, such as {', '.join(functions) or '…'}"
-        raise InputError("PROBLEM", repr(name), expected)
+        raise InputError("PROBLEM", got=repr(name), expected=expected)
 
     docstring = inspect.getdoc(problem) if inspect.isfunction(problem) else None
-    return Target(
+    return CommandProblem(
         name=name,
-        chosen={},
+        chosen_options={},
         problem=problem,
-        begin=getattr(module, "x0", None),
+        initial_point_source=getattr(module, "x0", None),
         description=f"{name}: {docstring.splitlines()[0]}" if docstring else name,
         answer="",
-        measure=lambda x: {},
-        draw=lambda x: {},
+        compute_metrics=lambda x: {},
+        draw_point=lambda x: {},
     )
 
 
@@ -296,7 +304,7 @@ def _import_file(path: Path) -> ModuleType:
         exec(compile(path.read_bytes(), str(spec.origin), "exec", dont_inherit=True), module.__dict__)
     except (Exception, SystemExit) as error:
         failure_description = _locate_import_error(error, path, str(spec.origin))
-        raise InputError("PROBLEM", failure_description, "a file that can be imported") from error
+        raise InputError("PROBLEM", got=failure_description, expected="a file that can be imported") from error
     finally:
         sys.path.remove(str(path.parent.resolve()))
     return module
@@ -312,24 +320,24 @@ def _locate_import_error(error: BaseException, path: Path, full_path: str) -> st
     return f"{location}: {_describe_error(error)}"
 
 
-def choose_solver(name: str, chosen: Mapping[str, Any], seed: int) -> Solver:
+def choose_solver(name: str, chosen_options: Mapping[str, Any], seed: int) -> Solver:
     """Make an optimizer of Optax, or a solver or transformation of the catalog, with its options.
 
-    An optimizer with the option `key` gets `seed`, unless `chosen` has the option.
+    An optimizer with the option `key` gets `seed`, unless `chosen_options` has the option.
 
     **Raises:** `InputError` for an unknown name, or an option that cannot be used.
     """
     name = current_solver_name(name)
     factory, is_transformation = _find_factory(name)
-    chosen = current_options(factory, chosen)
+    chosen_options = current_options(factory, chosen_options)
     parameters = inspect.signature(factory).parameters
-    _check_solver_options(name.replace("_", "-"), chosen, parameters)
+    _check_solver_options(name.replace("_", "-"), chosen_options, parameters)
 
     if not is_transformation:
-        return factory(**chosen)
+        return factory(**chosen_options)
     if "key" in parameters:
-        chosen = {"key": seed, **chosen}
-    return optimizer(factory, **chosen)
+        chosen_options = {"key": seed, **chosen_options}
+    return optimizer(factory, **chosen_options)
 
 
 def _find_factory(name: str) -> tuple[Callable[..., Any], bool]:
@@ -358,22 +366,28 @@ def _find_factory(name: str) -> tuple[Callable[..., Any], bool]:
 
 
 def _check_solver_options(
-    solver_name: str, chosen: Mapping[str, Any], parameters: Mapping[str, inspect.Parameter]
+    solver_name: str, chosen_options: Mapping[str, Any], parameters: Mapping[str, inspect.Parameter]
 ) -> None:
     """Raise an `InputError` if `--set` names an unknown parameter of a solver, or lacks one without a default."""
-    for option in chosen:
+    for option in chosen_options:
         check_choice(f"option of {solver_name}", option, parameters)
     missing = [
         name
         for name, parameter in parameters.items()
-        if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD and name not in chosen
+        if parameter.default is parameter.empty
+        and parameter.kind is not parameter.VAR_KEYWORD
+        and name not in chosen_options
     ]
     if missing:
-        raise InputError("--set", ", ".join(chosen) or "nothing", f"also {', '.join(missing)}, for {solver_name}")
+        raise InputError(
+            "--set",
+            got=", ".join(chosen_options) or "nothing",
+            expected=f"also {', '.join(missing)}, for {solver_name}",
+        )
 
 
 @contextmanager
-def usable_options(name: str, settings: Sequence[str]) -> Generator[None]:
+def translate_optax_errors(name: str, settings: Sequence[str]) -> Generator[None]:
     """Turn an error that is raised inside Optax into an `InputError` about `--set`.
 
     Optax checks few options itself, so an unusable one fails only during the run. `name` is the optimizer's name, and
@@ -393,7 +407,7 @@ def usable_options(name: str, settings: Sequence[str]) -> Generator[None]:
         if not any(frame.filename.startswith(_OPTAX_FOLDER) for frame in frames):
             raise
         expected = f"options that {name} can use; it fails with {_describe_error(cause)}"
-        raise InputError("--set", " ".join(settings), expected) from error
+        raise InputError("--set", got=" ".join(settings), expected=expected) from error
 
 
 def _describe_error(error: BaseException) -> str:
@@ -415,3 +429,6 @@ def optax_factories() -> dict[str, Callable[..., Any]]:
             if "learning_rate" in parameters or "max_learning_rate" in parameters:
                 factories[name] = factory
     return factories
+
+
+serve_old_names(__name__)

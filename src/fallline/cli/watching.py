@@ -17,10 +17,10 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from ..core.errors import InputError
-from ..data.reading import printable
+from ..data.reading import escape_control_characters
 from ..diagnosis._watch import watch as watching
 from ..report.diagnosis import write_diagnosis
-from ..report.folder import check_folder
+from ..report.folder import check_report_folder
 from .app import INTERRUPTED, NOT_CONVERGED, Flag, app
 
 
@@ -52,11 +52,11 @@ def watch(
         Exit with 5 if the script succeeds but a fault was found.
     """
     if not module and not os.path.isfile(script):
-        raise InputError("script", script, "a Python file")
+        raise InputError("script", got=script, expected="a Python file")
     is_first_rank = os.environ.get("RANK", "0") == "0"  # under torchrun, only one process reports
     if report is not None and is_first_rank:
         report = report.absolute()  # the script may change the working directory
-        check_folder(report, "--report")
+        check_report_folder(report, "--report")
 
     # The script may also fork, and replace or close the streams.
     original_pid = os.getpid()
@@ -67,14 +67,14 @@ def watch(
         with contextlib.suppress(AttributeError, OSError, ValueError):
             sys.stdout.flush()
         with contextlib.suppress(OSError, ValueError):
-            print(printable(text), file=original_stderr, flush=True)
+            print(escape_control_characters(text), file=original_stderr, flush=True)
 
     watcher = watching.watch(log=lambda finding: say(f"watch: {finding}"))
 
     # Start watching only when the script imports torch, since it may configure threads or devices before that.
-    with _after_import("torch", watcher.start):
+    with _call_after_import("torch", watcher.start):
         try:
-            exit_code = _run(script, arguments, is_module=module)
+            exit_code = _run_script(script, arguments, is_module=module)
         finally:
             watcher.stop()
 
@@ -102,7 +102,7 @@ def _write_report(folder: Path, watcher: watching.Watch) -> str:
     return f"\nThe report is in {folder / 'index.html'}"
 
 
-def _run(script: str, arguments: Sequence[str], *, is_module: bool) -> int:
+def _run_script(script: str, arguments: Sequence[str], *, is_module: bool) -> int:
     """Run a file as `python script` does, or a module as `python -m script` does, and return its exit code.
 
     This replaces `sys.argv`, `sys.path[0]` and the module `__main__`, and does not restore them, unlike `runpy`: the
@@ -114,7 +114,7 @@ def _run(script: str, arguments: Sequence[str], *, is_module: bool) -> int:
     module = ModuleType("__main__")
     file = os.path.abspath(script)
     if is_module:
-        spec = _find_main(script)
+        spec = _find_main_module(script)
         file = str(spec.origin)
         sys.argv[0] = file
         vars(module).update(__spec__=spec, __package__=spec.parent)
@@ -139,16 +139,16 @@ def _run(script: str, arguments: Sequence[str], *, is_module: bool) -> int:
     return 0
 
 
-def _find_main(name: str) -> ModuleSpec:
+def _find_main_module(name: str) -> ModuleSpec:
     """The module that `python -m` runs: of a package, its `__main__`."""
     try:
         spec = importlib.util.find_spec(name)
     except (ImportError, ValueError) as error:
-        raise InputError("-m", name, f"a module that can be imported ({error})") from None
+        raise InputError("-m", got=name, expected=f"a module that can be imported ({error})") from None
     if spec is not None and spec.submodule_search_locations is not None:
-        return _find_main(f"{name}.__main__")
+        return _find_main_module(f"{name}.__main__")
     if spec is None or not isinstance(spec.loader, SourceFileLoader):
-        raise InputError("-m", name, "a module with a Python file")
+        raise InputError("-m", got=name, expected="a module with a Python file")
     return spec
 
 
@@ -188,7 +188,7 @@ class _ImportHook(importlib.abc.MetaPathFinder):
 
 
 @contextlib.contextmanager
-def _after_import(name: str, action: Callable[[], object]) -> Generator[None]:
+def _call_after_import(name: str, action: Callable[[], object]) -> Generator[None]:
     """Call `action` once a module is imported. A script may set the number of threads or the devices before that."""
     if name in sys.modules:
         action()

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_random_state, validate_data
 
-from ..core.arrays.inputs import unmask
+from ..core.arrays.inputs import masked_to_nan
 from ..core.errors import InputError, check_flag
 from ..parts.scaling import ColumnScales, column_scales, warn_if_unscaled
 
@@ -40,7 +40,9 @@ def validate_training_data(
     estimator: _Estimator, X: ArrayLike, y: ArrayLike, min_points: int = 1
 ) -> tuple[Points, np.ndarray]:
     """Check points and labels by scikit-learn's rules, which also records the columns in the estimator."""
-    arrays = validate_data(estimator, unmask(X), unmask(y), dtype=np.float64, ensure_min_samples=min_points)
+    arrays = validate_data(
+        estimator, masked_to_nan(X), masked_to_nan(y), dtype=np.float64, ensure_min_samples=min_points
+    )
     return cast(tuple[Points, np.ndarray], arrays)
 
 
@@ -61,7 +63,7 @@ def learn_scales(estimator: _Estimator, X: ArrayLike, points: Points, rows: slic
 
 def prepare_new_points(estimator: _Estimator, X: ArrayLike) -> Points:
     """Check new points, and standardize them if the fitted estimator does."""
-    points = cast(Points, validate_data(estimator, unmask(X), reset=False, dtype=np.float64))
+    points = cast(Points, validate_data(estimator, masked_to_nan(X), reset=False, dtype=np.float64))
     scales: ColumnScales | None = getattr(estimator, "scales_", None)  # one that an earlier version pickled has none
     return points if scales is None else scales.standardize(points)
 

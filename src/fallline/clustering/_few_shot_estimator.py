@@ -14,8 +14,8 @@ from sklearn.base import BaseEstimator, ClassifierMixin
 from sklearn.neighbors import NearestNeighbors
 from sklearn.utils.validation import check_array, check_is_fitted
 
-from ..core.errors import InputError, check_flag, warn
-from ..parts._ignored import warn_ignored
+from ..core.errors import InputError, check_flag, warn_user
+from ..parts._ignored import warn_of_ignored_options
 from ..parts.scaling import ColumnScales
 from ._estimator_inputs import (
     Points,
@@ -129,13 +129,13 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         result = transductive_few_shot(scaled_points.astype(jax_dtype), labels, len(self.classes_), **options)
 
         if not result.success:
-            warn(f"the prototypes have not come to rest ({result.status})")
+            warn_user(f"the prototypes have not come to rest ({result.status})")
 
         # `result.replaced` is the notice that another labeling was used instead of the prototypes. It is handled below,
         # and not passed on as a warning.
         for message in result.warnings:
             if message != result.replaced:
-                warn(message)
+                warn_user(message)
         self.transduction_ = self.classes_[np.asarray(result.labels)]
         self.label_distributions_ = np.asarray(result.scores, np.float64)
 
@@ -175,7 +175,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
             name: not np.array_equal(getattr(self, name), default) for name, default in _PROTOTYPE_DEFAULTS.items()
         }
         if self.propagate:
-            warn_ignored("with propagate=True", **is_option_changed)
+            warn_of_ignored_options("with propagate=True", **is_option_changed)
         elif self.propagate is not None or any(is_option_changed.values()):
             return False
 
@@ -189,10 +189,10 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         if graph_loses(graph, predictions, features, labels):
             if not self.propagate:
                 return False
-            warn("propagate: the graph labels these points worse than the nearest labeled point does; pass None")
+            warn_user("propagate: the graph labels these points worse than the nearest labeled point does; pass None")
         warning = unchecked_labels_warning(predictions, features, labels)
         if warning:
-            warn(warning)
+            warn_user(warning)
 
         self._graph = graph
         self.label_distributions_ = distributions

@@ -13,8 +13,8 @@ from sklearn.cluster import KMeans as Lloyd
 from sklearn.metrics import pairwise_distances_argmin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from ..core.arrays.inputs import as_float64, unmask
-from ..core.errors import InputError, check_count, warn
+from ..core.arrays.inputs import as_float64, masked_to_nan
+from ..core.errors import InputError, check_count, warn_user
 from ..parts.scaling import ColumnScales
 from ._annealing import annealed_centers
 from ._estimator_inputs import (
@@ -76,7 +76,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         check_count("max_iter", self.max_iter, 1)
         power_k_means(-1.0 if self.s0 is None else self.s0, eta=self.eta)  # called only to check both arguments
         generator = as_generator(self.random_state)
-        points = cast(Points, validate_data(self, unmask(X), dtype=[np.float64, np.float32]))
+        points = cast(Points, validate_data(self, masked_to_nan(X), dtype=[np.float64, np.float32]))
 
         # A large problem takes a faster path that works mostly in float32. A small one is solved in float64.
         is_large_problem = is_large(points.shape, self.n_clusters)
@@ -105,7 +105,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
             centers, annealing_steps = annealed_centers(points[positive_weight_rows], *settings, masses)
             clustering = self._run_lloyd(points, centers, weights)
         if self.max_iter > 1 and clustering.steps == self.max_iter:
-            warn(f"Lloyd's algorithm has not converged in max_iter={self.max_iter} steps")
+            warn_user(f"Lloyd's algorithm has not converged in max_iter={self.max_iter} steps")
 
         self.cluster_centers_ = clustering.centers
         if self.scales_ is not None:

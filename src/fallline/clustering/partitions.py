@@ -16,7 +16,7 @@ import numpy as np
 from jaxtyping import Int
 from numpy.typing import ArrayLike
 
-from ..core.arrays.trees import describe
+from ..core.arrays.trees import describe_array
 from ..core.errors import InputError
 
 __all__ = ["adjusted_rand_index", "variation_of_information"]
@@ -56,7 +56,9 @@ def _encode_labels(first: ArrayLike, second: ArrayLike) -> tuple[np.ndarray, np.
     a = np.asarray(first)
     b = np.asarray(second)
     if a.ndim != 1 or a.shape != b.shape or not a.size:
-        raise InputError("labels", f"{describe(a)} and {describe(b)}", "two vectors of one length of at least 1")
+        raise InputError(
+            "labels", f"{describe_array(a)} and {describe_array(b)}", "two vectors of one length of at least 1"
+        )
     return np.unique(a, return_inverse=True)[1], np.unique(b, return_inverse=True)[1]
 
 

@@ -45,7 +45,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
-from ..core.algorithms.solver import GRADIENT, Solver, State
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, is_traced
 from ..core.running.stopping import StoppingRule
@@ -94,7 +94,9 @@ class PowerKMeans(Solver):
         s = jnp.asarray(self.s0, trees.real_dtype(x))
         evaluation = _evaluate(problem, x, s)
         zero = jnp.int32(0)
-        return PowerKMeansState(**evaluation, calls=GRADIENT, unchanged=zero, steps=zero, done=jnp.bool_(False))
+        return PowerKMeansState(
+            **evaluation, calls=ONE_GRADIENT_CALL, unchanged=zero, steps=zero, done=jnp.bool_(False)
+        )
 
     def step(self, problem: Any, state: PowerKMeansState, *, key: Array | None) -> PowerKMeansState:
         """Move each center to a weighted mean of the points, and make the exponent s of the power mean more negative.
@@ -121,7 +123,7 @@ class PowerKMeans(Solver):
         is_annealed = s <= jnp.maximum(_MAX_FINAL_POWER, self.s_min)
         return PowerKMeansState(
             **evaluation,
-            calls=state.calls + GRADIENT,
+            calls=state.calls + ONE_GRADIENT_CALL,
             unchanged=unchanged_steps,
             steps=steps,
             done=has_settled & is_annealed,

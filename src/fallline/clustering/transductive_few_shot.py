@@ -50,20 +50,20 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats
-from ..core.compilation.compiling import SizedProgram
+from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import (
     InputError,
     check_choice,
     check_count,
     check_flag,
     check_nonnegative,
+    is_inside_jax_transform,
     is_traced,
-    is_transformed,
 )
 from ..core.results.result import Quality, Result
-from ..core.results.status import OWN_TEST, Ending, Status
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, early_ending, stop_flags, stopped_by
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, current_stop_reason, stop_flags, termination_from_flags
 from ..core.running.options import WatchOptions, check_options
 from ..parts.balancing import balance
 
@@ -112,9 +112,9 @@ class FewShot(Result, eqx.Module):
     @property
     def status(self) -> Status:
         """How the run ended. It has converged if the energy has settled."""
-        unsettled_ending = early_ending(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
+        unsettled_ending = termination_from_flags(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
         code = jnp.where(self.is_settled, Ending.CONVERGED.value, unsettled_ending.value)
-        return Status(code, self.steps, OWN_TEST, solver="transductive_few_shot")
+        return Status(code, self.steps, SOLVER_TEST_INDEX, solver="transductive_few_shot")
 
     @property
     def quality(self) -> Quality | None:
@@ -139,7 +139,7 @@ class FewShot(Result, eqx.Module):
         return self.summary()
 
 
-@driver
+@accepts_run_options
 def transductive_few_shot(
     X: ArrayLike,
     y: ArrayLike,
@@ -211,12 +211,12 @@ def transductive_few_shot(
     points = _center_points(X, points, center, standardize)
 
     solve = functools.partial(_solve, points, labels, smoothness, classes, prototypes, neighbors, directions, corrected)
-    if is_transformed():
+    if is_inside_jax_transform():
         return solve(steps, None).found
 
     # The state is None until the first chunk of steps has run. A step takes about a tenth of the allowed updates.
     work_per_step = point_count * classes * (dimension + _MAX_ASSIGNMENT_UPDATES // 10)
-    final_state = iterate(
+    final_state = run_host_loop(
         "transductive_few_shot",
         cast(_SoFar | None, None),
         lambda state, until: solve(until, state),
@@ -224,15 +224,15 @@ def transductive_few_shot(
         chunk=max(_CHUNK // work_per_step, 1),
         count=lambda state: int(state.found.steps) if state else 0,
         is_done=lambda state: bool(state and state.found.is_settled),
-        measures=lambda state: {"energy": float(state.found.energy) if state else math.nan},
-        point=lambda state: state.found.x if state else None,
-        like=lambda: jax.eval_shape(lambda: solve(steps, None)),
+        compute_metrics=lambda state: {"energy": float(state.found.energy) if state else math.nan},
+        get_point=lambda state: state.found.x if state else None,
+        template=lambda: jax.eval_shape(lambda: solve(steps, None)),
     ).state
     if final_state is None:
         final_state = solve(0, None)
 
     result = dataclasses.replace(final_state.found, **stop_flags())
-    if stopped_by():
+    if current_stop_reason():
         return result
     return _check_against_baseline(result, np.asarray(points, np.float64), np.asarray(labels), directions)
 
@@ -248,7 +248,7 @@ def _center_points(
     dimension = points.shape[1]
     expected_center = f"a real array of shape ({dimension},)"
     if center is not None and as_floats("center", center, expected_center, ndim=1).shape != (dimension,):
-        raise InputError("center", trees.describe(center), expected_center)
+        raise InputError("center", trees.describe_array(center), expected_center)
     if standardize is not None:
         check_flag("standardize", standardize)
 
@@ -392,7 +392,7 @@ class _AssignmentProblem(NamedTuple):
         return end.assignments
 
 
-@functools.partial(SizedProgram, static=("classes", "kind", "neighbor_count", "directions", "corrected"))
+@functools.partial(AdaptiveEffortJit, static=("classes", "kind", "neighbor_count", "directions", "corrected"))
 def _solve(
     points: Float[Array, "n d"],
     labels: Int[Array, " n"],
@@ -577,7 +577,7 @@ def as_labels(y: ArrayLike, n: int) -> Int[Array, " n"]:
     except ValueError:  # rows of different lengths
         raise InputError("y", type(y).__name__, expected) from None
     if labels.shape != (n,) or not jnp.issubdtype(labels.dtype, jnp.integer):
-        raise InputError("y", trees.describe(y), expected)
+        raise InputError("y", trees.describe_array(y), expected)
     if not is_traced(labels) and labels.min() < -1:
         raise InputError("y", f"labels down to {labels.min()}", expected)
     return jnp.asarray(labels, jnp.int32)

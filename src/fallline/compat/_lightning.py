@@ -7,7 +7,7 @@ import importlib.util
 import sys
 from typing import Any
 
-from ._watching import Watching
+from ._watching import WatchCallbackBase
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
@@ -28,7 +28,7 @@ def _define_base_class() -> type:
 Callback: Any = _define_base_class()
 
 
-class LightningWatchCallback(Watching, Callback):
+class LightningWatchCallback(WatchCallbackBase, Callback):
     """`watch` in Lightning: `Trainer(callbacks=[LightningWatchCallback()])`. Afterwards, `print(callback.seen)`.
 
     **Arguments:** `report` — a new or empty folder for the HTML page; `log` — as for `watch`.
@@ -36,12 +36,12 @@ class LightningWatchCallback(Watching, Callback):
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Begin to watch."""
-        self._begin(pl_module, list(trainer.optimizers))
+        self._start_watching(pl_module, list(trainer.optimizers))
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Stop, and write the report."""
-        self._end(trainer.is_global_zero)
+        self._stop_watching(trainer.is_global_zero)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Stop, and write the report of a training that has failed."""
-        self._end(trainer.is_global_zero)
+        self._stop_watching(trainer.is_global_zero)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from jaxtyping import PyTree
 
 from ..core.errors import InputError
-from ..core.models.tensors import pytorch
+from ..core.models.tensors import import_torch
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -35,14 +35,14 @@ class _Member(NamedTuple):
 class ParameterPart:
     """The parameters that this process exchanges with other workers. In this base class they are all of them.
 
-    `position` has the coordinates of the process within its worker, and is empty for a worker of one process.
+    `shard_coordinates` has the coordinates of the process within its worker, and is empty for a worker of one process.
     """
 
     def __init__(self, optimizer: PyTree):
         self.optimizer = optimizer
         self.parameters = [p for p in _list_parameters(optimizer) if p.requires_grad]
         self._identities = set(map(id, self.parameters))
-        self.position: list[int] = []
+        self.shard_coordinates: list[int] = []
 
     def local_tensors(self) -> list[Tensor]:
         """Return what this process holds of each parameter, as tensors that share its memory."""
@@ -52,7 +52,7 @@ class ParameterPart:
         """Return the same for the optimizer's frozen parameters, which do not belong to the part."""
         return [_local_tensor(p) for p in _list_parameters(self.optimizer) if not p.requires_grad]
 
-    def check_complete(self) -> None:
+    def check_covers_parameters(self) -> None:
         """Raise `InputError` if the optimizer is about to train a parameter that does not belong to the part."""
         for parameter in _list_parameters(self.optimizer):
             if parameter.requires_grad and parameter.grad is not None and id(parameter) not in self._identities:
@@ -60,9 +60,9 @@ class ParameterPart:
                 expected = "the same parameters throughout: call `finish`, and wrap the optimizer in a new CO2"
                 raise InputError("optimizer", got, expected)
 
-    def read(self) -> Tensor:
+    def read_vector(self) -> Tensor:
         """Return a copy of the part, in at least 32 bits."""
-        torch = pytorch()
+        torch = import_torch()
         flat = self.select(torch.cat([tensor.reshape(-1) for tensor in self.local_tensors()]))
         return flat.to(torch.promote_types(flat.dtype, torch.float32))
 
@@ -70,7 +70,7 @@ class ParameterPart:
         """Return this process's part of a vector of all its local tensors."""
         return flat
 
-    def write(self, part: Tensor) -> None:
+    def write_vector(self, part: Tensor) -> None:
         """Set the parameters. All processes of a worker call this together."""
         tensors = self.local_tensors()
         pieces = part.split([tensor.numel() for tensor in tensors])
@@ -92,19 +92,19 @@ class ParameterPart:
     def find_peers(self, group: ProcessGroup | None) -> ProcessGroup | None:
         """Return the group of the processes in `group` that hold the same shard of their worker as this one.
 
-        A worker is one copy of the model, which may be sharded over several processes. `self.position` has this
+        A worker is one copy of the model, which may be sharded over several processes. `self.shard_coordinates` has this
         process's coordinates within its worker. All processes in `group` must call this together.
 
         **Raises:** `InputError` if the workers are not sharded alike.
         """
         # A worker of one process has no coordinates, and all processes are peers.
-        if not self.position:
+        if not self.shard_coordinates:
             return group
-        distributed = pytorch().distributed
+        distributed = import_torch().distributed
         this_process = _Member(
             rank=distributed.get_rank(),
-            position=tuple(self.position),
-            size=len(self.read()),
+            position=tuple(self.shard_coordinates),
+            size=len(self.read_vector()),
             group_count=_count_groups(),
         )
         members = [this_process] * distributed.get_world_size(group)  # placeholders, which the next line overwrites
@@ -130,24 +130,24 @@ class ZeroSlice(ParameterPart):
         self._group = optimizer.process_group
         self._total_size = sum(p.numel() for p in self.parameters)
         self._slice_size = -(-self._total_size // self._group.size())
-        self.position = [self._group.rank()]
+        self.shard_coordinates = [self._group.rank()]
 
     def select(self, flat: Tensor) -> Tensor:
         """Return this process's slice of all parameters, padded with zeros where they end before it does."""
-        start = self.position[0] * self._slice_size
+        start = self.shard_coordinates[0] * self._slice_size
         entries = flat[start : start + self._slice_size]
-        return pytorch().cat([entries, entries.new_zeros(self._slice_size - len(entries))])
+        return import_torch().cat([entries, entries.new_zeros(self._slice_size - len(entries))])
 
-    def write(self, part: Tensor) -> None:
+    def write_vector(self, part: Tensor) -> None:
         """Gather the slices of the worker's processes, and set all parameters."""
         slices = part.new_empty(self._group.size(), self._slice_size)
-        pytorch().distributed.all_gather(list(slices), part, self._group)
-        super().write(slices.view(-1)[: self._total_size])
+        import_torch().distributed.all_gather(list(slices), part, self._group)
+        super().write_vector(slices.view(-1)[: self._total_size])
 
     def norm(self, part: Tensor) -> Tensor:
         """Return the norm of all slices together."""
         squared_norm = part.norm() ** 2
-        pytorch().distributed.all_reduce(squared_norm, group=self._group)
+        import_torch().distributed.all_reduce(squared_norm, group=self._group)
         return squared_norm.sqrt()
 
     def save_optimizer(self) -> dict[str, PyTree]:
@@ -174,13 +174,13 @@ class FsdpShard(ParameterPart):
         meshes = [p.device_mesh for p in self.parameters if _is_sharded(p)]
         self._mesh = max(meshes, key=lambda mesh: mesh.size())
         self._modules = _find_sharded_modules(self.parameters)
-        self.position = list(self._mesh.get_coordinate())
+        self.shard_coordinates = list(self._mesh.get_coordinate())
 
-    def write(self, part: Tensor) -> None:
+    def write_vector(self, part: Tensor) -> None:
         """Set the shards. A module keeps gathered copies after an evaluation, which must not outlive them."""
         for module in self._modules:
             module.reshard()
-        super().write(part)
+        super().write_vector(part)
 
     def norm(self, part: Tensor) -> Tensor:
         """Return the norm of all shards together, in which an entry that several processes hold counts once."""
@@ -189,11 +189,11 @@ class FsdpShard(ParameterPart):
         for parameter, piece in zip(self.parameters, pieces, strict=True):
             squared_norm += piece.norm() ** 2 * (_count_shards(parameter) / self._mesh.size())
         for group in self._mesh.get_all_groups():
-            pytorch().distributed.all_reduce(squared_norm, group=group)
+            import_torch().distributed.all_reduce(squared_norm, group=group)
         return squared_norm.sqrt()
 
 
-def find_part(optimizer: PyTree, group: ProcessGroup | None) -> ParameterPart:
+def find_parameter_part(optimizer: PyTree, group: ProcessGroup | None) -> ParameterPart:
     """Return the object that reads and writes this process's share of an optimizer's parameters as one vector.
 
     That share is a slice for a `ZeroRedundancyOptimizer`, the local shards for FSDP's `DTensor`s, and otherwise all
@@ -210,7 +210,7 @@ def find_part(optimizer: PyTree, group: ProcessGroup | None) -> ParameterPart:
     is_flattened_by_fsdp = any(getattr(p, "_fsdp_flattened", False) for p in unsharded.parameters)
     if is_flattened_by_fsdp and group is None:
         expected = "the processes that hold the same shard of a FullyShardedDataParallel; or use fully_shard"
-        raise InputError("group", None, expected)
+        raise InputError("group", got=None, expected=expected)
     if any(map(_is_sharded, unsharded.parameters)):
         return FsdpShard(optimizer)
     return unsharded
@@ -228,7 +228,9 @@ def _group_by_position(members: list[_Member]) -> dict[tuple[int, ...], list[int
     counts = {len(ranks) for ranks in ranks_by_position.values()}
     positions_with_sizes = {(member.position, member.size) for member in members}
     if len(counts) != 1 or len(positions_with_sizes) != len(ranks_by_position):
-        raise InputError("optimizer", "shards that differ between the workers", "groups of equal size with one model")
+        raise InputError(
+            "optimizer", got="shards that differ between the workers", expected="groups of equal size with one model"
+        )
     return ranks_by_position
 
 
@@ -238,7 +240,7 @@ def _list_parameters(optimizer: PyTree) -> list[PyTree]:
 
 def _local_tensor(parameter: PyTree) -> Tensor:
     """Return this process's shard of a parameter, or all of an ordinary one, as a tensor that shares its memory."""
-    with pytorch().no_grad():
+    with import_torch().no_grad():
         return (parameter.to_local() if _is_sharded(parameter) else parameter).detach()
 
 
@@ -271,7 +273,7 @@ def _find_sharded_modules(parameters: list[Tensor]) -> list[FSDPModule]:
 
 def _count_groups() -> int:
     """Count the process groups that this process belongs to."""
-    return len(pytorch().distributed.distributed_c10d._world.pg_names)
+    return len(import_torch().distributed.distributed_c10d._world.pg_names)
 
 
 def _make_group_alone(members: list[_Member]) -> ProcessGroup:
@@ -280,7 +282,7 @@ def _make_group_alone(members: list[_Member]) -> ProcessGroup:
     PyTorch names such a group by the number of groups that the caller is in, and members with different names wait for
     each other forever. So each first makes groups of itself alone, until all are in equally many.
     """
-    distributed = pytorch().distributed
+    distributed = import_torch().distributed
     max_group_count = max(member.group_count for member in members)
     for _ in range(max_group_count - _count_groups()):
         distributed.new_group([distributed.get_rank()], use_local_synchronization=True)

@@ -33,12 +33,12 @@ import jax
 from jaxtyping import Array, PyTree
 
 from ..core.errors import InputError, check_fraction
-from ..core.models.tensors import pytorch
-from ..core.running.setup import check_key
+from ..core.models.tensors import import_torch
+from ..core.running.setup import as_random_key
 from ..distributed.aggregators import Aggregator, Majority, Mean
 from ..distributed.codecs import Codec, Signs, TopK
 from ..distributed.feedback import ErrorFeedback
-from ._hooks.segment import Link, Method, Segment, segment_sizes
+from ._hooks.segment import ExchangeMethod, GradientSegment, Link, segment_sizes
 from ._hooks.vote_check import VoteCheck
 from .local_steps import CO2
 
@@ -62,7 +62,7 @@ class _BackwardPass:
     def __init__(self) -> None:
         self.buckets: list[tuple[Future[Tensor], Tensor]] = []
         self.gradients: dict[Tensor, Tensor] = {}  # of each parameter, as a view of its bucket
-        self.sent_segments: list[Segment] = []
+        self.sent_segments: list[GradientSegment] = []
         self.sparse_exchanges: list[tuple[Work, Tensor]] = []
 
 
@@ -94,11 +94,11 @@ class CompressionHook:
         The `uplink` encodes each process's gradient, or its running average with the momentum `beta`. The `aggregator`
         combines the gradients, and the `downlink`, if there is one, encodes the result. `key` seeds a random codec.
         """
-        self._torch = pytorch()
+        self._torch = import_torch()
         if not isinstance(model, self._torch.nn.parallel.DistributedDataParallel):
-            raise InputError("model", type(model).__name__, "a torch.nn.parallel.DistributedDataParallel")
+            raise InputError("model", got=type(model).__name__, expected="a torch.nn.parallel.DistributedDataParallel")
         self._key = _key_as_integers(key)
-        self._method = Method(uplink=uplink, aggregator=aggregator, downlink=downlink, beta=beta)
+        self._method = ExchangeMethod(uplink=uplink, aggregator=aggregator, downlink=downlink, beta=beta)
         self._group = cast("ProcessGroup", model.process_group)
         self._parameters = _dense_parameters(model)
         self._device = next(model.parameters()).device
@@ -108,7 +108,7 @@ class CompressionHook:
         # The gradient is encoded in segments: fixed ranges of it, each with its own error feedback or momentum.
         sizes = self._plan_segments(model)
         self._use_segments(self._new_segments(sizes))
-        self._pass = _BackwardPass()
+        self._backward_pass = _BackwardPass()
         self.steps = 0
         self.bytes_sent = 0
 
@@ -151,7 +151,7 @@ class CompressionHook:
         self.steps = state["steps"]
         self.bytes_sent = state["bytes_sent"]
 
-    def _check_state(self, state: Mapping[str, PyTree], segments: list[Segment]) -> None:
+    def _check_state(self, state: Mapping[str, PyTree], segments: list[GradientSegment]) -> None:
         """Raise `InputError` unless this process saved the state, with memories like those of these segments."""
         uplink_memory, downlink_memory = self._join_memories(segments)
         rank = self._group.rank()
@@ -169,7 +169,7 @@ class CompressionHook:
         sizes = state.get("segments", [total_size])
         if sum(sizes) != total_size or not parameter_ends.issuperset(itertools.accumulate(sizes)):
             got = f"that of other parameters, {sum(sizes)} in all"
-            raise InputError("state", got, f"that of this model's {total_size}")
+            raise InputError("state", got, expected=f"that of this model's {total_size}")
         return sizes
 
     def _plan_segments(self, model: DistributedDataParallel) -> list[int]:
@@ -187,14 +187,14 @@ class CompressionHook:
         first_capacity = _FIRST_BUCKET_BYTES // _BYTES_PER_ENTRY if has_default_buckets else capacity
         return segment_sizes(sizes, first_capacity=first_capacity, capacity=capacity)
 
-    def _new_segments(self, sizes: list[int]) -> list[Segment]:
-        return [Segment(size, self._method, self._group, self._device) for size in sizes]
+    def _new_segments(self, sizes: list[int]) -> list[GradientSegment]:
+        return [GradientSegment(size, self._method, self._group, self._device) for size in sizes]
 
-    def _use_segments(self, segments: list[Segment]) -> None:
+    def _use_segments(self, segments: list[GradientSegment]) -> None:
         """Use these segments from now on, and find the segment of each parameter and its first entry there."""
         segment_starts = [0, *itertools.accumulate(segment.size for segment in segments)]
         self._segments = segments
-        self._locations = dict["Tensor", tuple[Segment, int]]()
+        self._locations = dict["Tensor", tuple[GradientSegment, int]]()
         offset = 0
         for parameter in self._parameters:
             index = bisect.bisect_right(segment_starts, offset) - 1
@@ -204,7 +204,7 @@ class CompressionHook:
         max_size = max((segment.uplink_memory.numel() for segment in segments), default=0)
         self._work_space = self._torch.empty(max_size, dtype=self._torch.float32, device=self._device)
 
-    def _join_memories(self, segments: list[Segment]) -> tuple[Tensor, Tensor | None]:
+    def _join_memories(self, segments: list[GradientSegment]) -> tuple[Tensor, Tensor | None]:
         """Concatenate the segments' memories for the uplink, and those for the downlink if they have any."""
         torch = self._torch
         if not segments:
@@ -218,10 +218,10 @@ class CompressionHook:
         """Take a bucket of gradients from DDP, and begin to exchange the segments of the gradient that it completes.
 
         Return a future, which gets the bucket's aggregated gradients when `_finish_pass` runs at the end of the
-        backward pass. `self._pass` collects the buckets until then.
+        backward pass. `self._backward_pass` collects the buckets until then.
         """
         torch = self._torch
-        is_first_bucket = not self._pass.buckets
+        is_first_bucket = not self._backward_pass.buckets
         if is_first_bucket and self._skips_unused_buckets:
             # If DDP skips buckets of unused parameters, the last bucket may never come. So autograd is told to call
             # `_finish_pass` at its end, which is before DDP waits for the futures.
@@ -229,7 +229,7 @@ class CompressionHook:
 
         buffer = bucket.buffer()
         future = torch.futures.Future(devices=[buffer.device] if buffer.is_cuda else None)
-        self._pass.buckets.append((future, buffer))
+        self._backward_pass.buckets.append((future, buffer))
 
         if buffer.is_sparse:
             self._average_sparse(buffer)
@@ -248,21 +248,21 @@ class CompressionHook:
     def _add_gradient(self, parameter: Tensor, gradient: Tensor) -> None:
         """Add a parameter's gradient to its segment of the whole gradient, and send the segment once it is complete."""
         segment, start = self._locations[parameter]
-        self._pass.gradients[parameter] = gradient
+        self._backward_pass.gradients[parameter] = gradient
         segment.add_gradient(start, gradient)
         if segment.missing_entries == 0:
             # All processes must begin their exchanges in one order, so a segment is aggregated after the next is sent.
             self.bytes_sent += segment.send_gradient(self._seed(segment, "send"))
             self._aggregate_latest()
-            self._pass.sent_segments.append(segment)
+            self._backward_pass.sent_segments.append(segment)
 
     def _aggregate_latest(self) -> None:
         """Aggregate this process's block of the segment that was sent last, and begin to send the result to all."""
-        if self._pass.sent_segments:
-            latest = self._pass.sent_segments[-1]
+        if self._backward_pass.sent_segments:
+            latest = self._backward_pass.sent_segments[-1]
             self.bytes_sent += latest.send_aggregate(self._seed(latest, "serve"))
 
-    def _seed(self, segment: Segment, stage: str) -> int:
+    def _seed(self, segment: GradientSegment, stage: str) -> int:
         """Derive a different seed for each key, process, step, segment and stage."""
         index = self._segments.index(segment)  # not its turn, which changes when DDP rearranges its buckets
         return zlib.crc32(repr((self._key, self._group.rank(), self.steps, index, stage)).encode())
@@ -273,7 +273,7 @@ class CompressionHook:
         gradient.copy_(gradient.coalesce() / count)
         self.bytes_sent += (gradient.indices().nbytes + gradient.values().nbytes) * (count - 1)
         work = self._torch.distributed.all_reduce(gradient, group=self._group, async_op=True)
-        self._pass.sparse_exchanges.append((work, gradient))
+        self._backward_pass.sparse_exchanges.append((work, gradient))
 
     def _finish_pass(self) -> None:
         """Complete this backward pass's exchanges, put the aggregates into DDP's buckets, and resolve the futures.
@@ -282,7 +282,7 @@ class CompressionHook:
         it was.
         """
         # This may be called twice for one pass, and then finds no buckets the second time.
-        finished_pass = self._pass
+        finished_pass = self._backward_pass
         if not finished_pass.buckets:
             return
 
@@ -290,14 +290,14 @@ class CompressionHook:
         # the last one is still to be aggregated.
         self._complete_segments()
         self._aggregate_latest()
-        self._pass = _BackwardPass()
+        self._backward_pass = _BackwardPass()
 
         are_finite = [self._receive(segment, finished_pass.gradients) for segment in finished_pass.sent_segments]
         are_finite += [self._receive_sparse(work, gradient) for work, gradient in finished_pass.sparse_exchanges]
         if all(are_finite):
             self.steps += 1
             for segment in finished_pass.sent_segments:
-                segment.commit()
+                segment.commit_memories()
         else:
             for _, buffer in finished_pass.buckets:
                 entries = buffer.values() if buffer.is_sparse else buffer
@@ -309,12 +309,12 @@ class CompressionHook:
     def _complete_segments(self) -> None:
         """Supply zero gradients for the unused parameters that DDP has skipped, where a segment waits for them."""
         for parameter, (segment, _) in self._locations.items():
-            was_skipped = parameter not in self._pass.gradients
+            was_skipped = parameter not in self._backward_pass.gradients
             is_segment_begun = segment.missing_entries < segment.size
             if was_skipped and is_segment_begun:
                 self._add_gradient(parameter, parameter.new_zeros(parameter.numel()))
 
-    def _receive(self, segment: Segment, gradients: dict[Tensor, Tensor]) -> Tensor:
+    def _receive(self, segment: GradientSegment, gradients: dict[Tensor, Tensor]) -> Tensor:
         """Write the aggregate of a segment into the buckets. Return whether all processes' gradients were finite."""
         aggregate, is_finite = segment.receive_aggregate(self._work_space)
         for parameter, gradient in gradients.items():
@@ -337,7 +337,7 @@ def _key_as_integers(key: Array | int) -> int | list[int]:
     """Return a seed as it is, and a key of JAX as the list of its integers."""
     if type(key) is int:
         return key
-    return jax.random.key_data(check_key(key, "a random codec")).tolist()
+    return jax.random.key_data(as_random_key(key, "a random codec")).tolist()
 
 
 def _dense_parameters(model: DistributedDataParallel) -> list[Tensor]:
@@ -347,14 +347,14 @@ def _dense_parameters(model: DistributedDataParallel) -> list[Tensor]:
 
     **Raises:** `InputError` for a complex parameter.
     """
-    nn = pytorch().nn
+    nn = import_torch().nn
     embeddings = [module for module in model.module.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)]
     sparse_weights = {embedding.weight for embedding in embeddings if embedding.sparse}
 
     parameters = []
     for name, parameter in model.module.named_parameters():
         if parameter.is_complex():
-            raise InputError("model", f"complex parameters in {name}", "real ones")
+            raise InputError("model", got=f"complex parameters in {name}", expected="real ones")
         is_reduced = parameter.requires_grad and name not in model.parameters_to_ignore
         if is_reduced and parameter.numel() and parameter not in sparse_weights:
             parameters.append(parameter)
@@ -366,17 +366,17 @@ class _VoteHook(CompressionHook):
 
     def __init__(self, model: DistributedDataParallel, beta: float, scaler: GradScaler | None):
         if scaler is not None and not callable(getattr(scaler, "get_scale", None)):
-            raise InputError("scaler", type(scaler).__name__, "a torch.amp.GradScaler, or None")
+            raise InputError("scaler", got=type(scaler).__name__, expected="a torch.amp.GradScaler, or None")
         super().__init__(model, uplink=Signs("none"), aggregator=Majority(), downlink=Signs("none"), beta=beta)
         self._scaler = scaler
         self._scale = 1.0
-        self._check = VoteCheck(self._parameters)
+        self._vote_check = VoteCheck(self._parameters)
 
     def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
         """Remove the loss's scale from a bucket before the vote, and multiply the result by it again."""
-        is_first_bucket = not self._pass.buckets
+        is_first_bucket = not self._backward_pass.buckets
         if is_first_bucket:
-            self._check.on_backward()
+            self._vote_check.on_backward()
             self._scale = 1.0 if self._scaler is None else self._scaler.get_scale()
 
         scale = self._scale

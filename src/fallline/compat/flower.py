@@ -103,7 +103,7 @@ def apps(
     MetricLog(metrics, every)  # checks both arguments before any run
     _check_callables(load=load, callback=callback, on_server=on_server, on_node=on_node)
     if not isinstance(checkpoint, str | Path | None):
-        raise InputError("checkpoint", type(checkpoint).__name__, "a folder, or None")
+        raise InputError("checkpoint", got=type(checkpoint).__name__, expected="a folder, or None")
     folder = None if checkpoint is None else Path(checkpoint).expanduser()
 
     flower_apps = _make_empty_apps()  # before the next two imports, which need Flower
@@ -132,7 +132,7 @@ def _check_callables(**arguments: object) -> None:
     """Raise `InputError` for the first of these arguments that is no function."""
     for name, argument in arguments.items():
         if not callable(argument):
-            raise InputError(name, type(argument).__name__, "a function")
+            raise InputError(name, got=type(argument).__name__, expected="a function")
 
 
 def _make_empty_apps() -> Apps:
@@ -144,5 +144,5 @@ def _make_empty_apps() -> Apps:
         from flwr.clientapp import ClientApp
         from flwr.serverapp import ServerApp
     except ImportError:
-        raise InputError("apps", "a call without Flower", "pip install 'fallline[flower]'") from None
+        raise InputError("apps", got="a call without Flower", expected="pip install 'fallline[flower]'") from None
     return Apps(server=ServerApp(), client=ClientApp())

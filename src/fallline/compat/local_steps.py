@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from jaxtyping import PyTree
 
 from ..core.errors import InputError
-from ..core.models.tensors import pytorch
-from ..distributed.co2 import MOMENTUM, PENALTY, co2, outer_options
+from ..core.models.tensors import import_torch
+from ..distributed.co2 import DEFAULT_MOMENTUM, DEFAULT_PENALTY, co2, list_outer_step_options
 from ..distributed.codecs import Codec, Plain
-from ._co2.averaging import Averaging
-from ._co2.outer_momentum import OuterMomentum
-from ._co2.peers import Peers
-from ._shards import find_part
+from ._co2.averaging import AveragingRounds
+from ._co2.outer_momentum import OuterMomentumRounds
+from ._co2.peers import PeerGroup
+from ._shards import find_parameter_part
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -65,16 +65,16 @@ class CO2:
         *,
         codec: Codec | None = None,
         local_steps: int | None = None,
-        momentum: float = MOMENTUM,
+        momentum: float = DEFAULT_MOMENTUM,
         outer_step_size: float = 1.0,
-        penalty: str | float | None = PENALTY,
+        penalty: str | float | None = DEFAULT_PENALTY,
         clip: float | None = None,
         lookahead: bool = True,
         group: ProcessGroup | None = None,
     ):
-        torch = pytorch()
+        torch = import_torch()
         if not isinstance(optimizer, torch.optim.Optimizer):
-            raise InputError("optimizer", type(optimizer).__name__, "a torch.optim.Optimizer")
+            raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer")
 
         # `fallline.distributed.co2`, which simulates the method, checks the options and supplies their defaults.
         self._make_method = functools.partial(
@@ -82,7 +82,9 @@ class CO2:
         )
         method = self._make_method(lookahead=lookahead, codec=codec)
         if not torch.distributed.is_initialized():
-            raise InputError("group", "none", "one from torch.distributed.init_process_group, called before")
+            raise InputError(
+                "group", got="none", expected="one from torch.distributed.init_process_group, called before"
+            )
 
         self.optimizer = optimizer
         self._codec = Plain() if codec is None else codec
@@ -90,23 +92,23 @@ class CO2:
 
         # `_part` is this process's share of the parameters, as one vector. `_peers` are the processes that hold the
         # same share in the other workers.
-        self._part = find_part(optimizer, group)
-        self._peers = Peers(self._part.find_peers(group))
+        self._part = find_parameter_part(optimizer, group)
+        self._peers = PeerGroup(self._part.find_peers(group))
 
         # All workers begin with the first one's parameters. Frozen ones are sent only if they differ.
-        common_start = self._peers.broadcast(self._part.read())
-        self._part.write(common_start)
+        common_start = self._peers.broadcast(self._part.read_vector())
+        self._part.write_vector(common_start)
         self._peers.broadcast_differing(self._part.frozen_tensors())
 
         # Setting any option of the paper's outer step selects it. Otherwise the rounds just average the models.
-        requested_outer_options = outer_options(
+        requested_outer_options = list_outer_step_options(
             momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=lookahead
         )
-        self._rounds: Averaging | OuterMomentum
+        self._rounds: AveragingRounds | OuterMomentumRounds
         if requested_outer_options:
-            self._rounds = OuterMomentum(self._part, self._peers, method)
+            self._rounds = OuterMomentumRounds(self._part, self._peers, method)
         else:
-            self._rounds = Averaging(self._part, self._peers, self._codec)
+            self._rounds = AveragingRounds(self._part, self._peers, self._codec)
 
     @property
     def param_groups(self) -> list[dict[str, PyTree]]:
@@ -131,7 +133,7 @@ class CO2:
 
         **Raises:** `InputError` for a parameter that was unfrozen or added after this `CO2` was made.
         """
-        self._part.check_complete()
+        self._part.check_covers_parameters()
         loss = None
         has_overflowed = bool(getattr(self, "found_inf", False))
         if not has_overflowed:
@@ -162,7 +164,11 @@ class CO2:
 
     def state_dict(self) -> dict[str, PyTree]:
         """Return the state of this process, with the inner optimizer's. It waits for the exchange that is under way."""
-        return {"outer": self._rounds.save(), "inner": self._part.save_optimizer(), "place": self._part.position}
+        return {
+            "outer": self._rounds.save(),
+            "inner": self._part.save_optimizer(),
+            "place": self._part.shard_coordinates,
+        }
 
     def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
         """Continue from a `state_dict` of this process.
@@ -176,9 +182,9 @@ class CO2:
         self._peers.wait()
 
         # "place" has the coordinates of the process within its worker, which identify its shard.
-        position = self._part.position
+        position = self._part.shard_coordinates
         if state.get("place", position) != position:
-            raise InputError("state", f"that of shard {state['place']}", f"this process's own, {position}")
+            raise InputError("state", got=f"that of shard {state['place']}", expected=f"this process's own, {position}")
 
         # "outer" is the state of the rounds between the workers, and "inner" that of the wrapped optimizer.
         outer_state = dict(state["outer"])
@@ -194,14 +200,14 @@ class CO2:
         self._part.load_optimizer(state["inner"])
         self._rounds = rounds
 
-    def _make_rounds_like(self, saved: Mapping[str, PyTree]) -> Averaging | OuterMomentum:
+    def _make_rounds_like(self, saved: Mapping[str, PyTree]) -> AveragingRounds | OuterMomentumRounds:
         """Make the kind of rounds that has saved this state, which is told by its keys.
 
         **Raises:** `InputError` for the state of the paper's outer step, if this `CO2` has a codec.
         """
         if "codec" in saved:
-            return Averaging(self._part, self._peers, self._codec)
+            return AveragingRounds(self._part, self._peers, self._codec)
         if type(self._codec) is not Plain:
-            raise InputError("state", "that of a run without a codec", "that of one with this CO2's codec")
+            raise InputError("state", got="that of a run without a codec", expected="that of one with this CO2's codec")
         has_lookahead = "start" in saved
-        return OuterMomentum(self._part, self._peers, self._make_method(lookahead=has_lookahead))
+        return OuterMomentumRounds(self._part, self._peers, self._make_method(lookahead=has_lookahead))

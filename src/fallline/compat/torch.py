@@ -27,7 +27,8 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
 
-from ..core.errors import InputError, first_names, warn
+from .._deprecated import serve_old_names
+from ..core.errors import InputError, join_first_names, warn_user
 from ..core.models import torch_model
 from ..core.models.tensors import as_tensor, is_torch_module
 from ..core.models.torch_problem import TorchProblem
@@ -112,7 +113,7 @@ def diagnose(
     **options: Any,
 ) -> Diagnosis:
     """Call `fallline.diagnose`, which describes the arguments, but accept only a PyTorch module as the model."""
-    torch_model.parameters_of(module, "module")  # raises an error for any other model
+    torch_model.trainable_parameters(module, "module")  # raises an error for any other model
     return diagnose_any(
         loss,
         module,
@@ -131,12 +132,14 @@ def assign(module: Module, x: Mapping[str, npt.ArrayLike]) -> None:
 
     **Raises:** `InputError` where names or shapes are not those of the module.
     """
-    parameters = torch_model.parameters_of(module, "module")
+    parameters = torch_model.trainable_parameters(module, "module")
     shapes = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
     has_same_shapes = isinstance(x, Mapping) and {name: np.shape(array) for name, array in x.items()} == shapes
     if not has_same_shapes:
-        raise InputError("x", type(x).__name__, f"arrays by name, as `problem` returns them: {', '.join(shapes)}")
-    torch_model.assign(module, x)
+        raise InputError(
+            "x", got=type(x).__name__, expected=f"arrays by name, as `problem` returns them: {', '.join(shapes)}"
+        )
+    torch_model.assign_parameters(module, x)
 
 
 def keep_pruned(optimizer: Optimizer, pruned: PrunedModel | Pruned) -> RemovableHandle:
@@ -178,7 +181,9 @@ def _pruned_module(pruned: PrunedModel | Pruned) -> Module:
     for attribute in ("model", "params"):  # as `prune` and `m_fac_prune` call it
         if is_torch_module(getattr(pruned, attribute, None)):
             return getattr(pruned, attribute)
-    raise InputError("pruned", type(pruned).__name__, "the result of `prune` or `m_fac_prune` for a module")
+    raise InputError(
+        "pruned", got=type(pruned).__name__, expected="the result of `prune` or `m_fac_prune` for a module"
+    )
 
 
 def _optimized_parameters(optimizer: Optimizer, module: Module) -> dict[str, Tensor]:
@@ -188,7 +193,7 @@ def _optimized_parameters(optimizer: Optimizer, module: Module) -> dict[str, Ten
     parameters = {name: parameter for name, parameter in module.named_parameters() if id(parameter) in optimized_ids}
     if not parameters:
         expected = "an optimizer of the pruned module, which is a copy of the original"
-        raise InputError("optimizer", f"{type(optimizer).__name__} of other parameters", expected)
+        raise InputError("optimizer", got=f"{type(optimizer).__name__} of other parameters", expected=expected)
     return dict(parameters)
 
 
@@ -202,7 +207,10 @@ def _warn_of_dense_adapters(module: Module, sparse_names: Collection[str]) -> No
     adapted_layers = [name for name, layer in module.named_modules() if hasattr(layer, "base_layer")]
     sparse_layers = [name for name in adapted_layers if f"{name}.weight" in sparse_names]
     if sparse_layers:
-        warn(
-            f"the adapters of {first_names(sparse_layers, _MAX_NAMES_SHOWN)} are dense, so merging them will fill the "
+        warn_user(
+            f"the adapters of {join_first_names(sparse_layers, _MAX_NAMES_SHOWN)} are dense, so merging them will fill the "
             "zeros. Tune first and prune afterward, train the weights themselves, or prune with pattern='units'"
         )
+
+
+serve_old_names(__name__)

@@ -9,7 +9,7 @@ from typing import Any
 
 from ..core.errors import InputError
 from ..diagnosis.monitor import Monitor
-from ._watching import Watching
+from ._watching import WatchCallbackBase
 
 __all__ = ["MonitorCallback", "WatchCallback"]
 
@@ -36,7 +36,7 @@ class MonitorCallback(TrainerCallback):
     def __init__(self, trainer: Any, *, share: float = 0.01):
         """Create the monitor, and wrap the trainer's `training_step` so that the latest batch is known."""
         if not isinstance(trainer, transformers.Trainer):
-            raise InputError("trainer", type(trainer).__name__, "a transformers.Trainer")
+            raise InputError("trainer", got=type(trainer).__name__, expected="a transformers.Trainer")
         self._trainer = trainer
         self._share = share
         self._batch = None
@@ -82,7 +82,7 @@ class MonitorCallback(TrainerCallback):
             self.monitor(self._trainer.model, self._trainer.optimizer, self._batch)
 
 
-class WatchCallback(Watching, TrainerCallback):
+class WatchCallback(WatchCallbackBase, TrainerCallback):
     """`watch` in a `Trainer`: `trainer.add_callback(callback := WatchCallback())`. Afterwards, `print(callback.seen)`.
 
     The `Trainer` tells no callback of an exception: after one, call `callback.seen.stop()`.
@@ -94,8 +94,8 @@ class WatchCallback(Watching, TrainerCallback):
         self, args: Any, state: Any, control: Any, model: Any = None, processing_class: object = None, **_: Any
     ) -> None:
         """Begin to watch. The optimizer is found at its first step, since DeepSpeed and others wrap it."""
-        self._begin(model, [], processing_class)
+        self._start_watching(model, [], processing_class)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Stop, and write the report."""
-        self._end(state.is_world_process_zero)
+        self._stop_watching(state.is_world_process_zero)

@@ -45,17 +45,17 @@ from jaxtyping import Array, Bool, Float, PyTree, Scalar
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_flag, check_positive
-from ..core.objectives.constrained import Constrained, dependent
+from ..core.objectives.constrained import Constrained, describe_dependent_constraints
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.linalg import minres
 from .row_action import row_action
 
 __all__ = ["exact_augmented_lagrangian"]
 
-INNER = ("lu", "minres", "kaczmarz", "gaussian")
+INNER_SOLVERS = ("lu", "minres", "kaczmarz", "gaussian")
 
 _MIN_CURVATURE = 1e-6  # with less along the constraints, the Hessian of the Lagrangian is shifted
 _SHIFTED_CURVATURE = 0.1  # the paper's ξ_B, the least curvature after that shift
@@ -158,7 +158,7 @@ class ExactAugmentedLagrangian(Solver):
         assert isinstance(problem, Constrained)
         if problem.inequalities:
             expected = "equality constraints c(x) = 0 alone; fallline.minimize without a solver takes inequalities"
-            raise InputError("constraints", f"{len(problem.inequalities)} inequalities", expected)
+            raise InputError("constraints", got=f"{len(problem.inequalities)} inequalities", expected=expected)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> AugmentedLagrangianState:
         """Start with multipliers of 0, and choose the scales (`units`) by which the objective and each equation are
@@ -180,7 +180,7 @@ class ExactAugmentedLagrangian(Solver):
         typical_gradient = jnp.linalg.norm(gradient) + hessian_norm * jnp.maximum(trees.norm(x), 1)
         return AugmentedLagrangianState(
             x=x,
-            calls=strong(Calls(gradient=1, constraint=2, hvp=trees.flat_size(x))),
+            calls=counts_as_int32(Calls(gradient=1, constraint=2, hvp=trees.flat_size(x))),
             multipliers=multipliers,
             units=(_choose_unit(typical_gradient), _choose_unit(jnp.linalg.norm(jacobian, axis=1))),
             penalties=jnp.array(_INITIAL_PENALTIES, dtype),
@@ -371,7 +371,9 @@ class ExactAugmentedLagrangian(Solver):
 
         # `problem.least` holds the values that the equations prescribe.
         violation = (problem.constraint(state.x) - problem.least) / constraint_units
-        explanation = dependent(jacobian, violation)  # names the constraints if they are exactly dependent
+        explanation = describe_dependent_constraints(
+            jacobian, violation
+        )  # names the constraints if they are exactly dependent
         if not explanation:
             explanation = f"the smallest eigenvalue of GGᵀ is {smallest_eigenvalue:.2g}, below {threshold:.2g}"
         return f"singular: {explanation}"
@@ -481,18 +483,20 @@ def exact_augmented_lagrangian(
     [-1. -1.] True
     ```
     """
-    check_choice("inner", inner, INNER)
+    check_choice("inner", inner, INNER_SOLVERS)
     check_positive("tolerance", tolerance)
     check_positive("relaxation", relaxation)
     check_flag("superlinear", superlinear)
     check_positive("armijo", armijo)
     if armijo >= 0.5:
-        raise InputError("armijo", armijo, "a number below 0.5")
+        raise InputError("armijo", got=armijo, expected="a number below 0.5")
     check_positive("growth", growth)
     if growth <= 1:
-        raise InputError("growth", growth, "a number above 1")
+        raise InputError("growth", got=growth, expected="a number above 1")
     if inner == "lu":
-        warn_ignored('with inner="lu"', relaxation=differs(relaxation, 1.0), superlinear=superlinear)
+        warn_of_ignored_options(
+            'with inner="lu"', relaxation=differs_from_default(relaxation, 1.0), superlinear=superlinear
+        )
     return ExactAugmentedLagrangian(
         tolerance=tolerance, relaxation=relaxation, armijo=armijo, growth=growth, inner=inner, superlinear=superlinear
     )

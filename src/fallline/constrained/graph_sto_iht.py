@@ -56,27 +56,27 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
-from ..core.errors import InputError, check_count, check_positive, first_names
+from ..core.errors import InputError, check_count, check_positive, join_first_names
 from ..core.results.result import Quality, Result, warn_if_diverged
 from ..core.results.status import Ending, Status
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, map_points, stopped_by
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, current_stop_reason, using_point_transform
 from ..core.running.options import WatchOptions, check_options
-from ..core.running.setup import check_key
-from ..parts._ignored import warn_ignored
+from ..core.running.setup import as_random_key
+from ..parts._ignored import warn_of_ignored_options
 from ..parts.endings import ended
 from .linear_fits import (
-    Fit,
     LeastSquares,
+    LinearObjective,
     Matrix,
     RowLoss,
     SmoothLoss,
     Vector,
     as_matrix,
-    equilibrated,
-    frobenius,
+    divide_columns,
+    equilibrate_system,
+    frobenius_norm,
     norm,
-    scaled,
 )
 from .steiner import Graph, GraphProjection
 
@@ -84,7 +84,7 @@ __all__ = ["GraphSignal", "graph_sto_iht"]
 
 _SUPPORT_SLACK = 1.1  # a projection may keep so many times the nodes that were asked for, as in the paper
 _MAX_HALVINGS = 6  # of the default step size; a run that diverges even then has another problem
-_NEGLIGIBLE_MISFIT = 1e-4  # with such a relative misfit, a run is a success at its step limit too
+_NEGLIGIBLE_RESIDUAL = 1e-4  # with such a relative misfit, a run is a success at its step limit too
 _PATIENCE = 50  # passes without progress, after which a run has stalled
 _DEFAULT_NOISE = 0.1
 _MAX_NAMED_COORDINATES = 5  # so that a warning stays short
@@ -120,7 +120,7 @@ class GraphSignal(Result):
         if self.status.converged:
             return True
         was_cut_short = self.status.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED, Ending.BUDGET)
-        return self.is_least_squares and was_cut_short and self.misfit <= _NEGLIGIBLE_MISFIT * self.baseline
+        return self.is_least_squares and was_cut_short and self.misfit <= _NEGLIGIBLE_RESIDUAL * self.baseline
 
     @property
     def quality(self) -> Quality:
@@ -144,7 +144,7 @@ class _Outcome(NamedTuple):
     cause: str = ""
 
 
-@driver
+@accepts_run_options
 def graph_sto_iht(
     A: Matrix | ArrayLike,
     y: ArrayLike,
@@ -205,27 +205,29 @@ def graph_sto_iht(
     data = as_float64("y", y, "real numbers in an array with 1 axis", ndim=1)
     n, p = matrix.shape
     if len(data) != n:
-        raise InputError("y", trees.describe(data), f"an entry for each row of A, {n}")
+        raise InputError("y", got=trees.describe_array(data), expected=f"an entry for each row of A, {n}")
     batch_size = _check_sizes(n, p, sparsity, components, batch_size)
     if step_size is not None:
         check_positive("step_size", step_size)
     check_positive("noise", noise)
     check_count("passes", passes, 1)
-    warn_ignored("with a `loss`", noise=loss is not None and noise != _DEFAULT_NOISE)
-    seed = np.asarray(jax.random.key_data(check_key(key, "graph_sto_iht"))).tolist()
+    warn_of_ignored_options("with a `loss`", noise=loss is not None and noise != _DEFAULT_NOISE)
+    seed = np.asarray(jax.random.key_data(as_random_key(key, "graph_sto_iht"))).tolist()
 
     if edges is None:
-        warn_ignored("without `edges`", components=components != 1, costs=costs is not None, pruning=pruning != "gw")
+        warn_of_ignored_options(
+            "without `edges`", components=components != 1, costs=costs is not None, pruning=pruning != "gw"
+        )
     head, tail = _make_projections(edges, costs, p, int(sparsity), components, pruning)
 
     # Precondition the system, unless the user's step size refers to the original one. Then normalize it.
     if step_size is None:
-        system, targets, column_scales = equilibrated(matrix, data, may_center=loss is None)
+        system, targets, column_scales = equilibrate_system(matrix, data, may_center=loss is None)
     else:
         system = matrix
         targets = data
         column_scales = np.ones(p)
-    matrix_scale = frobenius(system) / math.sqrt(p)
+    matrix_scale = frobenius_norm(system) / math.sqrt(p)
     if loss is None:
         data_scale = norm(targets)
         fit = LeastSquares(system / matrix_scale, targets / (data_scale or 1.0))
@@ -236,8 +238,10 @@ def graph_sto_iht(
     def unscale(x: Vector) -> Vector:
         return x * (data_scale / matrix_scale) / column_scales
 
-    with map_points(unscale):
-        outcome = _solve(fit, head, tail, batch_size, int(passes), np.random.default_rng(seed), step_size)
+    with using_point_transform(unscale):
+        outcome = _run_with_step_halving(
+            fit, head, tail, batch_size, int(passes), np.random.default_rng(seed), step_size
+        )
     warn_if_diverged(ended("graph_sto_iht", outcome.ending, outcome.passes))
     if outcome.ending is Ending.STALLED:
         outcome = _finish_stalled_run(fit, outcome, tail, may_change_support=step_size is None)
@@ -250,7 +254,7 @@ def graph_sto_iht(
     x = unscale(outcome.x)
     was_centered = targets is not data
     if outcome.ending is Ending.CONVERGED and was_centered:
-        scaled_x, _ = LeastSquares(scaled(matrix, column_scales), data).refitted(x != 0)
+        scaled_x, _ = LeastSquares(divide_columns(matrix, column_scales), data).refit_on_support(x != 0)
         x = scaled_x / column_scales
     return _flag_unmeasured(_least_squares_result(matrix, data, outcome._replace(x=x), noise), matrix)
 
@@ -259,28 +263,28 @@ def _check_sizes(rows: int, columns: int, sparsity: int, components: int, batch_
     """Check the counts against the shape of the matrix A. Return the batch size, which by default is the sparsity."""
     check_count("sparsity", sparsity, 1)
     if sparsity > columns:
-        raise InputError("sparsity", sparsity, f"at most the number of columns of A, {columns}")
+        raise InputError("sparsity", got=sparsity, expected=f"at most the number of columns of A, {columns}")
 
     check_count("components", components, 1)
     if components > sparsity:
-        raise InputError("components", components, f"at most the sparsity, {sparsity}")
+        raise InputError("components", got=components, expected=f"at most the sparsity, {sparsity}")
 
     if batch_size is None:
         batch_size = min(sparsity, rows)
     check_count("batch_size", batch_size, 1)
     if batch_size > rows:
-        raise InputError("batch_size", batch_size, f"at most the number of rows of A, {rows}")
+        raise InputError("batch_size", got=batch_size, expected=f"at most the number of rows of A, {rows}")
     return int(batch_size)
 
 
-def _loss_result(fit: Fit, outcome: _Outcome, unscaled_x: Vector) -> GraphSignal:
+def _loss_result(objective: LinearObjective, outcome: _Outcome, unscaled_x: Vector) -> GraphSignal:
     """Build the result of a run with the user's loss. It is a poor fit unless the loss is below that of x = 0.
 
-    `fit` and `outcome.x` belong to the rescaled problem that was solved. `unscaled_x` is the same point in the user's
+    `objective` and `outcome.x` belong to the rescaled problem that was solved. `unscaled_x` is the same point in the user's
     units.
     """
-    mean_loss = fit.misfit(outcome.x)
-    baseline = fit.misfit(0 * outcome.x)
+    mean_loss = objective.value(outcome.x)
+    baseline = objective.value(0 * outcome.x)
     if outcome.ending is Ending.CONVERGED and not mean_loss < baseline:
         outcome = outcome._replace(ending=Ending.POOR_FIT, cause="the loss is no lower than at x = 0")
     return GraphSignal(
@@ -305,7 +309,7 @@ def _least_squares_result(A: Matrix, y: np.ndarray, outcome: _Outcome, noise: fl
     baseline = norm(y - y.mean()) / norm(y) if np.ptp(y) > 0 else 1.0
 
     if ending is not Ending.DIVERGED:
-        was_stopped = ending == stopped_by()  # by the user or by a time limit
+        was_stopped = ending == current_stop_reason()  # by the user or by a time limit
         if misfit > noise * baseline and not was_stopped:
             ending = Ending.POOR_FIT
             cause = f"{misfit / baseline:.2g} of the misfit of the mean, above noise={noise:g}"
@@ -324,15 +328,15 @@ def _flag_unmeasured(result: GraphSignal, A: Matrix) -> GraphSignal:
     unmeasured = np.flatnonzero(A.T @ probe == 0)
     if len(unmeasured) == 0:
         return result
-    names = first_names([str(index) for index in unmeasured], _MAX_NAMED_COORDINATES)
+    names = join_first_names([str(index) for index in unmeasured], _MAX_NAMED_COORDINATES)
     message = f"the data do not determine {len(unmeasured)} of the coordinates ({names}): no measurement sees them"
     return dataclasses.replace(result, warnings=(*result.warnings, message), undetermined={"coordinates": unmeasured})
 
 
-def _solve(
-    fit: Fit,
-    head: Projection,
-    tail: Projection,
+def _run_with_step_halving(
+    objective: LinearObjective,
+    head_projection: Projection,
+    tail_projection: Projection,
     batch_size: int,
     passes: int,
     rng: np.random.Generator,
@@ -340,11 +344,15 @@ def _solve(
 ) -> _Outcome:
     """Run with the given step size. Without one, begin with 1 and start again with half as much after a divergence."""
     step_sizes = [0.5**halvings for halvings in range(_MAX_HALVINGS + 1)] if step_size is None else [float(step_size)]
-    outcome = _run(fit, head, tail, batch_size, passes, rng, step_sizes[0])
+    outcome = _run_hard_thresholding(
+        objective, head_projection, tail_projection, batch_size, passes, rng, step_sizes[0]
+    )
     for smaller_step in step_sizes[1:]:
         if outcome.ending is not Ending.DIVERGED:
             break
-        outcome = _run(fit, head, tail, batch_size, passes, rng, smaller_step)
+        outcome = _run_hard_thresholding(
+            objective, head_projection, tail_projection, batch_size, passes, rng, smaller_step
+        )
     return outcome
 
 
@@ -364,10 +372,10 @@ class _Pass(NamedTuple):
     ending: Ending = Ending.RUNNING
 
 
-def _run(
-    fit: Fit,
-    head: Projection,
-    tail: Projection,
+def _run_hard_thresholding(
+    objective: LinearObjective,
+    head_projection: Projection,
+    tail_projection: Projection,
     batch_size: int,
     passes: int,
     rng: np.random.Generator,
@@ -375,12 +383,12 @@ def _run(
 ) -> _Outcome:
     """Iterate x ← tail(x − step_size · head(gradient)) from 0, with the gradients of random blocks of rows.
 
-    `head` and `tail` are approximate projections onto sparse supports, and `fit` is the objective. Run for at most
+    `head_projection` and `tail_projection` are approximate projections onto sparse supports, and `objective` is the objective. Run for at most
     `passes` passes over the data. Return the best point, how the run ended, and the number of passes.
     """
-    n, p = fit.A.shape
+    n, p = objective.A.shape
     blocks = np.array_split(rng.permutation(n), n // batch_size)
-    block_gradients = [fit.block(rows) for rows in blocks]
+    block_gradients = [objective.make_block_gradient(rows) for rows in blocks]
 
     # The stochastic method uses the gradient of ‖Ax − y‖², and the full-batch GraphIHT that of half of it.
     gradient_factor = 1.0 if len(blocks) == 1 else 2.0
@@ -393,67 +401,69 @@ def _run(
             gradient = gradient_factor * block_gradient(x)
             if not np.isfinite(gradient).all():
                 return state._replace(ending=Ending.DIVERGED)
-            x = tail(x - step_size * head(gradient))
-            if not np.max(np.abs(x)) < fit.far:  # the limit on the entries of a sound iterate
+            x = tail_projection(x - step_size * head_projection(gradient))
+            if not np.max(np.abs(x)) < objective.divergence_limit:  # the limit on the entries of a sound iterate
                 return state._replace(ending=Ending.DIVERGED)
-        return _record_pass(fit, state._replace(x=x), pass_number)
+        return _record_pass(objective, state._replace(x=x), pass_number)
 
     # The state has the `best` point with its misfit `least`, and the misfit (`mark`) and the pass (`since`) of the last
     # clear progress.
-    initial_misfit = fit.misfit(np.zeros(p))
-    loop = iterate(
+    initial_misfit = objective.value(np.zeros(p))
+    loop = run_host_loop(
         "graph_sto_iht",
         _Pass(x=np.zeros(p), best=np.zeros(p), least=initial_misfit, mark=initial_misfit, since=0, rng=rng),
         take_pass,
         passes,
         is_done=lambda state: state.ending is not Ending.RUNNING,
-        measures=lambda state: {"misfit": state.least},
-        point=lambda state: state.best,
+        compute_metrics=lambda state: {"misfit": state.least},
+        get_point=lambda state: state.best,
     )
 
     # A stop by the user or a time limit comes first. `Ending.RUNNING` is false, and means that the passes ran out.
-    ending = loop.stopped or loop.state.ending or Ending.STEP_LIMIT
+    ending = loop.stop_reason or loop.state.ending or Ending.STEP_LIMIT
     return _Outcome(loop.state.best, ending, loop.step)
 
 
-def _record_pass(fit: Fit, state: _Pass, pass_number: int) -> _Pass:
+def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> _Pass:
     """Update the best point after a pass, and end the run if it fits exactly or has made no progress for long.
 
     In the state, `best` is the best point so far and `least` its misfit. `since` is the last pass that made clear
     progress, and `mark` was the best misfit then.
     """
-    misfit = fit.misfit(state.x)
+    misfit = objective.value(state.x)
     if misfit < state.least:
         state = state._replace(best=state.x, least=misfit)
 
-    # `fit.exact` is the misfit that counts as 0. Finish with the exact optimum on the support that was found.
-    if state.least <= fit.exact:
-        polished, _ = fit.refitted(state.best != 0)
+    # `objective.exact_fit_level` is the misfit that counts as 0. Finish with the exact optimum on the support that was found.
+    if state.least <= objective.exact_fit_level:
+        polished, _ = objective.refit_on_support(state.best != 0)
         return state._replace(best=polished, ending=Ending.CONVERGED)
-    if fit.is_progress(state.least, state.mark):
+    if objective.is_progress(state.least, state.mark):
         return state._replace(mark=state.least, since=pass_number)
     if pass_number - state.since >= _PATIENCE:
         return state._replace(ending=Ending.STALLED)
     return state
 
 
-def _finish_stalled_run(fit: Fit, outcome: _Outcome, tail: Projection, *, may_change_support: bool) -> _Outcome:
+def _finish_stalled_run(
+    objective: LinearObjective, outcome: _Outcome, tail_projection: Projection, *, may_change_support: bool
+) -> _Outcome:
     """Polish the point of a stalled run, which then counts as converged, unless that needs a forbidden new support."""
-    polished = _exchange_nodes(fit, outcome.x, tail)
+    polished = _exchange_nodes(objective, outcome.x, tail_projection)
     has_same_support = np.array_equal(polished != 0, outcome.x != 0)
     if may_change_support or has_same_support:
         return outcome._replace(x=polished, ending=Ending.CONVERGED)
     return outcome._replace(cause="another support fits better; leave `step_size` out to find it")
 
 
-def _exchange_nodes(fit: Fit, x: Vector, tail: Projection) -> Vector:
+def _exchange_nodes(objective: LinearObjective, x: Vector, tail_projection: Projection) -> Vector:
     """Improve the support of x by local search, and return the best point on the final support.
 
-    A move adds the nodes with the largest gradients, refits, prunes back to the sparsity with the projection `tail`,
-    and refits again. `fit.refitted(mask)` returns the best point with that support, and its misfit.
+    A move adds the nodes with the largest gradients, refits, prunes back to the sparsity with the projection `tail_projection`,
+    and refits again. `objective.refit_on_support(mask)` returns the best point with that support, and its misfit.
     """
-    x, misfit = fit.refitted(x != 0)
-    full_gradient = fit.block(np.arange(len(fit.y)))
+    x, misfit = objective.refit_on_support(x != 0)
+    full_gradient = objective.make_block_gradient(np.arange(len(objective.y)))
     while True:
         # Try adding one node, half as many as the support has, and as many as it has.
         outside_gradient = np.where(x == 0, full_gradient(x), 0)
@@ -461,12 +471,12 @@ def _exchange_nodes(fit: Fit, x: Vector, tail: Projection) -> Vector:
 
         candidates = []
         for added_count in {1, math.ceil(support_size / 2), support_size}:
-            widened_x, _ = fit.refitted((x != 0) | _mark_largest(outside_gradient, added_count))
-            candidates.append(fit.refitted(tail(widened_x) != 0))
+            widened_x, _ = objective.refit_on_support((x != 0) | _mark_largest(outside_gradient, added_count))
+            candidates.append(objective.refit_on_support(tail_projection(widened_x) != 0))
 
         # Each candidate is a pair (point, misfit). Stop when the best is not clearly better.
         best_x, best_misfit = min(candidates, key=lambda candidate: candidate[1])
-        if not fit.is_progress(best_misfit, misfit):
+        if not objective.is_progress(best_misfit, misfit):
             return x
         x = best_x
         misfit = best_misfit

@@ -12,11 +12,22 @@ import numpy as np
 from jaxtyping import Array, Float, Scalar
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
-from ..core.errors import InputError, in_one_line
+from ..core.errors import InputError, summarize_error
 
-__all__ = ["Fit", "LeastSquares", "SmoothLoss", "Vector", "as_matrix", "equilibrated", "frobenius", "norm", "scaled"]
+__all__ = [
+    "LeastSquares",
+    "LinearObjective",
+    "SmoothLoss",
+    "Vector",
+    "as_matrix",
+    "divide_columns",
+    "equilibrate_system",
+    "frobenius_norm",
+    "norm",
+]
 
 Vector = Float[np.ndarray, " p"]
 
@@ -57,15 +68,17 @@ def as_matrix(A: Matrix | ArrayLike) -> Matrix:
         try:
             A.rmatvec(np.ones(A.shape[0]))
         except NotImplementedError:
-            raise InputError("A", "an operator without rmatvec", "one that has the transposed product") from None
+            raise InputError(
+                "A", got="an operator without rmatvec", expected="one that has the transposed product"
+            ) from None
     else:
         matrix = as_float64("A", A, "real numbers in an array with 2 axes, a sparse matrix or an operator", ndim=2)
 
-    matrix_norm = frobenius(matrix)
+    matrix_norm = frobenius_norm(matrix)
     if matrix_norm == 0:
-        raise InputError("A", "a matrix of zeros", "finite measurements")
+        raise InputError("A", got="a matrix of zeros", expected="finite measurements")
     if not math.isfinite(matrix_norm):
-        raise InputError("A", "NaN or infinity", "finite measurements")
+        raise InputError("A", got="NaN or infinity", expected="finite measurements")
     return matrix
 
 
@@ -75,7 +88,7 @@ def norm(a: np.ndarray) -> float:
     return largest * float(np.linalg.norm(a / largest)) if 0 < largest < np.inf else largest
 
 
-def frobenius(A: Matrix) -> float:
+def frobenius_norm(A: Matrix) -> float:
     """Compute the Frobenius norm. That of a large operator is an estimate."""
     return norm(A if isinstance(A, np.ndarray) else _column_norms(A))
 
@@ -101,7 +114,7 @@ def _column_norms(A: Matrix) -> Vector:
     return np.sqrt(sum((A.T @ probe) ** 2 for probe in probes))
 
 
-def scaled(A: Matrix, units: Vector) -> Matrix:
+def divide_columns(A: Matrix, units: Vector) -> Matrix:
     """Divide each column of A by its entry of `units`."""
     from scipy import sparse
     from scipy.sparse.linalg import aslinearoperator
@@ -121,7 +134,7 @@ def _subtract_row(A: Matrix, row: Vector) -> Matrix:
     return aslinearoperator(A) - aslinearoperator(np.ones((A.shape[0], 1))) @ aslinearoperator(row[None])
 
 
-def equilibrated(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matrix, np.ndarray, Vector]:
+def equilibrate_system(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matrix, np.ndarray, Vector]:
     """Precondition the system Ax = y, so that its columns have small means and equal norms.
 
     Return the new matrix, the new right-hand side, and the numbers by which the columns were divided.
@@ -146,7 +159,7 @@ def equilibrated(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matrix, np
         column_scales = np.ones_like(norms)
     else:
         column_scales = np.where(norms > 0, norms, 1)
-    return scaled(matrix, column_scales), y, column_scales
+    return divide_columns(matrix, column_scales), y, column_scales
 
 
 def _measure_column_means(A: Matrix) -> tuple[Vector, float]:
@@ -160,17 +173,17 @@ def _measure_column_means(A: Matrix) -> tuple[Vector, float]:
     return means, math.sqrt(rows * np.mean((means[varies] / deviations[varies]) ** 2))
 
 
-class Fit:
+class LinearObjective:
     """An objective of the predictions Ax for the data y."""
 
-    exact = -np.inf  # at this misfit, nothing is left to explain
-    far = np.inf  # an iterate with a larger entry has diverged
+    exact_fit_level = -np.inf  # at this misfit, nothing is left to explain
+    divergence_limit = np.inf  # an iterate with a larger entry has diverged
 
     def __init__(self, A: Matrix, y: np.ndarray):
         self.A = A
         self.y = y
 
-    def misfit(self, x: Vector) -> float:
+    def value(self, x: Vector) -> float:
         """Evaluate the objective."""
         raise NotImplementedError
 
@@ -178,61 +191,61 @@ class Fit:
         """Say whether a new misfit is clearly below an old one."""
         raise NotImplementedError
 
-    def refitted(self, kept: np.ndarray) -> tuple[Vector, float]:
-        """Find the best point that is 0 outside the mask `kept`, and return it with its misfit."""
+    def refit_on_support(self, support: np.ndarray) -> tuple[Vector, float]:
+        """Find the best point that is 0 outside the mask `support`, and return it with its misfit."""
         raise NotImplementedError
 
-    def slopes(self, predictions: np.ndarray, y: np.ndarray) -> np.ndarray:
+    def scaled_loss_derivatives(self, predictions: np.ndarray, y: np.ndarray) -> np.ndarray:
         """Compute the derivative of each row's loss, divided by the loss's curvature."""
         raise NotImplementedError
 
-    def block(self, rows: np.ndarray) -> Callable[[Vector], Vector]:
+    def make_block_gradient(self, rows: np.ndarray) -> Callable[[Vector], Vector]:
         """Build the function that computes, at a point x, the gradient of the losses of the rows with these indices.
 
-        `slopes(predictions, y)` is the derivative of each row's loss in its prediction, divided by the loss's
+        `scaled_loss_derivatives(predictions, y)` is the derivative of each row's loss in its prediction, divided by the loss's
         curvature.
         """
         y = self.y[rows]
         can_select_rows = hasattr(self.A, "__getitem__")
         if can_select_rows:
             block = cast(np.ndarray, self.A)[rows]
-            return lambda x: block.T @ self.slopes(block @ x, y)
+            return lambda x: block.T @ self.scaled_loss_derivatives(block @ x, y)
 
         # An operator cannot be sliced, so apply all of it and keep only the derivatives of these rows.
         def operator_gradient(x: Vector) -> Vector:
-            derivatives = self.slopes((self.A @ x)[rows], y)
+            derivatives = self.scaled_loss_derivatives((self.A @ x)[rows], y)
             padded = np.bincount(rows, derivatives, len(self.y))  # 0 for all other rows
             return self.A.T @ padded
 
         return operator_gradient
 
-    def columns(self, kept: np.ndarray) -> np.ndarray:
-        """Extract the columns of A in the mask `kept`, as an array."""
+    def extract_columns(self, support: np.ndarray) -> np.ndarray:
+        """Extract the columns of A in the mask `support`, as an array."""
         if isinstance(self.A, np.ndarray):
-            return self.A[:, kept]
-        unit_vectors = (np.eye(1, len(kept), int(index))[0] for index in np.flatnonzero(kept))
+            return self.A[:, support]
+        unit_vectors = (np.eye(1, len(support), int(index))[0] for index in np.flatnonzero(support))
         columns = [self.A @ unit_vector for unit_vector in unit_vectors]
         return np.reshape(columns, (-1, len(self.y))).T
 
 
-class LeastSquares(Fit):
+class LeastSquares(LinearObjective):
     """The residual norm ‖Ax − y‖, for data y of norm 1."""
 
-    exact = 1e-7  # about the rounding error of data that were computed in float32
-    far = _DIVERGENCE_FACTOR
+    exact_fit_level = 1e-7  # about the rounding error of data that were computed in float32
+    divergence_limit = _DIVERGENCE_FACTOR
 
-    def misfit(self, x: Vector) -> float:
+    def value(self, x: Vector) -> float:
         return float(np.linalg.norm(self.A @ x - self.y))
 
     def is_progress(self, new: float, old: float) -> bool:
         return new < _MIN_RESIDUAL_DECREASE * old
 
-    def refitted(self, kept: np.ndarray) -> tuple[Vector, float]:
-        x = np.zeros(len(kept))
-        x[kept] = np.linalg.lstsq(self.columns(kept), self.y)[0]
-        return x, self.misfit(x)
+    def refit_on_support(self, support: np.ndarray) -> tuple[Vector, float]:
+        x = np.zeros(len(support))
+        x[support] = np.linalg.lstsq(self.extract_columns(support), self.y)[0]
+        return x, self.value(x)
 
-    def slopes(self, predictions: np.ndarray, y: np.ndarray) -> np.ndarray:
+    def scaled_loss_derivatives(self, predictions: np.ndarray, y: np.ndarray) -> np.ndarray:
         return predictions - y
 
 
@@ -240,14 +253,14 @@ RowLoss = Callable[[Array, Array], Array]
 """A JAX function `loss(predictions, y)` that returns one loss for each row."""
 
 
-class SmoothLoss(Fit):
+class SmoothLoss(LinearObjective):
     """The mean of `loss(Ax, y)`. Steps are in units of the loss's largest curvature at x = 0."""
 
     def __init__(self, A: Matrix, y: np.ndarray, loss: RowLoss):
         """Check and compile the user's loss, and measure its value and its curvature at predictions of 0.
 
-        This sets `first`, the mean loss of x = 0; `curvature`, the estimated largest second derivative of a row's loss;
-        and `far`, the size of an entry of x at which a run counts as diverged.
+        This sets `initial_loss`, the mean loss of x = 0; `curvature`, the estimated largest second derivative of a row's loss;
+        and `divergence_limit`, the size of an entry of x at which a run counts as diverged.
         """
         super().__init__(A, y)
         _check_loss(loss, y)
@@ -259,13 +272,13 @@ class SmoothLoss(Fit):
         total, derivatives = self._total_and_derivatives(np.zeros(len(y)), y)
         if not (np.isfinite(total) and np.isfinite(derivatives).all()):
             expected = "a loss that is finite at predictions of 0, with its derivative"
-            raise InputError("loss", "NaN or infinity", expected)
+            raise InputError("loss", got="NaN or infinity", expected=expected)
 
-        self.first = total / len(y)
+        self.initial_loss = total / len(y)
         self.curvature = self._estimate_curvature(derivatives)
 
         # ‖derivatives‖ / curvature is the length of a Newton step, and so the natural size of a solution.
-        self.far = _DIVERGENCE_FACTOR * (norm(derivatives) or 1.0) / self.curvature
+        self.divergence_limit = _DIVERGENCE_FACTOR * (norm(derivatives) or 1.0) / self.curvature
 
     def _total_and_derivatives(self, predictions: np.ndarray, y: np.ndarray) -> tuple[float, np.ndarray]:
         with jax.enable_x64(True):
@@ -285,38 +298,40 @@ class SmoothLoss(Fit):
                 return float(largest_change / length)
         return 1.0
 
-    def misfit(self, x: Vector) -> float:
+    def value(self, x: Vector) -> float:
         total, _ = self._total_and_derivatives(self.A @ x, self.y)
         return total / len(self.y)
 
     def is_progress(self, new: float, old: float) -> bool:
-        return old - new > _MIN_LOSS_DECREASE * abs(self.first - new)  # a loss has no known least value
+        return old - new > _MIN_LOSS_DECREASE * abs(self.initial_loss - new)  # a loss has no known least value
 
-    def refitted(self, kept: np.ndarray) -> tuple[Vector, float]:
+    def refit_on_support(self, support: np.ndarray) -> tuple[Vector, float]:
         """Minimize the loss by BFGS over the entries in the mask `kept`, with the others at 0. Return x and its mean
         loss.
         """
         from scipy.optimize import minimize
 
-        columns = self.columns(kept)
+        columns = self.extract_columns(support)
 
         # BFGS has an absolute tolerance, so it sees variables and a loss that are scaled to about 1.
-        x_scale = self.far / _DIVERGENCE_FACTOR  # `far` is this multiple of a solution's natural size
+        x_scale = (
+            self.divergence_limit / _DIVERGENCE_FACTOR
+        )  # `divergence_limit` is this multiple of a solution's natural size
         loss_scale = self.curvature * x_scale**2
 
         def scaled_objective(z: np.ndarray) -> tuple[float, np.ndarray]:
             """Return the scaled change of the total loss from x = 0, and its gradient, at x = x_scale · z."""
             total, derivatives = self._total_and_derivatives(columns @ (x_scale * z), self.y)
-            change = total - len(self.y) * self.first  # `first` is the mean loss of x = 0
+            change = total - len(self.y) * self.initial_loss  # `initial_loss` is the mean loss of x = 0
             return change / loss_scale, x_scale * (columns.T @ derivatives) / loss_scale
 
-        x = np.zeros(len(kept))
-        if kept.any():
-            solution = minimize(scaled_objective, x[kept], jac=True, method="BFGS", tol=1e-9)
-            x[kept] = x_scale * solution.x
-        return x, self.misfit(x)
+        x = np.zeros(len(support))
+        if support.any():
+            solution = minimize(scaled_objective, x[support], jac=True, method="BFGS", tol=1e-9)
+            x[support] = x_scale * solution.x
+        return x, self.value(x)
 
-    def slopes(self, predictions: np.ndarray, y: np.ndarray) -> np.ndarray:
+    def scaled_loss_derivatives(self, predictions: np.ndarray, y: np.ndarray) -> np.ndarray:
         _, derivatives = self._total_and_derivatives(predictions, y)
         return derivatives / self.curvature
 
@@ -324,12 +339,17 @@ class SmoothLoss(Fit):
 def _check_loss(loss: RowLoss, y: np.ndarray) -> None:
     """Trace the user's loss, and raise an `InputError` unless it returns one number for each row."""
     if not callable(loss):
-        raise InputError("loss", repr(loss), "a function loss(predictions, y)")
+        raise InputError("loss", got=repr(loss), expected="a function loss(predictions, y)")
     try:
         with jax.enable_x64(True):
             output = jax.eval_shape(loss, np.zeros(len(y)), y)
     except Exception as error:
-        failure = f"a function that fails with {in_one_line(error)}"
-        raise InputError("loss", failure, "loss(predictions, y), written with jax.numpy") from error
+        failure = f"a function that fails with {summarize_error(error)}"
+        raise InputError("loss", got=failure, expected="loss(predictions, y), written with jax.numpy") from error
     if getattr(output, "shape", None) != y.shape:
-        raise InputError("loss", f"a function that returns {trees.describe(output)}", "one loss for each row")
+        raise InputError(
+            "loss", got=f"a function that returns {trees.describe_array(output)}", expected="one loss for each row"
+        )
+
+
+serve_old_names(__name__)

@@ -46,7 +46,7 @@ from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running.stopping import Seen, StoppingRule
+from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts.line_search import armijo
 from .models import Built, Found, ModelFunction
 
@@ -88,7 +88,7 @@ class _SmallGap(StoppingRule):
         """Return the largest gap and the previous value before the first step."""
         return np.float32(0), np.float32(np.inf)
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         gap = seen.measures["gap"]
         value = seen.measures["value"]
         largest_gap, previous_value = memory
@@ -161,7 +161,9 @@ class ModelFunctionCG(Solver):
             return
         fault = _describe_fault(cast(ModelFunction, problem), x)
         if fault:
-            raise InputError("problem", fault, "a model oracle whose points are in the set and no worse than x")
+            raise InputError(
+                "problem", got=fault, expected="a model oracle whose points are in the set and no worse than x"
+            )
 
     def cause(self, problem: Problem, state: ModelState, *, key: Array | None) -> str:
         return _describe_fault(cast(ModelFunction, problem), state.x)
@@ -186,13 +188,13 @@ def _is_valid(problem: ModelFunction, minimum: Found) -> Array:
     """Say whether a model's minimizer lies in the set and, up to rounding, is no worse than the current point."""
     eps = jnp.finfo(minimum.value.dtype).eps
     rounding = _DECREASE_ROUNDING * eps * (jnp.abs(minimum.value) + jnp.abs(minimum.gap))
-    return problem.within.has(minimum.target) & (minimum.decrease >= -rounding)
+    return problem.within.contains(minimum.target) & (minimum.decrease >= -rounding)
 
 
 def _describe_fault(problem: ModelFunction, x: PyTree) -> str:
     """Say what is wrong with the problem's model around `x`. The text is empty if nothing is."""
     minimum = _minimize_model(problem, x)
-    if not problem.within.has(minimum.target):
+    if not problem.within.contains(minimum.target):
         return f"{problem.label}.model left the set `within`"
     if not jnp.isfinite(minimum.value):
         return "the value is not finite there"
@@ -248,10 +250,10 @@ def model_function_cg(
     for name, fraction in (("share", share), ("shrink", shrink)):
         check_positive(name, fraction)
         if fraction >= 1:
-            raise InputError(name, fraction, "a number above 0 and below 1")
+            raise InputError(name, got=fraction, expected="a number above 0 and below 1")
     check_positive("first", first)
     if first > 1:
-        raise InputError("first", first, "a number above 0 and at most 1")
+        raise InputError("first", got=first, expected="a number above 0 and at most 1")
     check_count("searches", searches, 1)
     return ModelFunctionCG(
         smoothness=smoothness, share=share, shrink=shrink, first=first, searches=searches, tolerance=tolerance

@@ -21,7 +21,9 @@ import jax.numpy as jnp
 from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array, Float, Scalar
 
-__all__ = ["Copies", "Pieces", "Reached", "model_minimum"]
+from .._deprecated import serve_old_names
+
+__all__ = ["Copies", "ModelMinimum", "Pieces", "minimize_model_by_admm"]
 
 _STEPS_PER_ROUND = 50  # a round shares one factorization, and ends with one evaluation of the bound
 _MAX_ROUNDS = 20
@@ -64,7 +66,7 @@ class Copies(NamedTuple):
     hold: Float[Array, " n"]
 
 
-class Reached(NamedTuple):
+class ModelMinimum(NamedTuple):
     """The best point so far, the model's `decrease` from x to it, and an upper bound `gap` on any such decrease."""
 
     target: Float[Array, " n"]
@@ -73,7 +75,7 @@ class Reached(NamedTuple):
     copies: Copies
 
 
-def model_minimum(
+def minimize_model_by_admm(
     pieces: Pieces,
     quadratic: Float[Array, "n n"] | None,
     x: Float[Array, " n"],
@@ -81,7 +83,7 @@ def model_minimum(
     lmo: VectorMap,
     average: VectorMap,
     copies: Copies | None = None,
-) -> Reached:
+) -> ModelMinimum:
     """Minimize a convex model around `x` over a set, until half of the possible decrease is reached or for 1000 steps.
 
     For a step d, the model is g(residual + jacobian d) + ⟨slope, d⟩ as given by `pieces`, plus ½ dᵀ quadratic d.
@@ -95,13 +97,13 @@ def model_minimum(
     """
     admm = _ADMM(pieces, quadratic, x, project, lmo, average)
 
-    def run_round(carry: tuple[Reached, Array]) -> tuple[Reached, Array]:
+    def run_round(carry: tuple[ModelMinimum, Array]) -> tuple[ModelMinimum, Array]:
         """Run one round of ADMM, and keep the best point and the tightest bound so far."""
         best, rounds = carry
         copies = admm.run_round(best.copies)
         decrease = admm.value_at_x - admm.model_value(copies.w)
         is_better = decrease > best.decrease
-        best = Reached(
+        best = ModelMinimum(
             target=jnp.where(is_better, copies.w, best.target),
             decrease=jnp.where(is_better, decrease, best.decrease),
             gap=jnp.minimum(best.gap, admm.value_at_x - admm.lower_bound(copies)),
@@ -109,7 +111,7 @@ def model_minimum(
         )
         return best, rounds + 1
 
-    def should_continue(carry: tuple[Reached, Array]) -> Array:
+    def should_continue(carry: tuple[ModelMinimum, Array]) -> Array:
         best, rounds = carry
         rounding = 4 * jnp.finfo(x.dtype).eps * jnp.abs(admm.value_at_x)
         is_insufficient = _REQUIRED_FRACTION * best.gap > best.decrease + rounding
@@ -119,7 +121,7 @@ def model_minimum(
     if copies is None:
         copies = admm.initial_state()
     zero = jnp.zeros((), x.dtype)
-    initial = Reached(target=x, decrease=zero, gap=zero + jnp.inf, copies=copies)
+    initial = ModelMinimum(target=x, decrease=zero, gap=zero + jnp.inf, copies=copies)
     best, _ = jax.lax.while_loop(should_continue, run_round, (initial, jnp.int32(0)))
 
     # Rounding must not leave the bound below the decrease that was reached.
@@ -235,9 +237,11 @@ class _ADMM:
 
         # The loop carries the last two states, whose difference gives the residuals for adapting the penalties.
         new, old = jax.lax.fori_loop(0, _STEPS_PER_ROUND, step, (state, state))
-        return new._replace(scale=_balance_scale(state.scale, new, old, sigma, tau), hold=self._relax_hold(state, new))
+        return new._replace(
+            scale=_balance_scale(state.scale, new, old, sigma, tau), hold=self._relax_inactive_penalties(state, new)
+        )
 
-    def _relax_hold(self, before: Copies, after: Copies) -> Array:
+    def _relax_inactive_penalties(self, before: Copies, after: Copies) -> Array:
         """Cut the penalty tenfold on each factor of the set that is inactive, where it only slows the steps."""
         is_active = self.average(jnp.abs(after.q)) > 0
         min_hold = 100 * jnp.finfo(self.x.dtype).eps  # keeps the linear system regular
@@ -254,3 +258,6 @@ def _balance_scale(scale: Scalar, new: Copies, old: Copies, sigma: Scalar, tau: 
     is_unbalanced = (ratio > _MAX_IMBALANCE) | (ratio < 1 / _MAX_IMBALANCE)
     factor = jnp.where(is_unbalanced, jnp.sqrt(jnp.clip(ratio, 0.1, 10)), 1)  # at most √10 in a round
     return jnp.clip(scale * factor, _MIN_SCALE, _MAX_SCALE)
+
+
+serve_old_names(__name__)

@@ -28,13 +28,13 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_finite_number
-from ..core.objectives.binding import bind
+from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import Objective, Problem
-from ..core.results.calls import COST, Calls
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..parts.prox import Prox
-from .model_minimum import Pieces, model_minimum
+from .model_minimum import Pieces, minimize_model_by_admm
 from .sets import Within
-from .sets import within as product
+from .sets import make_product_set as product
 
 __all__ = ["Additive", "Built", "Composite", "Factorization", "Found", "Hybrid", "ModelFunction", "Smooth"]
 
@@ -79,7 +79,7 @@ class ModelFunction(Problem):
     @property
     def prices(self) -> Mapping[str, float]:
         """The usual cost weights. A call of `model` counts as a gradient; its inner minimization is not counted."""
-        return {**COST, "model": 1.0}
+        return {**DEFAULT_ORACLE_COSTS, "model": 1.0}
 
     def check(self, x: PyTree) -> None:
         self.within.check("x0", x)
@@ -110,7 +110,7 @@ class Built(ModelFunction):
 
         value, pieces = self.pieces(x)
         flat_x = trees.flatten(promoted_x)
-        minimum = model_minimum(
+        minimum = minimize_model_by_admm(
             pieces,
             quadratic,
             flat_x,
@@ -155,7 +155,9 @@ def _convex_pieces(convex: Prox, residual: PyTree, jacobian: Array, gradient: Ar
 
 def _check_convex(convex: object) -> None:
     if not (isinstance(convex, Prox) and convex.homogeneous):
-        raise InputError("convex", type(convex).__name__, "L1, GroupL2 or another Prox with h(s x) = s h(x) for s ≥ 0")
+        raise InputError(
+            "convex", got=type(convex).__name__, expected="L1, GroupL2 or another Prox with h(s x) = s h(x) for s ≥ 0"
+        )
 
 
 class Smooth(Built):
@@ -175,7 +177,7 @@ class Smooth(Built):
         self.within = product(within)
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
-        return eqx.tree_at(lambda problem: problem.objective, self, bind(self.objective, x, rebuild))
+        return eqx.tree_at(lambda problem: problem.objective, self, trace_problem(self.objective, x, rebuild))
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         return self.objective.value(x)
@@ -215,7 +217,7 @@ class Additive(Built):
         self.within = product(within)
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
-        return eqx.tree_at(lambda problem: problem.objective, self, bind(self.objective, x, rebuild))
+        return eqx.tree_at(lambda problem: problem.objective, self, trace_problem(self.objective, x, rebuild))
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         return self.objective.value(x) + self.convex.value(x)
@@ -241,9 +243,9 @@ class Composite(Built):
 
     def __init__(self, inner: Callable[..., PyTree], convex: Prox, within: PyTree, args: tuple = ()):
         if not callable(inner):
-            raise InputError("inner", type(inner).__name__, "a function F(x, *args) that returns arrays")
+            raise InputError("inner", got=type(inner).__name__, expected="a function F(x, *args) that returns arrays")
         if not isinstance(args, tuple):
-            raise InputError("args", type(args).__name__, "a tuple: args=(data,) even for one argument")
+            raise InputError("args", got=type(args).__name__, expected="a tuple: args=(data,) even for one argument")
         _check_convex(convex)
         self.inner = inner
         self.convex = convex
@@ -291,7 +293,7 @@ class Hybrid(ModelFunction):
         For "hessian", `newton` is True and no quadratic is stored, since it is computed from the Hessian at each point.
         """
         if not isinstance(base, Built):
-            raise InputError("base", type(base).__name__, "Smooth, Additive, Composite or Factorization")
+            raise InputError("base", got=type(base).__name__, expected="Smooth, Additive, Composite or Factorization")
         self.base = base
         self.newton = isinstance(quadratic, str)
         if not self.newton:
@@ -300,9 +302,9 @@ class Hybrid(ModelFunction):
 
         expected = "'hessian' with a smooth objective, weights, or a matrix"
         if quadratic != "hessian":
-            raise InputError("quadratic", repr(quadratic), expected)
+            raise InputError("quadratic", got=repr(quadratic), expected=expected)
         if isinstance(base, Composite):
-            raise InputError("quadratic", "'hessian' with a Composite", expected)
+            raise InputError("quadratic", got="'hessian' with a Composite", expected=expected)
         self.quadratic = None
 
     @property
@@ -317,7 +319,9 @@ class Hybrid(ModelFunction):
         matrix = np.asarray(self._matrix(x), np.float64)
         smallest = np.linalg.eigvalsh(matrix)[0]
         if not smallest >= -_SEMIDEFINITE_TOLERANCE * np.abs(matrix).max():
-            raise InputError("quadratic", f"a matrix with the eigenvalue {smallest:g}", "one without negative ones")
+            raise InputError(
+                "quadratic", got=f"a matrix with the eigenvalue {smallest:g}", expected="one without negative ones"
+            )
         self.within.check("x0", x, bounded=not smallest > 0)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
@@ -345,9 +349,9 @@ class Hybrid(ModelFunction):
         try:
             weights = jax.tree.map(repeat_weight, self.quadratic, x)
         except (ValueError, TypeError) as error:
-            shapes = ", ".join(map(trees.describe, jax.tree.leaves(self.quadratic)))
+            shapes = ", ".join(map(trees.describe_array, jax.tree.leaves(self.quadratic)))
             expected = f"a number, one for each part of x0, or a ({n}, {n}) matrix"
-            raise InputError("quadratic", shapes, expected) from error
+            raise InputError("quadratic", got=shapes, expected=expected) from error
         return jnp.diag(trees.flatten(weights).astype(dtype))
 
     @property
@@ -372,7 +376,7 @@ def _read_quadratic(quadratic: PyTree) -> PyTree:
         if np.ndim(leaf) == 0:
             check_finite_number("quadratic", leaf)
             if leaf < 0:
-                raise InputError("quadratic", leaf, expected)
+                raise InputError("quadratic", got=leaf, expected=expected)
         else:
             inputs.as_floats("quadratic", leaf, expected)
     return quadratic
@@ -395,6 +399,6 @@ class Factorization(Smooth):
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         if not (isinstance(x, Mapping) and set(x) == {"left", "right"}):
-            description = trees.describe(x) if hasattr(x, "dtype") else type(x).__name__
-            raise InputError("x0", description, 'the factors as {"left": L, "right": R}')
+            description = trees.describe_array(x) if hasattr(x, "dtype") else type(x).__name__
+            raise InputError("x0", got=description, expected='the factors as {"left": L, "right": R}')
         return super().of_arrays(x, rebuild)

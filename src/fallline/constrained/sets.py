@@ -15,12 +15,13 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.compilation.compiling import with_problem
+from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import InputError, check_positive
 from ..parts.prox import Box
 
-__all__ = ["L1Ball", "Within", "within"]
+__all__ = ["L1Ball", "Within", "make_product_set"]
 
 
 class ConvexSet(Protocol):
@@ -71,7 +72,7 @@ class Within(eqx.Module):
         """Find a point s of the set that minimizes ⟨g, s⟩."""
         return trees.cast_like(self._map_factors(lambda factor, part: factor.lmo(part), g), g)
 
-    def average(self, v: PyTree) -> PyTree:
+    def average_by_factor(self, v: PyTree) -> PyTree:
         """Replace each entry by the mean over its factor of the set. In a box, each entry is a factor of its own."""
 
         def average_factor(factor: ConvexSet, part: PyTree) -> PyTree:
@@ -81,7 +82,7 @@ class Within(eqx.Module):
 
         return self._map_factors(average_factor, v)
 
-    def has(self, x: PyTree) -> Bool[Array, ""]:
+    def contains(self, x: PyTree) -> Bool[Array, ""]:
         """Say whether a point is in the set, up to the square root of the rounding error."""
         distance = trees.norm(jax.tree.map(jnp.subtract, x, self.project(x)))
         eps = max(float(jnp.finfo(leaf.dtype).eps) for leaf in jax.tree.leaves(x))
@@ -93,16 +94,24 @@ class Within(eqx.Module):
             extreme_points, contains_x = _probe_set(self, x)
         except (ValueError, TypeError) as error:
             description = f"sets {jax.tree.structure(self.sets, is_leaf=_is_set)}"
-            raise InputError("within", description, f"one set, or sets for {jax.tree.structure(x)}") from error
+            raise InputError(
+                "within", got=description, expected=f"one set, or sets for {jax.tree.structure(x)}"
+            ) from error
 
         is_bounded = all(np.isfinite(np.asarray(leaf)).all() for leaf in jax.tree.leaves(extreme_points))
         if bounded and not is_bounded:
-            raise InputError("within", "a set without a bound", "a bounded one, or a quadratic added by `Hybrid`")
+            raise InputError(
+                "within", got="a set without a bound", expected="a bounded one, or a quadratic added by `Hybrid`"
+            )
         if not contains_x:
-            raise InputError(name, "a point outside of `within`", "a point of the set; its `project` gives the nearest")
+            raise InputError(
+                name,
+                got="a point outside of `make_product_set`",
+                expected="a point of the set; its `project` gives the nearest",
+            )
 
 
-def within(sets: PyTree) -> Within:
+def make_product_set(sets: PyTree) -> Within:
     """Form the product of a pytree of sets.
 
     **Raises:** `InputError` that names a leaf which is not a set, or which cannot minimize a linear function.
@@ -114,7 +123,7 @@ def within(sets: PyTree) -> Within:
         for oracle in ("project", "lmo"):
             if not callable(getattr(factor, oracle, None)):
                 expected = f"a set with `{oracle}`, such as Ball, Box, Simplex or L1Ball, or a pytree of them"
-                raise InputError("within", f"{type(factor).__name__} without `{oracle}`", expected)
+                raise InputError("within", got=f"{type(factor).__name__} without `{oracle}`", expected=expected)
     return Within(sets)
 
 
@@ -122,9 +131,12 @@ def _is_set(node: object) -> bool:
     return callable(getattr(node, "project", None)) or callable(getattr(node, "lmo", None))
 
 
-@with_problem
+@jit_with_problem
 def _probe_set(sets: Within, x: PyTree) -> tuple[list[PyTree], Bool[Array, ""]]:
     """Return two opposite extreme points of the set, which are infinite if it is unbounded, and whether it has `x`."""
     ones = jax.tree.map(jnp.ones_like, x)
     minus_ones = jax.tree.map(jnp.negative, ones)
-    return [sets.lmo(ones), sets.lmo(minus_ones)], sets.has(x)
+    return [sets.lmo(ones), sets.lmo(minus_ones)], sets.contains(x)
+
+
+serve_old_names(__name__)

@@ -115,7 +115,7 @@ class Graph:
 class _MoatGrowth:
     """The growth phase of Goemans and Williamson's algorithm, as a simulation of events.
 
-    At a given time, the moat around node w of cluster c has the width min(time, `stop_time[c]`) − `pause[w]`. An edge
+    At a given time, the moat around node w of cluster c has the width min(time, `stop_time[c]`) − `paused_time[w]`. An edge
     is due when the moats of its two nodes add up to its cost. An entry of the queue may be too early but never too
     late: an edge's time is computed again when it comes up, and when one of its moats grows for longer than assumed.
     """
@@ -135,7 +135,7 @@ class _MoatGrowth:
         """
         self.edges = edges
         self.costs = costs
-        self.incident = incident  # for each node, its triples (edge, neighbor, cost)
+        self.incident_edges = incident  # for each node, its triples (edge, neighbor, cost)
         self.due_time: list[float] = due_times.tolist()  # a queue entry with another time is outdated
         self.queue = _initial_queue(prizes, due_times)
         self.merges: list[_Merge] = []
@@ -143,7 +143,7 @@ class _MoatGrowth:
         # For each node: its cluster, and the total time for which its moat has stood still.
         size = len(prizes)
         self.cluster = list(range(size))
-        self.pause = [0.0] * size
+        self.paused_time = [0.0] * size
 
         # These lists are indexed by cluster, and a cluster is named by one of its nodes. `stop_time` is when its prize
         # is spent. `assumed_stop` is the stop that the due times of its edges assume. It is infinite for a merged
@@ -194,7 +194,7 @@ class _MoatGrowth:
             return
 
         # The moats meet at the time t with min(t, first_stop) + min(t, last_stop) = length.
-        length = self.costs[edge] + self.pause[u] + self.pause[v]
+        length = self.costs[edge] + self.paused_time[u] + self.paused_time[v]
         first_stop = self.assumed_stop[cluster_of_u]
         last_stop = self.assumed_stop[cluster_of_v]
         if first_stop > last_stop:
@@ -217,7 +217,7 @@ class _MoatGrowth:
         """Merge the clusters a and b, whose moats meet on `edge` at this `time`, and record the merge for the pruning.
 
         The union grows on what is left of both prizes. If one of the two had stopped growing, its nodes are revived,
-        and the time for which they stood still is added to their `pause`.
+        and the time for which they stood still is added to their `paused_time`.
         """
         members = self.members
         if len(members[a]) < len(members[b]):  # the union keeps the name of the larger one, a
@@ -238,7 +238,7 @@ class _MoatGrowth:
                 revived_nodes = members[cluster]
                 prolonged_nodes += revived_nodes
                 for node in revived_nodes:
-                    self.pause[node] += time - self.stop_time[cluster]
+                    self.paused_time[node] += time - self.stop_time[cluster]
 
         # If both clusters were growing, one fewer grows now.
         if not revived_nodes:
@@ -266,10 +266,10 @@ class _MoatGrowth:
         An edge is due when the moats around its two ends cover its cost. A moat grows at unit speed, except for its
         pauses, until the `assumed_stop` of its cluster. No edge is queued for earlier than the current `time`.
         """
-        pause = self.pause  # the time for which each node's moat has stood still
+        pause = self.paused_time  # the time for which each node's moat has stood still
         due_time = self.due_time
         for node in nodes:
-            for edge, neighbor, cost in self.incident[node]:
+            for edge, neighbor, cost in self.incident_edges[node]:
                 other_cluster = self.cluster[neighbor]
                 if other_cluster == cluster:
                     continue
@@ -475,7 +475,7 @@ def check_components(components: int, size: int) -> None:
     """Reject anything but an integer from 1 to the number of nodes."""
     check_count("components", components, 1)
     if components > size:
-        raise InputError("components", components, f"at most the number of nodes, {size}")
+        raise InputError("components", got=components, expected=f"at most the number of nodes, {size}")
 
 
 def _as_edges(edges: ArrayLike, size: int) -> Int[np.ndarray, "edges 2"]:
@@ -484,20 +484,20 @@ def _as_edges(edges: ArrayLike, size: int) -> Int[np.ndarray, "edges 2"]:
     try:
         array = np.asarray(edges)
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
-        raise InputError("edges", trees.describe(edges), expected) from None
+        raise InputError("edges", got=trees.describe_array(edges), expected=expected) from None
     has_pairs = array.ndim == 2 and array.shape[1] == 2
     if not has_pairs or not np.issubdtype(array.dtype, np.integer):
-        raise InputError("edges", trees.describe(edges), expected)
+        raise InputError("edges", got=trees.describe_array(edges), expected=expected)
 
     out_of_range = np.flatnonzero(((array < 0) | (array >= size)).any(axis=1))
     if len(out_of_range) > 0:
         index = out_of_range[0]
-        raise InputError(f"edges[{index}]", array[index].tolist(), f"nodes from 0 to {size - 1}")
+        raise InputError(f"edges[{index}]", got=array[index].tolist(), expected=f"nodes from 0 to {size - 1}")
 
     self_loops = np.flatnonzero(array[:, 0] == array[:, 1])
     if len(self_loops) > 0:
         index = self_loops[0]
-        raise InputError(f"edges[{index}]", array[index].tolist(), "two different nodes")
+        raise InputError(f"edges[{index}]", got=array[index].tolist(), expected="two different nodes")
     return array.astype(int)
 
 
@@ -507,13 +507,13 @@ def _as_nonnegative(argument: str, values: ArrayLike, size: int) -> Float[np.nda
     try:
         array = np.asarray(values)
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
-        raise InputError(argument, trees.describe(values), expected) from None
+        raise InputError(argument, got=trees.describe_array(values), expected=expected) from None
     if array.shape != (size,) or array.dtype.kind not in "iuf":
-        raise InputError(argument, trees.describe(values), expected)
+        raise InputError(argument, got=trees.describe_array(values), expected=expected)
 
     array = array.astype(float)
     invalid = np.flatnonzero((array < 0) | ~np.isfinite(array))
     if len(invalid) > 0:
         index = invalid[0]
-        raise InputError(f"{argument}[{index}]", array[index], "a finite number of at least 0")
+        raise InputError(f"{argument}[{index}]", got=array[index], expected="a finite number of at least 0")
     return array

@@ -19,10 +19,13 @@ import jax.extend.core as jex
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
+
 __all__ = [
     "FalllineError",
     "InputError",
     "RunError",
+    "call_or_raise_input_error",
     "check_callable",
     "check_choice",
     "check_count",
@@ -32,14 +35,13 @@ __all__ = [
     "check_fraction",
     "check_nonnegative",
     "check_positive",
-    "check_rate",
-    "first_names",
-    "guard",
-    "in_one_line",
+    "check_rate_or_schedule",
+    "is_inside_jax_transform",
     "is_inside_jit",
     "is_traced",
-    "is_transformed",
-    "warn",
+    "join_first_names",
+    "summarize_error",
+    "warn_user",
 ]
 
 _Result = TypeVar("_Result")
@@ -91,7 +93,7 @@ def is_inside_jit() -> bool:
     return is_traced(jax.device_put(np.float32(0)))
 
 
-def is_transformed() -> bool:
+def is_inside_jax_transform() -> bool:
     """Whether the current code runs inside a transformation of JAX: `jit`, `vmap`, or a derivative."""
     return jex.get_opaque_trace_state(convention="fallline") != _UNTRANSFORMED_STATE
 
@@ -107,47 +109,47 @@ def _as_float(argument: str, value: object, expected: str = "a number") -> float
         if not isinstance(value, bool | str) and np.ndim(cast(np.ndarray, value)) == 0:
             number = float(cast(SupportsFloat, value))
     if number is None:
-        raise InputError(argument, repr(value), expected)
+        raise InputError(argument, got=repr(value), expected=expected)
 
     if isinstance(value, int) and abs(value) >= 2**63:
-        raise InputError(argument, f"{number:g}", "a whole number that fits in 64 bits")
+        raise InputError(argument, got=f"{number:g}", expected="a whole number that fits in 64 bits")
     return number
 
 
 def check_flag(argument: str, value: object) -> None:
     """Refuse anything but True and False."""
     if not isinstance(value, bool | np.bool_):
-        raise InputError(argument, repr(value), "True or False")
+        raise InputError(argument, got=repr(value), expected="True or False")
 
 
 def check_callable(argument: str, value: object) -> None:
     """Refuse anything but a function."""
     if not callable(value):
-        raise InputError(argument, repr(value), "a function")
+        raise InputError(argument, got=repr(value), expected="a function")
 
 
 def check_positive(argument: str, value: object) -> None:
     """Refuse anything but a finite number above zero (tracers pass: their value is not known)."""
     number = _as_float(argument, value)
     if number is not None and not (number > 0 and math.isfinite(number)):
-        raise InputError(argument, value, "a finite number above 0")
+        raise InputError(argument, got=value, expected="a finite number above 0")
 
 
 def check_finite_number(argument: str, value: object) -> None:
     """Refuse anything but a finite number."""
     number = _as_float(argument, value, "a finite number")
     if number is not None and not math.isfinite(number):
-        raise InputError(argument, value, "a finite number")
+        raise InputError(argument, got=value, expected="a finite number")
 
 
 def check_nonnegative(argument: str, value: object) -> None:
     """Refuse anything but a finite number of at least zero."""
     number = _as_float(argument, value)
     if number is not None and not (number >= 0 and math.isfinite(number)):
-        raise InputError(argument, value, "a finite number of at least 0")
+        raise InputError(argument, got=value, expected="a finite number of at least 0")
 
 
-def check_rate(argument: str, value: object) -> None:
+def check_rate_or_schedule(argument: str, value: object) -> None:
     """Refuse anything but a finite number of at least zero, or a schedule `count -> number`."""
     if not callable(value):
         check_nonnegative(argument, value)
@@ -162,27 +164,27 @@ def check_rate(argument: str, value: object) -> None:
 
     is_scalar = getattr(rate, "shape", None) == ()
     if not is_scalar or not np.issubdtype(rate.dtype, np.number):
-        raise InputError(argument, "a schedule that does not return a number", expected)
+        raise InputError(argument, got="a schedule that does not return a number", expected=expected)
 
 
 def check_fraction(argument: str, value: object) -> None:
     """Refuse anything but a number of at least zero and below one."""
     number = _as_float(argument, value)
     if number is not None and not 0 <= number < 1:
-        raise InputError(argument, value, "a number of at least 0 and below 1")
+        raise InputError(argument, got=value, expected="a number of at least 0 and below 1")
 
 
 def check_count(argument: str, value: object, minimum: int) -> None:
     """Refuse anything but a whole number of at least ``minimum``."""
     number = _as_float(argument, value)
     if number is not None and (not number.is_integer() or number < minimum):
-        raise InputError(argument, value, f"a whole number of at least {minimum}")
+        raise InputError(argument, got=value, expected=f"a whole number of at least {minimum}")
 
 
 def check_counts(argument: str, values: object, minimum: int) -> None:
     """Refuse anything but a sequence of at least one whole number, each at least `minimum`."""
     if not isinstance(values, Sequence | np.ndarray) or isinstance(values, str) or not len(values):
-        raise InputError(argument, repr(values), "a sequence of at least one whole number")
+        raise InputError(argument, got=repr(values), expected="a sequence of at least one whole number")
     for value in values:
         check_count(argument, value, minimum)
 
@@ -200,21 +202,21 @@ def check_choice(argument: str, value: str, choices: Iterable[str]) -> None:
 
     if len(names) > _MAX_LISTED_CHOICES:
         names = [*names[:_MAX_LISTED_CHOICES], "…"]
-    raise InputError(argument, repr(value), f"one of {', '.join(names)}{hint}")
+    raise InputError(argument, got=repr(value), expected=f"one of {', '.join(names)}{hint}")
 
 
-def guard(argument: str, label: str, run: Callable[[], _Result]) -> _Result:
+def call_or_raise_input_error(argument: str, label: str, run: Callable[[], _Result]) -> _Result:
     """Call `run`, which traces the user's function `label`, and report its failure as an `InputError` of `argument`."""
     try:
         return run()
     except FalllineError:
         raise
     except Exception as error:
-        got = f"{label}, which fails at x0 with {in_one_line(error)}"
-        raise InputError(argument, got, "a function that accepts x0") from error
+        got = f"{label}, which fails at x0 with {summarize_error(error)}"
+        raise InputError(argument, got, expected="a function that accepts x0") from error
 
 
-def in_one_line(error: Exception) -> str:
+def summarize_error(error: Exception) -> str:
     """Return the type and the first paragraph of an error as one line, to be quoted in a message."""
     first_paragraph = str(error).split("\n\n")[0]
     reason = " ".join(first_paragraph.split()) or type(error).__name__
@@ -223,7 +225,7 @@ def in_one_line(error: Exception) -> str:
     return f"{type(error).__name__}: {reason}"
 
 
-def warn(message: str) -> None:
+def warn_user(message: str) -> None:
     """Issue a `UserWarning` that points at the line of the user's code which called fallline."""
     frame = inspect.currentframe()
     level = 0
@@ -233,9 +235,12 @@ def warn(message: str) -> None:
     warnings.warn(message, stacklevel=level + 1)
 
 
-def first_names(names: Sequence[str], most: int) -> str:
-    """List at most `most` names for a message, as in "a, b and 3 more"."""
-    listing = ", ".join(names[:most])
-    if len(names) > most:
-        listing += f" and {len(names) - most} more"
+def join_first_names(names: Sequence[str], max_count: int) -> str:
+    """List at most `max_count` names for a message, as in "a, b and 3 more"."""
+    listing = ", ".join(names[:max_count])
+    if len(names) > max_count:
+        listing += f" and {len(names) - max_count} more"
     return listing
+
+
+serve_old_names(__name__)

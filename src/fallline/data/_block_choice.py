@@ -11,47 +11,49 @@ import numpy as np
 from ..core.errors import InputError
 from ._blocks import Block, describe_blocks, find_blocks
 from .arrow import pa
-from .cells import kind
-from .grid import Grid, Read
-from .layout import Layout, Row, name_by_position
+from .cells import classify_cell
+from .grid import CellGrid, GridReader
+from .layout import Row, TableLayout, default_column_names
 from .options import TableOptions
-from .reading import ranges
-from .rows import data_rows
+from .reading import format_line_ranges
+from .rows import find_data_rows
 
 __all__ = ["choose_blocks"]
 
 _MAX_NOTES = 6  # on rows that were left out, so that the summary stays short
 
 
-def choose_blocks(read: Read, file: str, options: TableOptions, argument: str) -> Grid:
+def choose_blocks(read_lines: GridReader, file: str, options: TableOptions, argument: str) -> CellGrid:
     """Return the cells of a file's one table, or of the blocks that the option `block` asks for.
 
-    A block is one of several tables below each other. `read(options, lines)` splits a range of lines into cells, or the
+    A block is one of several tables below each other. `read_lines(options, lines)` splits a range of lines into cells, or the
     whole file for None. A file with clearly separate blocks needs the option; the error calls it `argument`, and shows
     its name as `file`.
     """
     # Blocks are not sought in a file without numeric columns or rows, or if the user has said where its table ends.
-    grid = read(options, None)
+    grid = read_lines(options, None)
     has_manual_end = options.footer is not None and options.block is None
-    if not grid.layout.numeric or not len(grid.lines) or has_manual_end:
+    if not grid.layout.numeric_columns or not len(grid.lines) or has_manual_end:
         return grid
     blocks = find_blocks(_select_preamble(grid, options), grid.columns, grid.lines, grid.layout)
 
     if options.block is None:
         if any(block.is_separate for block in blocks[1:]):
             got = f"{file} with {len(blocks)} blocks of data ({describe_blocks(blocks)})"
-            raise InputError(argument, got, "--block N for one of them, or --block all for all with a column `block`")
-        return _read_as_one_table(read, grid, blocks, options)
+            raise InputError(
+                argument, got, expected="--block N for one of them, or --block all for all with a column `block`"
+            )
+        return _read_as_one_table(read_lines, grid, blocks, options)
 
     if options.block == "all":
-        grids = [_read_block(read, blocks, index, grid.layout, options) for index in range(len(blocks))]
-        return _stack(grids, blocks, options)
+        grids = [_read_block(read_lines, blocks, index, grid.layout, options) for index in range(len(blocks))]
+        return _stack_blocks(grids, blocks, options)
 
     # The user counts the blocks from 1.
     number = int(options.block)
     if number > len(blocks):
-        raise InputError("--block", options.block, f"at most {len(blocks)} ({describe_blocks(blocks)})")
-    block_grid = _read_block(read, blocks, number - 1, grid.layout, options)
+        raise InputError("--block", got=options.block, expected=f"at most {len(blocks)} ({describe_blocks(blocks)})")
+    block_grid = _read_block(read_lines, blocks, number - 1, grid.layout, options)
     block_grid.layout.notes.append(f"block {options.block} of {len(blocks)} ({describe_blocks(blocks)})")
     return block_grid
 
@@ -61,7 +63,7 @@ def _has_manual_start(options: TableOptions) -> bool:
     return options.skip is not None or options.header is not None
 
 
-def _select_preamble(grid: Grid, options: TableOptions) -> list[Row]:
+def _select_preamble(grid: CellGrid, options: TableOptions) -> list[Row]:
     """Return the rows above the data in which further tables may be found."""
     layout = grid.layout
     rows = grid.preamble
@@ -74,34 +76,38 @@ def _select_preamble(grid: Grid, options: TableOptions) -> list[Row]:
 
 def _split_values(row: Row) -> Row:
     """Split a row's single cell into several, if it consists of values with a delimiter between them."""
-    if len(row.cells) == 1 and kind(row.cells[0]) == "text":
+    if len(row.cells) == 1 and classify_cell(row.cells[0]) == "text":
         for delimiter in (r"[\s;|]+", r"\s*,\s*"):
             cells = re.split(delimiter, row.cells[0])
-            if all(kind(cell) == "value" for cell in cells):
+            if all(classify_cell(cell) == "value" for cell in cells):
                 return row._replace(cells=cells)
     return row
 
 
-def _read_block(read: Read, blocks: Sequence[Block], index: int, file_layout: Layout, options: TableOptions) -> Grid:
+def _read_block(
+    read_lines: GridReader, blocks: Sequence[Block], index: int, file_layout: TableLayout, options: TableOptions
+) -> CellGrid:
     """Read the lines of one block as a table. `file_layout` is the layout that was found for the whole file."""
     if index > 0:  # `--skip` and `--header` speak of the first block
         options = dataclasses.replace(options, skip=None, header=None)
     block = blocks[index]
-    grid = read(options, range(block.top_line, block.last_line + 1))
+    grid = read_lines(options, range(block.top_line, block.last_line + 1))
 
     # A block without a header shares that of the first block.
-    header_belongs_to_first_block = blocks[0].top_line <= file_layout.first
+    header_belongs_to_first_block = blocks[0].top_line <= file_layout.first_data_line
     if grid.layout.header is None and grid.layout.width == file_layout.width and header_belongs_to_first_block:
         grid.layout.header = file_layout.header
         grid.layout.units = file_layout.units
     return grid
 
 
-def _read_as_one_table(read: Read, grid: Grid, blocks: Sequence[Block], options: TableOptions) -> Grid:
+def _read_as_one_table(
+    read_lines: GridReader, grid: CellGrid, blocks: Sequence[Block], options: TableOptions
+) -> CellGrid:
     """Return one grid with all rows of blocks that are not clearly separate, and without any list that follows them.
 
     `grid` holds the cells of the whole file, and its `preamble` the rows above its first row of data. The file is read
-    again, by `read(options, lines)`, only if the grid misses the start of the blocks or goes on beyond them.
+    again, by `read_lines(options, lines)`, only if the grid misses the start of the blocks or goes on beyond them.
     """
     if not blocks:
         return grid
@@ -118,11 +124,11 @@ def _read_as_one_table(read: Read, grid: Grid, blocks: Sequence[Block], options:
         options = dataclasses.replace(options, skip=first_block.first_line - 1)
 
     if trailing_list_line is not None:
-        start_line = first_block.top_line if first_block.first_line > grid.layout.first else 1
-        grid = read(options, range(start_line, trailing_list_line))
+        start_line = first_block.top_line if first_block.first_line > grid.layout.first_data_line else 1
+        grid = read_lines(options, range(start_line, trailing_list_line))
         grid.layout.notes.append(f"from line {trailing_list_line} on there is another list, which is left out")
     elif misses_start:
-        grid = read(options, None)
+        grid = read_lines(options, None)
 
     if len(blocks) > 1:
         warning = f"another table may begin in line {blocks[1].first_line}: {len(blocks)} blocks are read as one"
@@ -130,7 +136,7 @@ def _read_as_one_table(read: Read, grid: Grid, blocks: Sequence[Block], options:
     return grid
 
 
-def _stack(grids: list[Grid], blocks: Sequence[Block], options: TableOptions) -> Grid:
+def _stack_blocks(grids: list[CellGrid], blocks: Sequence[Block], options: TableOptions) -> CellGrid:
     """Join the rows of data of all blocks, one grid for each, and add a last column with the number of the block.
 
     Raise `InputError` if the blocks have different columns.
@@ -138,7 +144,7 @@ def _stack(grids: list[Grid], blocks: Sequence[Block], options: TableOptions) ->
     first_grid = grids[0]
     if not all(_have_same_columns(grid, first_grid) for grid in grids):
         raise InputError(
-            "--block", f"all, for blocks with different columns ({describe_blocks(blocks)})", "one of them"
+            "--block", got=f"all, for blocks with different columns ({describe_blocks(blocks)})", expected="one of them"
         )
 
     # Collect each block's rows of data: their cells as Arrow chunks, their line numbers, and their numbers of cells,
@@ -149,13 +155,15 @@ def _stack(grids: list[Grid], blocks: Sequence[Block], options: TableOptions) ->
     block_numbers = list[str]()
     left_out_notes = list[str]()
     for number, grid in enumerate(grids, 1):
-        is_data, left_out_lines = data_rows(grid, options)
+        is_data, left_out_lines = find_data_rows(grid, options)
         for chunks, column in zip(chunks_by_column, grid.columns, strict=True):
             chunks += column.filter(pa.array(is_data)).chunks
         lines.append(grid.lines[is_data])
         widths.append(grid.widths[is_data] + 1)
         block_numbers += [str(number)] * int(is_data.sum())
-        left_out_notes += [f"left out {ranges(dropped)}, {reason}" for reason, dropped in left_out_lines.items()]
+        left_out_notes += [
+            f"left out {format_line_ranges(dropped)}, {reason}" for reason, dropped in left_out_lines.items()
+        ]
     chunks_by_column.append([pa.array(block_numbers, pa.string())])
 
     layout = first_grid.layout
@@ -178,12 +186,12 @@ def _stack(grids: list[Grid], blocks: Sequence[Block], options: TableOptions) ->
 def _add_block_to_header(header: Row | None, width: int) -> Row:
     """Return a header with a cell for each of `width` columns, followed by the name `block`."""
     if header is None:
-        header = Row(line=0, cells=name_by_position(width))
+        header = Row(line=0, cells=default_column_names(width))
     padded_cells = header.cells + [""] * width
     return header._replace(cells=[*padded_cells[:width], "block"])
 
 
-def _have_same_columns(grid: Grid, other: Grid) -> bool:
+def _have_same_columns(grid: CellGrid, other: CellGrid) -> bool:
     """Return whether two grids have equally many columns, and the same names for most of them.
 
     Not all names need agree, since one may name the block, as `T° 450` and `T° 600` do.

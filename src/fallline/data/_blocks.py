@@ -14,9 +14,16 @@ from pyarrow import ChunkedArray
 
 from .arrow import compute as pc
 from .arrow import pa
-from .cells import MAX_INSPECTED_COLUMNS, RULE, SUMMARY, Kind, kind, rough_value
-from .layout import Layout, Row
-from .reading import counted
+from .cells import (
+    HORIZONTAL_RULE_PATTERN,
+    MAX_INSPECTED_COLUMNS,
+    SUMMARY_LABEL_PATTERN,
+    CellKind,
+    approximate_cell_value,
+    classify_cell,
+)
+from .layout import Row, TableLayout
+from .reading import format_count
 
 __all__ = ["Block", "describe_blocks", "find_blocks"]
 
@@ -30,12 +37,12 @@ _MAX_DESCRIBED_BLOCKS = 6
 _MAX_TITLE_LENGTH = 40
 
 
-class Shape(NamedTuple):
+class RowExtent(NamedTuple):
     """Where the filled cells of a row begin and end, and what the first of them holds."""
 
     start: int
     end: int
-    first_kind: Kind
+    first_kind: CellKind
 
 
 @dataclasses.dataclass
@@ -43,7 +50,7 @@ class Block:
     """Consecutive rows of data, with the titles and column names above them."""
 
     top_line: int  # where the rows between the previous block and this one begin
-    heading: list[Row]  # those of these rows that are titles, names or comments
+    heading_rows: list[Row]  # those of these rows that are titles, names or comments
     first_line: int  # of the data
     last_line: int
     row_count: int
@@ -54,22 +61,22 @@ class Block:
     next_line: int | None = None  # at which another block or list follows
 
     @property
-    def names(self) -> list[str]:
+    def column_names(self) -> list[str]:
         """The names of the columns, from the last row of the heading that has any."""
-        candidates = (_read_names(row) for row in reversed(self.heading))
+        candidates = (_read_names(row) for row in reversed(self.heading_rows))
         return next((names for names in candidates if names), [])
 
     @property
-    def shape(self) -> Shape:
+    def first_row_extent(self) -> RowExtent:
         """The shape of the block's first row."""
         filled = [index for index, cell in enumerate(self.first_cells) if cell]
         if not filled:
-            return Shape(start=0, end=1, first_kind="missing")
-        return Shape(start=filled[0], end=filled[-1] + 1, first_kind=kind(self.first_cells[filled[0]]))
+            return RowExtent(start=0, end=1, first_kind="missing")
+        return RowExtent(start=filled[0], end=filled[-1] + 1, first_kind=classify_cell(self.first_cells[filled[0]]))
 
     @property
     def begins_with_value(self) -> bool:
-        return self.shape.first_kind == "value"
+        return self.first_row_extent.first_kind == "value"
 
 
 class _Boundary(enum.Enum):
@@ -93,11 +100,13 @@ def describe_blocks(blocks: Sequence[Block]) -> str:
     for number, block in enumerate(blocks[:_MAX_DESCRIBED_BLOCKS], 1):
         description = f"{number}:"
         # The names of the columns serve as a title only if there is no other.
-        titles = [row for row in block.heading if _drop_empty(row.cells) != block.names] or block.heading
+        titles = [
+            row for row in block.heading_rows if _drop_empty(row.cells) != block.column_names
+        ] or block.heading_rows
         if titles:
             title = " ".join(_drop_empty(titles[-1].cells))
             description += f" {title[:_MAX_TITLE_LENGTH]!r}"
-        description += f" with {counted(block.row_count, 'row')} in lines {block.first_line}-{block.last_line}"
+        description += f" with {format_count(block.row_count, 'row')} in lines {block.first_line}-{block.last_line}"
         descriptions.append(description)
 
     if len(blocks) > _MAX_DESCRIBED_BLOCKS:
@@ -106,7 +115,7 @@ def describe_blocks(blocks: Sequence[Block]) -> str:
 
 
 def find_blocks(
-    preamble: Sequence[Row], columns: Sequence[ChunkedArray], lines: np.ndarray, layout: Layout
+    preamble: Sequence[Row], columns: Sequence[ChunkedArray], lines: np.ndarray, layout: TableLayout
 ) -> list[Block]:
     """Find the tables in a file, given as the `preamble` above its first row of data and the `columns` from there on.
 
@@ -136,7 +145,7 @@ def find_blocks(
 
 
 def _split_into_runs(
-    preamble: Sequence[Row], columns: Sequence[ChunkedArray], lines: np.ndarray, layout: Layout
+    preamble: Sequence[Row], columns: Sequence[ChunkedArray], lines: np.ndarray, layout: TableLayout
 ) -> Iterator[tuple[Block, list[Row]]]:
     """Yield each uninterrupted run of data as a block, together with the gap above it: the rows that are not data.
 
@@ -171,7 +180,7 @@ def _split_into_runs(
         first_line, second_line, last_line = data_lines[[start, min(start + 1, end - 1), end - 1]].tolist()
         block = Block(
             top_line=gap[0].line if gap else first_line,
-            heading=[row for row in gap if row.line in numeric_title_lines or _is_heading(row, layout)],
+            heading_rows=[row for row in gap if row.line in numeric_title_lines or _is_heading(row, layout)],
             first_line=first_line,
             last_line=last_line,
             row_count=end - start,
@@ -182,13 +191,13 @@ def _split_into_runs(
         yield block, gap
 
 
-def _extract_suspect_rows(columns: Sequence[ChunkedArray], lines: np.ndarray, layout: Layout) -> list[Row]:
+def _extract_suspect_rows(columns: Sequence[ChunkedArray], lines: np.ndarray, layout: TableLayout) -> list[Row]:
     """Return the rows that may not be data, with their line numbers from `lines`.
 
     These are the rows whose cell in the first numeric column does not begin like a number, and rows right below them
     whose last cell is empty. Their number is limited, to bound the time.
     """
-    first_characters = pc.utf8_slice_codeunits(columns[layout.numeric[0]], 0, 1)
+    first_characters = pc.utf8_slice_codeunits(columns[layout.numeric_columns[0]], 0, 1)
     is_suspect = ~pc.is_in(first_characters, pa.array(list("0123456789-+."))).to_numpy(zero_copy_only=False)
 
     # A number that stands alone below a suspect row, such as a blank line, may be a title, such as a wavelength.
@@ -202,7 +211,7 @@ def _extract_suspect_rows(columns: Sequence[ChunkedArray], lines: np.ndarray, la
     return [Row(line, cells) for line, *cells in zip(lines[is_suspect].tolist(), *suspect_columns, strict=True)]
 
 
-def _find_numeric_titles(rows: Sequence[Row], layout: Layout) -> set[int]:
+def _find_numeric_titles(rows: Sequence[Row], layout: TableLayout) -> set[int]:
     """Return the lines in which a single number stands between a blank line and a row that is not data."""
     titles = set[int]()
     for above, row, below in zip(rows, rows[1:], rows[2:], strict=False):
@@ -217,12 +226,12 @@ def _drop_empty(cells: Sequence[str]) -> list[str]:
     return [cell for cell in cells if cell]
 
 
-def _is_data(row: Row, layout: Layout) -> bool:
+def _is_data(row: Row, layout: TableLayout) -> bool:
     """Return whether a row has several values, or a value and no text in the numeric columns."""
     if _is_comment(row):
         return False
-    kinds = [kind(cell) for cell in row.cells[:MAX_INSPECTED_COLUMNS]]
-    numeric_kinds = {kinds[column] for column in layout.numeric if column < len(kinds)}
+    kinds = [classify_cell(cell) for cell in row.cells[:MAX_INSPECTED_COLUMNS]]
+    numeric_kinds = {kinds[column] for column in layout.numeric_columns if column < len(kinds)}
     return kinds.count("value") > 1 or ("value" in numeric_kinds and "text" not in numeric_kinds)
 
 
@@ -231,41 +240,43 @@ def _is_comment(row: Row) -> bool:
     return bool(row.cells) and bool(re.match(r"#(?!\d|N/?A)|%|//", row.cells[0]))
 
 
-def _is_heading(row: Row, layout: Layout) -> bool:
+def _is_heading(row: Row, layout: TableLayout) -> bool:
     """Return whether a row that is not data is a title, a header or a comment, and not a rule or a total."""
     first_cell = next(iter(_drop_empty(row.cells)), "")
-    if kind(first_cell) != "text" or re.match(RULE, first_cell):
+    if classify_cell(first_cell) != "text" or re.match(HORIZONTAL_RULE_PATTERN, first_cell):
         return False
-    is_total = re.search(f"{SUMMARY}|total$", first_cell, re.IGNORECASE)
+    is_total = re.search(f"{SUMMARY_LABEL_PATTERN}|total$", first_cell, re.IGNORECASE)
     return not is_total and not _has_only_missing_values(row, layout)
 
 
-def _has_only_missing_values(row: Row, layout: Layout) -> bool:
+def _has_only_missing_values(row: Row, layout: TableLayout) -> bool:
     """Return whether a row inside the table has its labels, and only missing values in the numeric columns."""
-    if row.line <= layout.first or len(_drop_empty(row.cells)) <= 1 or _is_comment(row):
+    if row.line <= layout.first_data_line or len(_drop_empty(row.cells)) <= 1 or _is_comment(row):
         return False
-    return all(kind(cell) == "missing" for column, cell in enumerate(row.cells) if column in layout.numeric)
+    return all(
+        classify_cell(cell) == "missing" for column, cell in enumerate(row.cells) if column in layout.numeric_columns
+    )
 
 
 def _read_names(row: Row) -> list[str]:
     """Return the filled cells of a row if they can name columns: several are text, and none is a value."""
     cells = row.cells[:MAX_INSPECTED_COLUMNS]
-    kinds = [kind(cell) for cell in cells]
+    kinds = [classify_cell(cell) for cell in cells]
     are_names = kinds.count("text") > 1 and "value" not in kinds and not _is_comment(row)
     return _drop_empty(cells) if are_names else []
 
 
-def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: Layout) -> _Boundary:
+def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: TableLayout) -> _Boundary:
     """Decide whether the rows of a `gap` between two runs of data begin a new table, may do so, or only interrupt one.
 
     The evidence is what the gap holds (blank lines, comments, a title, column names), and whether the first numeric
     column, often a time, restarts or continues in `block`. A block's `shape` gives the columns in which the filled
     cells of its first row start and end, and the kind of the first of them.
     """
-    names = block.names
-    shape = block.shape
+    names = block.column_names
+    shape = block.first_row_extent
     has_blank = any(not any(row.cells) for row in gap)
-    has_comment = any(_is_comment(row) for row in block.heading)
+    has_comment = any(_is_comment(row) for row in block.heading_rows)
     has_title = _has_title(block, has_blank, layout)
     has_table_header = layout.header is not None and any(row.line == layout.header.line for row in gap)
     trend = _compare_trends(previous, block, layout)
@@ -273,7 +284,7 @@ def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: La
     # New column names begin a table if anything else sets them off. But in a continuing series, fewer names than there
     # are columns are only a remark.
     is_remark = trend.continues and len(names) < shape.end - shape.start
-    has_new_names = bool(names) and names != previous.names and not is_remark
+    has_new_names = bool(names) and names != previous.column_names and not is_remark
     if has_new_names and (has_blank or has_title or has_comment or has_table_header or trend.restarts):
         return _Boundary.CERTAIN
 
@@ -282,9 +293,12 @@ def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: La
     if has_title and (trend.restarts or has_header_of_new_series):
         return _Boundary.CERTAIN
     if has_title and has_blank:
-        begins_differently = (shape.start, shape.first_kind) != (previous.shape.start, previous.shape.first_kind)
+        begins_differently = (shape.start, shape.first_kind) != (
+            previous.first_row_extent.start,
+            previous.first_row_extent.first_kind,
+        )
         is_long_new_series = block.row_count >= _LONG_BLOCK_ROWS and not trend.continues
-        if begins_differently or (is_long_new_series and shape != previous.shape):
+        if begins_differently or (is_long_new_series and shape != previous.first_row_extent):
             return _Boundary.CERTAIN
 
     # Without a title, a restart may be a replicate, or a group that a column of labels already tells apart.
@@ -296,28 +310,28 @@ def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: La
     return _Boundary.POSSIBLE if has_comment and has_header_of_new_series else _Boundary.NONE
 
 
-def _has_title(block: Block, follows_blank: bool, layout: Layout) -> bool:
+def _has_title(block: Block, follows_blank: bool, layout: TableLayout) -> bool:
     """Return whether a block's heading has more than comments, column names and units."""
-    names_by_row = [tuple(_read_names(row)) for row in block.heading if not _is_comment(row)]
+    names_by_row = [tuple(_read_names(row)) for row in block.heading_rows if not _is_comment(row)]
     has_other_row = not all(names_by_row) or len(set(names_by_row)) > 2
 
     # In a table whose rows begin with labels, a lone word may be a label without its values.
-    may_be_label = not follows_blank and not block.names and 0 not in layout.numeric
+    may_be_label = not follows_blank and not block.column_names and 0 not in layout.numeric_columns
     return has_other_row and not may_be_label
 
 
-def _compare_trends(previous: Block, block: Block, layout: Layout) -> _Trend:
+def _compare_trends(previous: Block, block: Block, layout: TableLayout) -> _Trend:
     """Find whether the first numeric column of a block restarts like that of the previous one, or continues it.
 
     It restarts if it repeats the previous block's first two cells, or if that block was ordered and the new one begins
     within a step of its start. It continues if it goes on in the direction of an ordered block.
     """
     shortest_row = min(len(previous.first_cells), len(previous.last_cells), len(block.first_cells))
-    column = min(layout.numeric[0], shortest_row - 1)
+    column = min(layout.numeric_columns[0], shortest_row - 1)
 
     def read_value(cells: list[str]) -> float:
         """Return a row's number or time in the compared column, or NaN if it has none."""
-        return rough_value(cells[min(column, len(cells) - 1)])
+        return approximate_cell_value(cells[min(column, len(cells) - 1)])
 
     def get_first_two_cells(of: Block) -> list[str]:
         return of.first_cells[column : column + 1] + of.second_cells[column : column + 1]
@@ -350,20 +364,20 @@ def _differ_in_label(previous: Block, block: Block) -> bool:
 
     for old_cells, new_cells in zip(list_distinct_cells(previous), list_distinct_cells(block), strict=False):
         are_constant = len(old_cells) == len(new_cells) == 1
-        are_labels = all(cell.isdecimal() or kind(cell) == "text" for cell in old_cells | new_cells)
+        are_labels = all(cell.isdecimal() or classify_cell(cell) == "text" for cell in old_cells | new_cells)
         if are_constant and are_labels and old_cells != new_cells:
             return True
     return False
 
 
-def _keep_tables(blocks: list[Block], layout: Layout) -> list[Block]:
+def _keep_tables(blocks: list[Block], layout: TableLayout) -> list[Block]:
     """Return the blocks without those that are lists of settings or results, judged against the longest table."""
     if not blocks:
         return []
 
     def count_table_rows(block: Block) -> int:
         """Return a block's number of rows, or 0 if it lies above the table's data and begins with a label."""
-        is_labeled_preamble = not block.begins_with_value and block.last_line < layout.first
+        is_labeled_preamble = not block.begins_with_value and block.last_line < layout.first_data_line
         return 0 if is_labeled_preamble else block.row_count
 
     longest = max(blocks, key=count_table_rows)
@@ -378,21 +392,21 @@ def _keep_tables(blocks: list[Block], layout: Layout) -> list[Block]:
     return list(itertools.chain.from_iterable(table_groups))
 
 
-def _is_table(block: Block, longest: Block, layout: Layout) -> bool:
+def _is_table(block: Block, longest: Block, layout: TableLayout) -> bool:
     """Return whether a block is a table like the file's `longest` one, and not a list of settings or results.
 
-    A block's `names` are those of its columns. Its `shape` gives the columns in which the filled cells of its first row
+    A block's `names` are those of its columns. Its `first_row_extent` gives the columns in which the filled cells of its first row
     start and end, and the kind of the first of them.
     """
-    names = block.names
-    has_same_shape = block.shape == longest.shape
-    if block is longest or (names and names == longest.names and has_same_shape):
+    names = block.column_names
+    has_same_shape = block.first_row_extent == longest.first_row_extent
+    if block is longest or (names and names == longest.column_names and has_same_shape):
         return True
 
     # A short block above the table's header, with none of its column names, is a list of settings.
     is_above_header = layout.header is not None and block.last_line < layout.header.line
     is_much_shorter = _MIN_TABLE_TO_SETTINGS_RATIO * block.row_count <= longest.row_count
-    if is_above_header and is_much_shorter and set(names).isdisjoint(longest.names):
+    if is_above_header and is_much_shorter and set(names).isdisjoint(longest.column_names):
         return False
 
     # Very few rows are only a remark with numbers.
@@ -404,5 +418,7 @@ def _is_table(block: Block, longest: Block, layout: Layout) -> bool:
 
     # A table of another shape begins with numbers, and has a header or many rows.
     is_comparably_long = 2 * block.row_count >= longest.row_count
-    is_long_with_title = block.row_count >= _LONG_BLOCK_ROWS and block.shape.end > 1 and bool(block.heading)
+    is_long_with_title = (
+        block.row_count >= _LONG_BLOCK_ROWS and block.first_row_extent.end > 1 and bool(block.heading_rows)
+    )
     return block.begins_with_value and (bool(names) or is_comparably_long or is_long_with_title)

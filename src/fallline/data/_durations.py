@@ -10,34 +10,34 @@ from typing import NamedTuple
 import numpy as np
 from pyarrow import ChunkedArray
 
+from .arrow import cells_matching, pa
 from .arrow import compute as pc
-from .arrow import matches, pa
-from .cells import DAYS
+from .cells import DAYS_PATTERN
 
-__all__ = ["Clock", "as_clock", "read_clock", "unify_elapsed_times"]
+__all__ = ["ClockColumn", "format_duration", "parse_clock_times", "unify_elapsed_times"]
 
-_CLOCK = (
-    rf"(?i)^(?P<days>{DAYS})?(?P<first>\d{{1,5}}):(?P<second>[0-5]\d)(?::(?P<third>[0-6]\d))?(?P<fraction>[.,]\d+)?$"
-)
+_CLOCK_PATTERN = rf"(?i)^(?P<days>{DAYS_PATTERN})?(?P<first>\d{{1,5}}):(?P<second>[0-5]\d)(?::(?P<third>[0-6]\d))?(?P<fraction>[.,]\d+)?$"
 _NAME_WITH_HOURS = re.compile(r"(?i)\bh+\s*:|(?<![a-z])(?:h|hrs?|hours?|std|of.day|local|utc|gmt|uhrzeit)(?![a-z])")
 # A unit ends the name: neither `Min Time` nor `Operator's time` has one.
 _NAME_WITH_MINUTES = re.compile(r"(?i)\bm+\s*:|(?<![a-z'’])(?:s|secs?|seconds?|mins?|minutes?)(?:\s*[)\]]|[^a-z]*$)")
 _ISO_DURATION = re.compile(r"P(?:(\d+)D)?T(\d+)H(\d+)M(\d+(?:\.\d+)?)S")  # as OpenDocument stores a time
-_DAY_ZERO = datetime.datetime(1899, 12, 31)  # of Excel, which shows 28:00 in a format of times as 1 January 1900, 4:00
-_LAST_ELAPSED = datetime.datetime(1900, 3, 1)  # from here on, Excel's calendar is off by its leap day of 1900
+_EXCEL_DAY_ZERO = datetime.datetime(
+    1899, 12, 31
+)  # of Excel, which shows 28:00 in a format of times as 1 January 1900, 4:00
+_LAST_ELAPSED_DATE = datetime.datetime(1900, 3, 1)  # from here on, Excel's calendar is off by its leap day of 1900
 _SECONDS_PER_DAY = 86_400
 _PEEKED_CELLS = 20  # that show cheaply whether a column is worth converting as a whole
 
 
-class Clock(NamedTuple):
+class ClockColumn(NamedTuple):
     """The times of a column in seconds, NaN where a cell has none, with a note for the user.
 
-    `doubtful_row` is the row of a cell that was read as h:mm, but may as well be m:ss.
+    `ambiguous_row` is the row of a cell that was read as h:mm, but may as well be m:ss.
     """
 
     seconds: np.ndarray
     note: str = ""
-    doubtful_row: int | None = None
+    ambiguous_row: int | None = None
 
 
 class _Interpretations(NamedTuple):
@@ -52,23 +52,26 @@ class _Interpretations(NamedTuple):
     days: np.ndarray
 
 
-def read_clock(column: ChunkedArray, name: str, form: str | None) -> Clock | None:
+def parse_clock_times(column: ChunkedArray, name: str, form: str | None) -> ClockColumn | None:
     """Convert a column of times or durations without dates to seconds. Return None if it holds something else.
 
     `form` says whether a cell with one colon is "h:mm" or "m:ss". If it is None, the column's `name` or its cells
-    decide, and a note gives the decision. If that is uncertain, the result's `doubtful_row` points to an example.
+    decide, and a note gives the decision. If that is uncertain, the result's `ambiguous_row` points to an example.
     """
     # Most filled cells must have a colon between digits, and one of the first must be a time.
-    has_colon = matches(column, r"\d:\d")
+    has_colon = cells_matching(column, r"\d:\d")
     filled_count = len(column) - column.null_count
-    if 2 * has_colon.sum() <= filled_count or not matches(column.drop_null()[:_PEEKED_CELLS], _CLOCK).any():
+    if (
+        2 * has_colon.sum() <= filled_count
+        or not cells_matching(column.drop_null()[:_PEEKED_CELLS], _CLOCK_PATTERN).any()
+    ):
         return None
 
     # Times with a date, a zone or am/pm are left to the reader of dates.
-    fields = pc.extract_regex(column, _CLOCK)
+    fields = pc.extract_regex(column, _CLOCK_PATTERN)
     is_time = fields.is_valid().to_numpy(zero_copy_only=False)
     other_cells = column.filter(pa.array(has_colon & ~is_time))
-    has_date_zone_or_am_pm = matches(other_cells, r"[ap]m|z$|utc|gmt|\d[-+/]\d").any()
+    has_date_zone_or_am_pm = cells_matching(other_cells, r"[ap]m|z$|utc|gmt|\d[-+/]\d").any()
     if has_date_zone_or_am_pm:
         return None
 
@@ -76,7 +79,7 @@ def read_clock(column: ChunkedArray, name: str, form: str | None) -> Clock | Non
 
     # Only cells with one colon are ambiguous.
     if form is not None or not times.has_one_colon.any():
-        return Clock(times.as_minutes if form == "m:ss" else times.as_hours)
+        return ClockColumn(times.as_minutes if form == "m:ss" else times.as_hours)
 
     form, is_doubtful = _guess_form(times, name)
 
@@ -84,9 +87,9 @@ def read_clock(column: ChunkedArray, name: str, form: str | None) -> Clock | Non
     example_row = int(np.argmax(times.has_one_colon & (times.as_hours > 0)))
     example = column[example_row].as_py()
     if form == "m:ss":
-        return Clock(times.as_minutes, f"{example} is read as minutes and seconds (--clock h:mm)")
+        return ClockColumn(times.as_minutes, f"{example} is read as minutes and seconds (--clock h:mm)")
     note = f"{example} is read as hours and minutes (--clock m:ss)"
-    return Clock(times.as_hours, note, doubtful_row=example_row if is_doubtful else None)
+    return ClockColumn(times.as_hours, note, ambiguous_row=example_row if is_doubtful else None)
 
 
 def _interpret_both_ways(fields: ChunkedArray, is_time: np.ndarray) -> _Interpretations:
@@ -160,7 +163,7 @@ def _reaches_end_of_day(seconds: np.ndarray) -> bool:
     return bool(23 * 3600 <= last <= _SECONDS_PER_DAY or following == _SECONDS_PER_DAY)
 
 
-def as_clock(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration as hh:mm:ss, with the fraction of a second if it has one."""
     whole_seconds, microseconds = divmod(round(seconds * 1e6), 1_000_000)
     whole_minutes, second = divmod(whole_seconds, 60)
@@ -183,7 +186,7 @@ def unify_elapsed_times(column: Sequence[object]) -> tuple[Sequence[object], boo
     unified = list[object]()
     for cell in column:
         seconds = _read_elapsed_seconds(cell)
-        unified.append(cell if seconds is None else as_clock(seconds))
+        unified.append(cell if seconds is None else format_duration(seconds))
     return unified, False
 
 
@@ -195,8 +198,8 @@ def _read_elapsed_seconds(cell: object) -> float | None:
     # Excel can show a duration of more than a day as a date early in 1900.
     if isinstance(cell, datetime.date):
         moment = cell if isinstance(cell, datetime.datetime) else datetime.datetime.combine(cell, datetime.time())
-        stands_for_duration = _DAY_ZERO <= moment < _LAST_ELAPSED
-        return (moment - _DAY_ZERO).total_seconds() if stands_for_duration else None
+        stands_for_duration = _EXCEL_DAY_ZERO <= moment < _LAST_ELAPSED_DATE
+        return (moment - _EXCEL_DAY_ZERO).total_seconds() if stands_for_duration else None
 
     # OpenDocument stores it as ISO 8601 text.
     match = _ISO_DURATION.fullmatch(cell) if isinstance(cell, str) else None

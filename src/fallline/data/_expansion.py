@@ -19,7 +19,7 @@ from .arrow import pa
 if TYPE_CHECKING:
     from pyarrow.parquet import ColumnChunkMetaData, ColumnSchema, FileMetaData
 
-__all__ = ["check_archive", "check_cells", "check_parquet", "check_stream"]
+__all__ = ["check_decompressed_size", "check_parquet_size", "check_table_size", "check_workbook_size"]
 
 # These sizes bound the memory that a check takes.
 _BLOCK_BYTES = 1 << 22
@@ -27,58 +27,58 @@ _BATCH_BYTES = 1 << 26  # of text that is decoded at once
 _BATCH_ROWS = 1 << 16
 
 _MAX_HARMLESS_STRING = 1000  # bytes; a shared string of Excel up to this length expands a cell's XML 30 times at most
-_ENCRYPTED = 1  # the flag of a member of a ZIP archive
+_ZIP_ENCRYPTED_FLAG = 1  # the flag of a member of a ZIP archive
 
 
-def check_cells(argument: str, file: object, rows: int, columns: int) -> None:
+def check_table_size(argument: str, file_name: object, rows: int, columns: int) -> None:
     """Refuse a table with too many columns or cells."""
-    limits.check_size(argument, file, columns, limits.COLUMNS, "columns")
-    limits.check_size(argument, file, rows * columns, limits.CELLS, "cells")
+    limits.check_size(argument, file_name, columns, limits.MAX_COLUMNS, "columns")
+    limits.check_size(argument, file_name, rows * columns, limits.MAX_CELLS, "cells")
 
 
 def _read_blocks(stream: IO[bytes] | io.BufferedIOBase) -> Iterator[bytes]:
     return iter(lambda: stream.read(_BLOCK_BYTES), b"")
 
 
-def check_stream(stream: IO[bytes] | io.BufferedIOBase, file: object, argument: str) -> None:
+def check_decompressed_size(stream: IO[bytes] | io.BufferedIOBase, file_name: object, argument: str) -> None:
     """Read a decompressing stream to its end, and refuse it as soon as it has too many bytes or cells."""
     size = 0
     counts = dict.fromkeys((b"\n", b",", b";", b"\t"), 0)
     for block in _read_blocks(stream):
         size += len(block)
-        limits.check_size(argument, file, size, limits.TABLE_BYTES, "bytes or more")
+        limits.check_size(argument, file_name, size, limits.MAX_TABLE_BYTES, "bytes or more")
 
         for character in counts:
             counts[character] += block.count(character)
         # A line has one cell more than delimiters. Commas may be decimal marks, unless they are the only candidate.
         delimiter_count = max(counts[b";"], counts[b"\t"]) or counts[b","]
-        limits.check_size(argument, file, counts[b"\n"] + delimiter_count, limits.CELLS, "cells or more")
+        limits.check_size(argument, file_name, counts[b"\n"] + delimiter_count, limits.MAX_CELLS, "cells or more")
 
 
 # ---- Parquet -----------------------------------------------------------------------------------------
 
 
-def check_parquet(data: bytes, metadata: FileMetaData, file: str, argument: str) -> None:
+def check_parquet_size(data: bytes, metadata: FileMetaData, file_name: str, argument: str) -> None:
     """Refuse a Parquet file with too many cells or bytes, also counting the text that its dictionaries stand for.
 
-    `data` is the file's content. The `InputError` is raised for `argument`, and shows the name `file`.
+    `data` is the file's content. The `InputError` is raised for `argument`, and shows the name `file_name`.
     """
-    check_cells(argument, file, metadata.num_rows, metadata.num_columns)
+    check_table_size(argument, file_name, metadata.num_rows, metadata.num_columns)
     row_groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
     chunks_by_column = [[group.column(index) for group in row_groups] for index in range(metadata.num_columns)]
     all_chunks = [chunk for chunks in chunks_by_column for chunk in chunks]
 
     value_count = sum(chunk.num_values for chunk in all_chunks)  # a cell with a list has several values
-    limits.check_size(argument, file, value_count, limits.CELLS, "cells")
+    limits.check_size(argument, file_name, value_count, limits.MAX_CELLS, "cells")
     encoded_size = sum(chunk.total_uncompressed_size for chunk in all_chunks)
-    limits.check_size(argument, file, encoded_size, limits.TABLE_BYTES, "bytes")
+    limits.check_size(argument, file_name, encoded_size, limits.MAX_TABLE_BYTES, "bytes")
 
     # A dictionary can repeat a long text many times, so add up the decoded text until it exceeds the limit.
     text_size = 0
     for index, chunks in enumerate(chunks_by_column):
         for size in _measure_text(data, metadata.schema.column(index), chunks):
             text_size += size
-            limits.check_size(argument, file, text_size, limits.TABLE_BYTES, "bytes or more")
+            limits.check_size(argument, file_name, text_size, limits.MAX_TABLE_BYTES, "bytes or more")
 
 
 def _measure_text(data: bytes, schema: ColumnSchema, chunks: list[ColumnChunkMetaData]) -> Iterator[int]:
@@ -126,16 +126,18 @@ def _measure_text_in_batches(data: bytes, column_path: str, chunks: list[ColumnC
 # ---- workbooks ---------------------------------------------------------------------------------------
 
 
-def check_archive(data: bytes, file: str, argument: str) -> None:
+def check_workbook_size(data: bytes, file_name: str, argument: str) -> None:
     """Refuse a workbook that unpacks to too much, repeats too much, or whose cells lie too far apart.
 
     `data` is the workbook's ZIP archive, of Excel or OpenDocument. The `InputError` is raised for `argument`, and shows
-    the name `file`.
+    the name `file_name`.
     """
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         unpacked_size = sum(member.file_size for member in archive.infolist())
-        limits.check_size(argument, file, unpacked_size, limits.TABLE_BYTES, "bytes")
-        members = {member.filename: member for member in archive.infolist() if not member.flag_bits & _ENCRYPTED}
+        limits.check_size(argument, file_name, unpacked_size, limits.MAX_TABLE_BYTES, "bytes")
+        members = {
+            member.filename: member for member in archive.infolist() if not member.flag_bits & _ZIP_ENCRYPTED_FLAG
+        }
 
         # Excel stores each text once, and its cells refer to it by an index.
         string_lengths = np.zeros(0, np.int64)
@@ -147,10 +149,10 @@ def check_archive(data: bytes, file: str, argument: str) -> None:
         for name, member in members.items():
             if re.fullmatch(r"xl/worksheets/[^/]+\.xml", name):
                 with archive.open(member) as stream:
-                    _check_excel_sheet(stream, string_lengths, file, argument)
+                    _check_excel_sheet(stream, string_lengths, file_name, argument)
             elif name == "content.xml":
                 with archive.open(member) as stream:
-                    _OpenDocumentCheck(file, argument).run(stream)
+                    _OpenDocumentCheck(file_name, argument).run(stream)
 
 
 def _measure_shared_strings(stream: IO[bytes]) -> np.ndarray:
@@ -163,7 +165,7 @@ def _measure_shared_strings(stream: IO[bytes]) -> np.ndarray:
     return np.diff([*element_ends, position])
 
 
-def _check_excel_sheet(stream: IO[bytes], string_lengths: np.ndarray, file: str, argument: str) -> None:
+def _check_excel_sheet(stream: IO[bytes], string_lengths: np.ndarray, file_name: str, argument: str) -> None:
     """Refuse an Excel sheet whose filled cells span too large a rectangle, or refer to too much shared text.
 
     `stream` gives the sheet's XML, and `string_lengths` has the length of each shared string.
@@ -185,8 +187,8 @@ def _check_excel_sheet(stream: IO[bytes], string_lengths: np.ndarray, file: str,
         if string_indices:
             text_size += int(string_lengths.take(list(map(int, string_indices)), mode="clip").sum())
 
-    check_cells(argument, file, row_count, column_count)
-    limits.check_size(argument, file, text_size, limits.TABLE_BYTES, "bytes")
+    check_table_size(argument, file_name, row_count, column_count)
+    limits.check_size(argument, file_name, text_size, limits.MAX_TABLE_BYTES, "bytes")
 
 
 def _decode_column_letters(letters: bytes) -> int:
@@ -200,8 +202,8 @@ def _decode_column_letters(letters: bytes) -> int:
 class _OpenDocumentCheck:
     """Counts the cells and the text of an ODS file, in which one row or cell may stand for a million equal ones."""
 
-    def __init__(self, file: str, argument: str):
-        self.file = file
+    def __init__(self, file_name: str, argument: str):
+        self.file = file_name
         self.argument = argument
         self.row = 0
         self.column = 0
@@ -241,11 +243,11 @@ class _OpenDocumentCheck:
             has_value = any(name.startswith("office:") for name in attributes)
             if has_value:  # empty cells after the last filled one cost nothing
                 self.filled_width = max(self.filled_width, self.column)
-                check_cells(self.argument, self.file, self.row, self.filled_width)
+                check_table_size(self.argument, self.file, self.row, self.filled_width)
                 self._add_text(len(attributes.get("office:string-value", "")))
         elif tag == "text:s":  # a run of spaces
             self._add_text(int(attributes.get("text:c", 1)))
 
     def _add_text(self, length: int) -> None:
         self.text_size += length * self.row_repeats * self.cell_repeats
-        limits.check_size(self.argument, self.file, self.text_size, limits.TABLE_BYTES, "bytes or more")
+        limits.check_size(self.argument, self.file, self.text_size, limits.MAX_TABLE_BYTES, "bytes or more")

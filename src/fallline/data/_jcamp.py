@@ -6,25 +6,29 @@ import re
 
 from ..core.errors import InputError
 
-__all__ = ["note_factors", "refuse_packed"]
+__all__ = ["describe_jcamp_factors", "refuse_packed_jcamp"]
 
 _HEAD_BYTES = 1 << 20  # within which a table begins
 # A label, and the form of its table, such as (X++(Y..Y)), (XY..XY) or (XYW).
-_TABLE = re.compile(rb"##[\w /-]{1,20}=\s{0,20}(?P<form>\((?:[\w+( ]{1,20}\.\.[\w) ]{1,20}|XY[A-Z]{0,3}\)))[^\n]*")
-_FACTOR = re.compile(rb"##(?P<axis>[XY])[ _-]?FACTOR ?=[ \t]*(?P<number>[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?)")
-_COMMENT = re.compile(rb"\$\$[^\n]*|<[^<>\n]*>")  # or the text of an assignment
+_TABLE_PATTERN = re.compile(
+    rb"##[\w /-]{1,20}=\s{0,20}(?P<form>\((?:[\w+( ]{1,20}\.\.[\w) ]{1,20}|XY[A-Z]{0,3}\)))[^\n]*"
+)
+_FACTOR_PATTERN = re.compile(
+    rb"##(?P<axis>[XY])[ _-]?FACTOR ?=[ \t]*(?P<number>[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?)"
+)
+_COMMENT_PATTERN = re.compile(rb"\$\$[^\n]*|<[^<>\n]*>")  # or the text of an assignment
 
 
-def refuse_packed(data: bytes, file: str, argument: str) -> None:
+def refuse_packed_jcamp(data: bytes, file_name: str, argument: str) -> None:
     """Refuse a JCAMP-DX table with several points in a line, which would be mistaken for the columns of one point.
 
-    `data` is the text of any file. The `InputError` is raised for `argument`, and shows the name `file`.
+    `data` is the text of any file. The `InputError` is raised for `argument`, and shows the name `file_name`.
     """
-    for table in _TABLE.finditer(data, 0, _HEAD_BYTES):
+    for table in _TABLE_PATTERN.finditer(data, 0, _HEAD_BYTES):
         # A table's rows reach from its label to the next one. Comments are removed.
         next_label = data.find(b"##", table.end())
         end = next_label if next_label >= 0 else len(data)
-        rows = _COMMENT.sub(b"", data[table.end() : end])
+        rows = _COMMENT_PATTERN.sub(b"", data[table.end() : end])
 
         # Each letter before the dots is a number of one point, so the form (XY..XY) has two. The form (X++(Y..Y)) is
         # always packed.
@@ -34,13 +38,15 @@ def refuse_packed(data: bytes, file: str, argument: str) -> None:
         # This pattern matches a line with at least one number more than a point has.
         overlong_line = re.compile(rb"(?<![^\s,;()])(?:[^\s,;()]+[ \t,;()]+){%d}[^\s,;()]" % numbers_per_point)
         if "++" in form or overlong_line.search(rows):
-            got = f"{file}, a JCAMP-DX table of the form {form} with several points in a line"
-            raise InputError(argument, got, "one point in each line: export the spectrum as CSV")
+            got = f"{file_name}, a JCAMP-DX table of the form {form} with several points in a line"
+            raise InputError(argument, got, expected="one point in each line: export the spectrum as CSV")
 
 
-def note_factors(data: bytes) -> list[str]:
+def describe_jcamp_factors(data: bytes) -> list[str]:
     """Write a note for each axis of a JCAMP-DX file whose stored numbers are not in the file's units."""
-    factors = {match["axis"].decode(): float(match["number"]) for match in _FACTOR.finditer(data, 0, _HEAD_BYTES)}
+    factors = {
+        match["axis"].decode(): float(match["number"]) for match in _FACTOR_PATTERN.finditer(data, 0, _HEAD_BYTES)
+    }
     return [
         f"##{axis}FACTOR is not applied: multiply {axis.lower()} by {factor:.12g} for the file's units"
         for axis, factor in factors.items()

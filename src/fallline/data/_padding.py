@@ -9,17 +9,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .cells import kind, rough_value
+from .cells import approximate_cell_value, classify_cell
 
 __all__ = ["blank_out_padding", "count_zero_rows"]
 
-_ZERO = re.compile(r"[0:.,]*")
+_ZERO_PATTERN = re.compile(r"[0:.,]*")
 _MIN_ZERO_ROWS = 5  # of plain numbers; fewer may be the replicated blanks of a calibration
 _MIN_ZERO_TIMES = 3  # in full rows; fewer may be measurements at midnight
 _TREND_ROWS = 5  # above the zeros, over which the column must increase
 
 
-class _Run(NamedTuple):
+class _LineRun(NamedTuple):
     """Consecutive lines that have the same number of cells, and of which all or none begin with a value."""
 
     width: int
@@ -63,16 +63,16 @@ def _find_padding(lines: Sequence[str], delimiter: str | None) -> set[int]:
     return padding
 
 
-def _group_into_runs(lines: Sequence[str], delimiter: str | None) -> list[_Run]:
+def _group_into_runs(lines: Sequence[str], delimiter: str | None) -> list[_LineRun]:
     """Group the lines that are not blank by their number of cells, and by whether their first cell is a value."""
 
     def classify(index: int) -> tuple[int, bool]:
         cells = lines[index].split(delimiter)
-        return len(cells), kind(cells[0].strip()) == "value"
+        return len(cells), classify_cell(cells[0].strip()) == "value"
 
     nonblank = [index for index, line in enumerate(lines) if line.strip()]
     groups = itertools.groupby(nonblank, classify)
-    return [_Run(width, begins_with_value, list(indices)) for (width, begins_with_value), indices in groups]
+    return [_LineRun(width, begins_with_value, list(indices)) for (width, begins_with_value), indices in groups]
 
 
 def count_zero_rows(rows: Sequence[Sequence[str]], time_column: int) -> int:
@@ -85,7 +85,7 @@ def count_zero_rows(rows: Sequence[Sequence[str]], time_column: int) -> int:
     zero_count = next((count for count, is_zero in enumerate(are_zero) if not is_zero), 0)
 
     data_end = len(rows) - zero_count
-    last_times = [rough_value(row[time_column]) for row in rows[max(data_end - _TREND_ROWS, 0) : data_end]]
+    last_times = [approximate_cell_value(row[time_column]) for row in rows[max(data_end - _TREND_ROWS, 0) : data_end]]
     if len(last_times) < 2 or not np.all(np.diff(last_times) > 0):
         return 0
 
@@ -103,4 +103,6 @@ def count_zero_rows(rows: Sequence[Sequence[str]], time_column: int) -> int:
 
 def _is_zero_row(row: Sequence[str], time_column: int) -> bool:
     """Return whether the cell in `time_column` is not empty, and all cells of the row are zero or missing."""
-    return bool(row[time_column]) and all(_ZERO.fullmatch(cell) or kind(cell) == "missing" for cell in row)
+    return bool(row[time_column]) and all(
+        _ZERO_PATTERN.fullmatch(cell) or classify_cell(cell) == "missing" for cell in row
+    )

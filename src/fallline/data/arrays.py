@@ -11,11 +11,12 @@ from typing import IO
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
 from .reading import explain_os_error
 
-__all__ = ["describe", "read_arrays"]
+__all__ = ["describe_array", "read_arrays"]
 
 # What NumPy and `zipfile` raise for a damaged file.
 _READ_ERRORS = (
@@ -24,12 +25,12 @@ _READ_ERRORS = (
 )  # fmt: skip
 
 
-def read_arrays(path: Path | str, argument: str, expected: str, single: str) -> dict[str, np.ndarray]:
-    """Read the arrays of a file by name. The one array of a `.npy` file gets the name `single`. Nothing is unpickled.
+def read_arrays(path: Path | str, argument: str, expected: str, single_array_name: str) -> dict[str, np.ndarray]:
+    """Read the arrays of a file by name. The one array of a `.npy` file gets the name `single_array_name`. Nothing is unpickled.
 
     An error names the `argument`, and says what was `expected`.
 
-    **Raises:** `InputError` for a file that cannot be read, is damaged, or is beyond `limits.ARRAY_BYTES`.
+    **Raises:** `InputError` for a file that cannot be read, is damaged, or is beyond `limits.MAX_ARRAY_BYTES`.
     """
     try:
         with Path(path).open("rb") as file:
@@ -38,15 +39,15 @@ def read_arrays(path: Path | str, argument: str, expected: str, single: str) -> 
             if is_archive:
                 return _read_archive(file, path, argument, expected)
             size = Path(path).stat().st_size
-            limits.check_size(argument, path, size, limits.ARRAY_BYTES, "bytes")
-            return {single: _read_array(file, size, path, argument, expected)}
+            limits.check_size(argument, path, size, limits.MAX_ARRAY_BYTES, "bytes")
+            return {single_array_name: _read_array(file, size, path, argument, expected)}
     except InputError:
         raise
     except _READ_ERRORS as error:
-        raise InputError(argument, path, f"{expected}{explain_os_error(error)}") from None
+        raise InputError(argument, got=path, expected=f"{expected}{explain_os_error(error)}") from None
 
 
-def describe(array: np.ndarray) -> str:
+def describe_array(array: np.ndarray) -> str:
     """Write an array's dtype and shape for a message, as in `float64[3, 2]`."""
     return f"{array.dtype}{list(array.shape)}"
 
@@ -58,7 +59,7 @@ def _read_archive(file: IO[bytes], path: Path | str, argument: str, expected: st
     """
     with zipfile.ZipFile(file) as archive:
         members = archive.infolist()
-        limits.check_size(argument, path, sum(member.file_size for member in members), limits.ARRAY_BYTES, "bytes")
+        limits.check_size(argument, path, sum(member.file_size for member in members), limits.MAX_ARRAY_BYTES, "bytes")
 
         arrays: dict[str, np.ndarray] = {}
         for member in members:
@@ -82,6 +83,11 @@ def _read_array(file: IO[bytes], size: int, path: Path | str, argument: str, exp
     read_header = npy.read_array_header_1_0 if npy.read_magic(file) == (1, 0) else npy.read_array_header_2_0
     shape, _, dtype = read_header(file)
     if not dtype.hasobject and math.prod(shape) * max(dtype.itemsize, 1) > size:
-        raise InputError(argument, f"{path}, a damaged file: {size} bytes cannot hold the shape {shape}", expected)
+        raise InputError(
+            argument, got=f"{path}, a damaged file: {size} bytes cannot hold the shape {shape}", expected=expected
+        )
     file.seek(0)
     return npy.read_array(file, allow_pickle=False)
+
+
+serve_old_names(__name__)

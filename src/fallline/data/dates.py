@@ -10,20 +10,21 @@ import numpy as np
 from numpy.typing import ArrayLike
 from pyarrow import ChunkedArray
 
-from ._durations import as_clock, read_clock
+from .._deprecated import serve_old_names
+from ._durations import format_duration, parse_clock_times
 from .arrow import compute as pc
 from .arrow import pa
-from .cells import MONTH
+from .cells import MONTH_PATTERN
 from .numbers import AmbiguousError
 from .reading import join_notes
-from .short_dates import in_century, years_of
+from .short_dates import assign_century, years_of
 
-__all__ = ["UNITS", "Dates", "in_words", "months_of", "read_dates"]
+__all__ = ["SECONDS_PER_UNIT", "DateColumn", "format_dates", "months_if_monthly", "read_dates"]
 
-UNITS = {"seconds": 1, "minutes": 60, "hours": 3600, "days": 86_400, "weeks": 604_800, "years": 31_557_600}
+SECONDS_PER_UNIT = {"seconds": 1, "minutes": 60, "hours": 3600, "days": 86_400, "weeks": 604_800, "years": 31_557_600}
 """Units of time in seconds. A year has 365.25 days."""
 
-_DAY_AND_TIME = (
+_DAY_AND_TIME_PATTERN = (
     r"(?i)^(?P<day>.*?)(?:(?:^|,? +|t)(?P<hour>\d{1,3}):(?P<minute>[0-5]\d)(?::(?P<second>[0-6]\d(?:[.,]\d+)?))?"
     r"\s?(?P<half>[ap]m)?\s?(?:z|utc|gmt|(?P<zone>[+-]\d\d):?(?P<zone_minute>\d\d)?)?)?$"
 )
@@ -32,7 +33,7 @@ _ORDER_NAMES = {"dmy": "day, month, year", "mdy": "month, day, year", "ymd": "ye
 _UNAMBIGUOUS_FORMATS = (
     "%Y %m %d", "%Y %m", "%m %Y", "%d %b %Y", "%b %d %Y", "%Y %b %d", "%b %Y", "%Y %b", "%d %b %y", "%b %y",
 )  # fmt: skip
-_DATE_PARTS = rf"(?:\d+|{MONTH})(?: (?:\d+|{MONTH})){{1,2}}"  # two or three numbers or names of months
+_DATE_PARTS = rf"(?:\d+|{MONTH_PATTERN})(?: (?:\d+|{MONTH_PATTERN})){{1,2}}"  # two or three numbers or names of months
 
 _EPOCH = np.datetime64(0, "us")
 _NAT = np.datetime64("NaT", "us")
@@ -42,7 +43,7 @@ _PEEKED_ISO_CELLS = 50
 _PEEKED_DAYS = 20
 
 
-class Dates(NamedTuple):
+class DateColumn(NamedTuple):
     """The times of a column in microseconds, NaT where a cell has none, with a note for the user.
 
     If `clock` is true, the cells have no date, and the times count from the start of 1970. `doubtful` is the row of a
@@ -56,23 +57,27 @@ class Dates(NamedTuple):
 
 
 def read_dates(
-    column: ChunkedArray, order: str | None, first_year: int | None = None, name: str = "", clock: str | None = None
-) -> Dates | None:
+    column: ChunkedArray,
+    order: str | None,
+    first_year: int | None = None,
+    column_name: str = "",
+    clock_format: str | None = None,
+) -> DateColumn | None:
     """Convert a column, whose missing cells are null, to dates or times. Return None unless most cells have one.
 
     `order` is "dmy", "mdy" or "ymd", or None to infer it. `first_year` is the earliest year that two digits can mean.
-    `clock`, or else the `name` of the column, says whether 1:30 is h:mm or m:ss. Times with a zone are given in UTC.
+    `clock_format`, or else the `column_name` of the column, says whether 1:30 is h:mm or m:ss. Times with a zone are given in UTC.
 
     **Raises:** `AmbiguousError` where day and month can be swapped, and neither reading is the more regular one.
     """
     iso_dates = _try_iso_cast(column)
     if iso_dates is not None:
-        return Dates(iso_dates)
+        return DateColumn(iso_dates)
 
-    times = read_clock(column, name, clock)
+    times = parse_clock_times(column, column_name, clock_format)
     if times is not None:
         elapsed = np.round(times.seconds * 1e6).astype("timedelta64[us]")
-        return Dates(_EPOCH + elapsed, clock=True, note=times.note, doubtful=times.doubtful_row)
+        return DateColumn(_EPOCH + elapsed, clock=True, note=times.note, doubtful=times.ambiguous_row)
 
     return _read_days_with_times(column, order, first_year)
 
@@ -86,13 +91,13 @@ def _try_iso_cast(column: ChunkedArray) -> np.ndarray | None:
         return None
 
 
-def _read_days_with_times(column: ChunkedArray, order: str | None, first_year: int | None) -> Dates | None:
+def _read_days_with_times(column: ChunkedArray, order: str | None, first_year: int | None) -> DateColumn | None:
     """Split each cell into a day and a time of day, convert both, and add them. Return None if these are no dates.
 
     `order` is "dmy", "mdy" or "ymd", or None to infer it. `first_year` is the earliest year that two digits can mean,
     or None to guess it.
     """
-    fields = pc.extract_regex(column, _DAY_AND_TIME)
+    fields = pc.extract_regex(column, _DAY_AND_TIME_PATTERN)
     time_of_day = _read_time_of_day(fields)
 
     # Each distinct day is parsed once. A null cell gets the index after the last day, which will stand for NaT.
@@ -102,7 +107,7 @@ def _read_days_with_times(column: ChunkedArray, order: str | None, first_year: i
 
     # If no cell has a day, the column holds times of day, which count from the start of 1970.
     if day_texts == [""]:
-        return Dates(np.where(day_indices == 0, _EPOCH + time_of_day, _NAT), clock=True)
+        return DateColumn(np.where(day_indices == 0, _EPOCH + time_of_day, _NAT), clock=True)
 
     days, note = _read_days(day_texts, order, first_year, example_row=int(np.argmin(day_indices)))
     if days is None:
@@ -114,7 +119,7 @@ def _read_days_with_times(column: ChunkedArray, order: str | None, first_year: i
     if len(guessed_years) and first_year is None:
         span = " to ".join(map(str, sorted({guessed_years.min(), guessed_years.max()})))
         note = join_notes(note, f"two-digit years are read as {span} (--first-year)")
-    return Dates(np.append(days, _NAT)[day_indices] + time_of_day, note=note)
+    return DateColumn(np.append(days, _NAT)[day_indices] + time_of_day, note=note)
 
 
 def _read_time_of_day(fields: ChunkedArray) -> np.ndarray:
@@ -205,7 +210,7 @@ def _parse_days(texts: list[str], form: str, first_year: int | None) -> np.ndarr
 
     parsed = pd.to_datetime(pd.Index(texts, dtype=object), format=form, errors="coerce")
     dates = parsed.to_numpy().astype("datetime64[us]")
-    return in_century(dates, first_year) if "%y" in form else dates
+    return assign_century(dates, first_year) if "%y" in form else dates
 
 
 def _count_dates(dates: np.ndarray) -> int:
@@ -254,13 +259,13 @@ def _normalize_day(text: str) -> str:
     weekday_or_suffix = r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*|(?<=\d)(?:st|nd|rd|th|m(?=\d)|[年月日])"
     text = re.sub(weekday_or_suffix, " ", text)
     parts = re.findall(r"\d+|[^\W\d]+", text)
-    return " ".join(part[:3] if re.fullmatch(MONTH, part) else part for part in parts)
+    return " ".join(part[:3] if re.fullmatch(MONTH_PATTERN, part) else part for part in parts)
 
 
 def _measure_irregularity(dates: np.ndarray) -> float:
     """Return the fraction of the time from the first date to the last that steps of the median length do not cover."""
     dates = np.unique(dates[~np.isnat(dates)])
-    ticks = months_of(dates)
+    ticks = months_if_monthly(dates)
     if ticks is None:
         ticks = dates.astype("datetime64[D]").astype(np.int64)
 
@@ -270,7 +275,7 @@ def _measure_irregularity(dates: np.ndarray) -> float:
     return 1 - len(steps) * float(np.median(steps)) / steps.sum()
 
 
-def months_of(dates: np.ndarray) -> np.ndarray | None:
+def months_if_monthly(dates: np.ndarray) -> np.ndarray | None:
     """Return the months since 1970 if the dates are whole months apart, or else None.
 
     Each date must be in a month of its own, and all at about the same place in it.
@@ -292,25 +297,28 @@ def months_of(dates: np.ndarray) -> np.ndarray | None:
     return None
 
 
-def in_words(dates: ArrayLike, clock: bool = False) -> list[str]:
+def format_dates(dates: ArrayLike, is_time_only: bool = False) -> list[str]:
     """Format dates by ISO 8601, no more precisely than they need. Plain numbers are formatted as numbers.
 
-    With `clock`, the dates stand for times since the start of 1970, and only the time is shown.
+    With `is_time_only`, the dates stand for times since the start of 1970, and only the time is shown.
     """
     dates = np.atleast_1d(dates)
     if dates.dtype.kind != "M":
         return [f"{number:.14g}" for number in dates]
 
-    if clock and len(dates) and dates.max() >= np.datetime64(1, "D"):  # durations of 24 hours or more
+    if is_time_only and len(dates) and dates.max() >= np.datetime64(1, "D"):  # durations of 24 hours or more
         durations = (dates - np.datetime64(0, "s")) / np.timedelta64(1, "s")
-        return [as_clock(seconds) for seconds in durations.tolist()]
+        return [format_duration(seconds) for seconds in durations.tolist()]
 
     # Choose the coarsest unit that loses nothing. A time alone shows at least seconds.
     exact_units = (unit for unit in ("D", "s", "ms", "us") if np.all(dates.astype(f"datetime64[{unit}]") == dates))
     unit = next(exact_units)
-    if clock and unit == "D":
+    if is_time_only and unit == "D":
         unit = "s"
     texts = np.datetime_as_string(dates, unit).tolist()  # type: ignore[arg-type]
-    if clock:
+    if is_time_only:
         return [text.partition("T")[2] for text in texts]
     return [text.replace("T", " ") for text in texts]
+
+
+serve_old_names(__name__)

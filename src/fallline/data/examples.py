@@ -9,60 +9,61 @@ from typing import NamedTuple
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
-from .reading import Reading, listed
+from .reading import ReadSummary, format_name_list
 from .table import Table
 
-__all__ = ["Examples", "read_examples"]
+__all__ = ["LabeledExamples", "read_examples"]
 
 _MISSING_LABELS = ("NA", "NaN", "nan", "N/A", "n/a", "#N/A", "NULL")
 _MIN_SPELLING_RATIO = 10  # a spelling that is so many times rarer than a similar one is taken for a typing error
 
 
-class Examples(NamedTuple):
-    """The features, classes (`labels`) and clients (`owners`) of some rows, their lines, and a summary of the file."""
+class LabeledExamples(NamedTuple):
+    """The features, classes (`labels`) and clients (`clients`) of some rows, their lines, and a summary of the file."""
 
     features: np.ndarray
     labels: np.ndarray
-    owners: np.ndarray
+    clients: np.ndarray
     lines: np.ndarray
-    reading: Reading
+    reading: ReadSummary
 
 
-def read_examples(table: Table, client: str, label: str, features: Sequence[str] | None = None) -> Examples:
+def read_examples(table: Table, client: str, label: str, features: Sequence[str] | None = None) -> LabeledExamples:
     """Read examples from a table, given the names of the columns with the client, the label and the features.
 
     By default the features are all other columns of numbers, except those that number the rows.
 
     **Raises:** `InputError` for an unknown column, if no feature is left, and as `Table.select` does.
     """
-    client = table.find(client, "client")
-    label = table.find(label, "label")
+    client = table.resolve_column_name(client, "client")
+    label = table.resolve_column_name(label, "label")
     if client == label:
-        raise InputError("label", repr(label), "another column than that of the client")
+        raise InputError("label", got=repr(label), expected="another column than that of the client")
 
     notes: list[str] = []
     if features is None:
         features = _choose_features(table, [name for name in table.names if name not in (client, label)], notes)
-    features = [table.find(name, "features") for name in features]
+    features = [table.resolve_column_name(name, "features") for name in features]
     if not features or {client, label} & set(features):
-        got = f"{table.file} with the features {listed(features) or 'none'}"
-        raise InputError("data", got, f"numbers to predict from, beside {client} and {label}")
+        got = f"{table.file} with the features {format_name_list(features) or 'none'}"
+        raise InputError("data", got, expected=f"numbers to predict from, beside {client} and {label}")
 
     # `select` has dropped the rows with empty cells. Also drop those whose label is a mark such as NA.
     columns_by_name, row_indices, reading = table.select(features, texts=(client, label))
     has_label = ~np.isin(columns_by_name[label], _MISSING_LABELS)
     if not has_label.all():
-        reading = reading.without(f"without a value of {label}", table.lines[row_indices[~has_label]])
+        reading = reading.with_dropped_lines(f"without a value of {label}", table.lines[row_indices[~has_label]])
 
     labels = _unify_spellings(columns_by_name[label][has_label], label, notes)
     clients = _unify_spellings(columns_by_name[client][has_label], client, notes)
-    return Examples(
+    return LabeledExamples(
         features=np.column_stack([columns_by_name[name][has_label] for name in features]),
         labels=labels,
-        owners=clients,
+        clients=clients,
         lines=table.lines[row_indices[has_label]],
-        reading=reading.noting(*notes),
+        reading=reading.with_notes(*notes),
     )
 
 
@@ -74,15 +75,15 @@ def _choose_features(table: Table, candidates: list[str], notes: list[str]) -> l
     may_have_index = table.options.index is not False
     reason_by_name = dict[str, str]()
     for name in candidates:
-        if (may_have_index and table.counts_rows(name)) or name == table.index:
+        if (may_have_index and table.is_row_counter(name)) or name == table.index_column:
             reason_by_name[name] = "row labels"
     for name in candidates:
-        # The kind "nothing" means that all cells are missing. `is_labels` is true for text and dates.
-        if table.kind(name) == "nothing" or table.is_labels(name):
+        # The kind "nothing" means that all cells are missing. `can_label_rows` is true for text and dates.
+        if table.column_kind(name) == "nothing" or table.can_label_rows(name):
             reason_by_name[name] = "not numbers"
 
     if reason_by_name:
-        rejected = listed([f"{name} ({reason})" for name, reason in reason_by_name.items()])
+        rejected = format_name_list([f"{name} ({reason})" for name, reason in reason_by_name.items()])
         notes.append(f"not features: {rejected}; --option features=A,B chooses them")
     return [name for name in candidates if name not in reason_by_name]
 
@@ -105,5 +106,8 @@ def _unify_spellings(texts: np.ndarray, column_name: str, notes: list[str]) -> n
 
     if replacements:
         changes = [f"{rare!r} is read as {common!r}" for rare, common in replacements.items()]
-        notes.append(f"{column_name}: {listed(changes, 4)}")
+        notes.append(f"{column_name}: {format_name_list(changes, 4)}")
     return np.array([replacements.get(text, text) for text in texts.tolist()], object)
+
+
+serve_old_names(__name__)

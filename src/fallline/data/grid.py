@@ -18,23 +18,24 @@ import numpy as np
 import pyarrow
 from pyarrow import ChunkedArray, StringArray
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from . import _jcamp, limits
 from ._durations import unify_elapsed_times
-from ._expansion import check_archive, check_cells, check_parquet
+from ._expansion import check_parquet_size, check_table_size, check_workbook_size
 from ._padding import blank_out_padding
 from .arrow import compute as pc
 from .arrow import pa
-from .layout import Layout, Row, count_as_text, find_layout, sniff, split
+from .layout import Row, TableLayout, consecutive_integer_labels, find_layout, sniff_layout, split_into_rows
 from .options import DELIMITERS, TableOptions
-from .reading import listed
-from .source import EXPECTED, as_utf8, read_bytes
+from .reading import format_name_list
+from .source import EXPECTED_TABLE, as_utf8, read_bytes
 
 if TYPE_CHECKING:
     from pyarrow.csv import InvalidRow
     from python_calamine import CalamineSheet, CalamineWorkbook
 
-__all__ = ["Grid", "Read", "grid_reader", "read_grid"]
+__all__ = ["CellGrid", "GridReader", "make_grid_reader", "read_grid"]
 
 # The layout is found from a sample of the first lines. Where these are very long, it has fewer of them.
 _MAX_SAMPLE_LINES = 1000
@@ -51,75 +52,79 @@ _XLS_MAGIC = b"\xd0\xcf\x11\xe0"
 
 
 @dataclasses.dataclass
-class Grid:
+class CellGrid:
     """The rows of a file from its first row of data on, as Arrow columns."""
 
     columns: list[ChunkedArray]
     lines: np.ndarray  # the line number of each row
     widths: np.ndarray  # the number of cells that each row has in the file
-    layout: Layout
+    layout: TableLayout
     format: list[str]  # how the file was read, such as ["comma-separated", "UTF-8"]
-    above: list[int] = dataclasses.field(default_factory=list)  # the lines above the data that are not blank
+    nonblank_lines_above: list[int] = dataclasses.field(
+        default_factory=list
+    )  # the lines above the data that are not blank
     preamble: list[Row] = dataclasses.field(default_factory=list)  # all rows above the data
-    durations: set[int] = dataclasses.field(default_factory=set)  # columns of typed durations, which are in seconds
+    duration_columns: set[int] = dataclasses.field(
+        default_factory=set
+    )  # columns of typed durations, which are in seconds
 
 
-Read = Callable[[TableOptions, range | None], Grid]
+GridReader = Callable[[TableOptions, range | None], CellGrid]
 """A function that returns the cells of a file under some options: of all its lines, or of a range of line numbers."""
 
 
-def read_grid(path: Path, file: str, options: TableOptions, argument: str) -> Grid:
-    """Read all cells of a file. Messages show it as `file`, and name the `argument` that it was passed for."""
-    return grid_reader(path, file, options, argument)(options, None)
+def read_grid(path: Path, file_name: str, options: TableOptions, argument: str) -> CellGrid:
+    """Read all cells of a file. Messages show it as `file_name`, and name the `argument` that it was passed for."""
+    return make_grid_reader(path, file_name, options, argument)(options, None)
 
 
-def grid_reader(path: Path, file: str, options: TableOptions, argument: str) -> Read:
+def make_grid_reader(path: Path, file_name: str, options: TableOptions, argument: str) -> GridReader:
     """Load a file, recognize its format by its content, and return the function that splits it into cells."""
     data = read_bytes(path, argument)
     if data.startswith(_PARQUET_MAGIC):
-        return lambda *_: _read_parquet_grid(data, file, argument)
+        return lambda *_: _read_parquet_grid(data, file_name, argument)
     if data.startswith((_ZIP_MAGIC, _XLS_MAGIC)):
-        return functools.partial(_read_sheet_grid, _load_sheet(data, file, options, argument))
-    data, encoding = as_utf8(data, options.encoding, file, argument)
-    _jcamp.refuse_packed(data, file, argument)
-    return functools.partial(_read_text_grid, data, encoding, file, argument)
+        return functools.partial(_read_sheet_grid, _load_sheet(data, file_name, options, argument))
+    data, encoding = as_utf8(data, options.encoding, file_name, argument)
+    _jcamp.refuse_packed_jcamp(data, file_name, argument)
+    return functools.partial(_read_text_grid, data, encoding, file_name, argument)
 
 
 # ---- text files --------------------------------------------------------------------------------------
 
 
 def _read_text_grid(
-    data: bytes, encoding: str, file: str, argument: str, options: TableOptions, line_range: range | None
-) -> Grid:
+    data: bytes, encoding: str, file_name: str, argument: str, options: TableOptions, line_range: range | None
+) -> CellGrid:
     """Find the layout of a text file, or of a range of its lines, and split the table into cells.
 
     `data` is the text in UTF-8, and `encoding` the one that it had in the file. Lines are numbered from 1. Errors are
-    raised for `argument`, and show the name `file`.
+    raised for `argument`, and show the name `file_name`.
     """
     skipped_lines = max(options.skip or 0, options.header or 0)
     if line_range is not None:
         data = _keep_lines(data, line_range)
         skipped_lines = max(skipped_lines, line_range.start)
 
-    # Find the delimiter, the header and the first line of data (`layout.first`) from the first lines.
-    sample = _read_sample(data, skipped_lines, file, argument)
-    layout = sniff(blank_out_padding(sample) or [""], options)
-    if layout.first > len(sample):
-        raise InputError(argument, f"{file} without data", EXPECTED)
-    layout.notes += _jcamp.note_factors(data)
+    # Find the delimiter, the header and the first line of data (`layout.first_data_line`) from the first lines.
+    sample = _read_sample(data, skipped_lines, file_name, argument)
+    layout = sniff_layout(blank_out_padding(sample) or [""], options)
+    if layout.first_data_line > len(sample):
+        raise InputError(argument, got=f"{file_name} without data", expected=EXPECTED_TABLE)
+    layout.notes += _jcamp.describe_jcamp_factors(data)
 
     # Split the text from the byte at which the data begin. Spaces as delimiters are first reduced to single ones.
-    preamble = sample[: layout.first - 1]
+    preamble = sample[: layout.first_data_line - 1]
     data_start = sum(len(line.encode()) + 1 for line in preamble)
     if layout.delimiter == " ":
         data = _collapse_spaces(data, data_start)
         data_start = 0
-    grid = _parse_checked(data, data_start, layout, file, argument)
+    grid = _parse_checked(data, data_start, layout, file_name, argument)
 
     # Record how the file was read, and the lines above the data: which are not blank, and their cells.
     grid.format = [_describe_delimiter(layout.delimiter), encoding]
-    grid.above = [number for number, line in enumerate(preamble, 1) if line.strip(" \t,;")]
-    grid.preamble = split(preamble, layout.delimiter)
+    grid.nonblank_lines_above = [number for number, line in enumerate(preamble, 1) if line.strip(" \t,;")]
+    grid.preamble = split_into_rows(preamble, layout.delimiter)
     if not options.encoding and not encoding.startswith("UTF"):
         layout.notes.append(f"the encoding {encoding} is a guess (--encoding)")
     return grid
@@ -134,7 +139,7 @@ def _keep_lines(data: bytes, line_range: range) -> bytes:
     return b"\n" * (line_range.start - 1) + data[start:end]
 
 
-def _read_sample(data: bytes, skipped_lines: int, file: str, argument: str) -> list[str]:
+def _read_sample(data: bytes, skipped_lines: int, file_name: str, argument: str) -> list[str]:
     """Decode the first lines of a text, enough to find the layout of a table that begins below `skipped_lines`.
 
     A line with more columns than the limit is refused here, before it is split.
@@ -147,7 +152,7 @@ def _read_sample(data: bytes, skipped_lines: int, file: str, argument: str) -> l
         # Estimate the number of columns from the commonest delimiter outside quotes.
         unquoted = re.sub(rb'"[^"]*"', b"", line)
         column_count = 1 + max(unquoted.count(delimiter) for delimiter in (b",", b";", b"\t"))
-        limits.check_size(argument, f"{file}, line {len(sample)}", column_count, limits.COLUMNS, "columns")
+        limits.check_size(argument, f"{file_name}, line {len(sample)}", column_count, limits.MAX_COLUMNS, "columns")
 
         # Very long lines end the sample early.
         if stream.tell() >= _MAX_SAMPLE_BYTES and len(sample) >= skipped_lines + _MIN_SAMPLE_LINES:
@@ -190,37 +195,39 @@ def _collapse_spaces(data: bytes, start: int) -> bytes:
     return collapsed.getvalue()
 
 
-def _parse_checked(data: bytes, start: int, layout: Layout, file: str, argument: str) -> Grid:
+def _parse_checked(data: bytes, start: int, layout: TableLayout, file_name: str, argument: str) -> CellGrid:
     """Split a text into cells from the byte `start` on. Refuse it if it is too large or malformed.
 
-    The `InputError` is raised for `argument`, and shows the name `file`.
+    The `InputError` is raised for `argument`, and shows the name `file_name`.
     """
     header_width = len(layout.header.cells) if layout.header else 0
     column_count = max(layout.width, header_width)
 
     # A text has no more lines than bytes, so counting them can usually be skipped.
-    may_be_too_large = len(data) * column_count > limits.CELLS
+    may_be_too_large = len(data) * column_count > limits.MAX_CELLS
     row_count = data.count(b"\n") if may_be_too_large else 0
-    check_cells(argument, file, row_count, column_count)
+    check_table_size(argument, file_name, row_count, column_count)
 
     try:
-        grid = _parse(data, start, layout, column_count)
+        grid = _parse_cells(data, start, layout, column_count)
     except pa.ArrowException as error:
-        raise InputError(argument, file, f"{EXPECTED} ({error})") from None
+        raise InputError(argument, got=file_name, expected=f"{EXPECTED_TABLE} ({error})") from None
 
     # A quote that is not closed swallows the rest of the file into one cell. The last row then begins before the file's
     # last line.
     has_unpaired_quote = data.find(b'"', start) >= 0 and data.count(b'"', start) % 2 == 1
-    if has_unpaired_quote and grid.lines[-1] < layout.first + data.count(b"\n", start) - 1:
-        raise InputError(argument, f"{file}, line {grid.lines[-1]}: a quote that is not closed", "a second one")
+    if has_unpaired_quote and grid.lines[-1] < layout.first_data_line + data.count(b"\n", start) - 1:
+        raise InputError(
+            argument, got=f"{file_name}, line {grid.lines[-1]}: a quote that is not closed", expected="a second one"
+        )
     return grid
 
 
-def _parse(data: bytes, start: int, layout: Layout, column_count: int) -> Grid:
+def _parse_cells(data: bytes, start: int, layout: TableLayout, column_count: int) -> CellGrid:
     """Split a text into `column_count` columns from the byte `start` on, and find each row's line and width.
 
     A row's width is its number of cells in the file, and 0 for a blank line in a table of several columns.
-    `layout.width` is the usual width, and `layout.first` the line number at `start`.
+    `layout.width` is the usual width, and `layout.first_data_line` the line number at `start`.
     """
     has_quotes = data.find(b'"', start) >= 0
     table, irregular_rows = _read_csv(data, start, layout, column_count, has_quotes)
@@ -236,7 +243,7 @@ def _parse(data: bytes, start: int, layout: Layout, column_count: int) -> Grid:
         columns = _insert_rows(columns, irregular_rows)
 
     # Line breaks within quoted cells shift the line numbers of all later rows.
-    lines = np.arange(layout.first, layout.first + len(widths), dtype=np.int32)
+    lines = np.arange(layout.first_data_line, layout.first_data_line + len(widths), dtype=np.int32)
     if has_quotes and len(lines) < _count_lines(data, start):
         lines += _count_quoted_line_breaks(columns, layout)
 
@@ -248,13 +255,13 @@ def _parse(data: bytes, start: int, layout: Layout, column_count: int) -> Grid:
     has_empty_first_cell = column_count > 1 and pc.min(pc.binary_length(columns[0])).as_py() == 0
     if has_empty_first_cell and data.find(b"\n\n", start) >= 0:
         line_breaks = np.flatnonzero(np.frombuffer(data, np.uint8)[start:] == ord("\n"))
-        blank_lines = layout.first + np.flatnonzero(np.diff(line_breaks, prepend=-1) == 1)
+        blank_lines = layout.first_data_line + np.flatnonzero(np.diff(line_breaks, prepend=-1) == 1)
         widths[np.isin(lines, blank_lines)] = 0
-    return Grid(columns, lines, widths, layout, format=[])
+    return CellGrid(columns, lines, widths, layout, format=[])
 
 
 def _read_csv(
-    data: bytes, start: int, layout: Layout, column_count: int, has_quotes: bool
+    data: bytes, start: int, layout: TableLayout, column_count: int, has_quotes: bool
 ) -> tuple[pyarrow.Table, dict[int, list[str]]]:
     """Read the rows with `layout.width` cells as a table of strings, from the byte `start` on.
 
@@ -272,7 +279,7 @@ def _read_csv(
         return "skip"
 
     # The columns get their numbers as names.
-    names = count_as_text(layout.width)
+    names = consecutive_integer_labels(layout.width)
     parse_options = arrow_csv.ParseOptions(
         delimiter=layout.delimiter,
         newlines_in_values=has_quotes,
@@ -290,13 +297,13 @@ def _read_csv(
     try:
         table = read(block_size=max(_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN * layout.width))
     except pa.ArrowInvalid:  # a row may be longer than a block; one block for all takes more memory
-        table = read(block_size=min(len(data) + 1, limits.TABLE_BYTES))
+        table = read(block_size=min(len(data) + 1, limits.MAX_TABLE_BYTES))
     return table, irregular_rows
 
 
 def _split_irregular_row(text: str, delimiter: str, column_count: int) -> list[str]:
     """Split a row into cells, without a comment or empty cells beyond the last column."""
-    cells = split(text.split("\n"), delimiter)[0].cells
+    cells = split_into_rows(text.split("\n"), delimiter)[0].cells
     if delimiter == " ":
         cells[column_count:] = itertools.takewhile(lambda cell: not cell.startswith("#"), cells[column_count:])
     while len(cells) > column_count and not cells[-1]:
@@ -323,12 +330,12 @@ def _count_lines(data: bytes, start: int) -> int:
     return data.count(b"\n", start) + unterminated_lines
 
 
-def _count_quoted_line_breaks(columns: list[ChunkedArray], layout: Layout) -> np.ndarray:
+def _count_quoted_line_breaks(columns: list[ChunkedArray], layout: TableLayout) -> np.ndarray:
     """Count for each row the line breaks inside the cells above it. The layout gets a note on the first such cell."""
     breaks = np.sum([pc.count_substring(column, "\n").to_numpy() for column in columns], axis=0)
     if breaks.any():
         row = int(np.argmax(breaks))
-        line = layout.first + row + breaks[:row].sum()
+        line = layout.first_data_line + row + breaks[:row].sum()
         layout.notes.append(f"a quoted cell runs from line {line} to line {line + breaks[row]}")
     return np.cumsum(breaks) - breaks
 
@@ -359,19 +366,19 @@ def _transpose(rows: Sequence[Sequence[str]], width: int) -> list[ChunkedArray]:
 # ---- Parquet -----------------------------------------------------------------------------------------
 
 
-def _read_parquet_grid(data: bytes, file: str, argument: str) -> Grid:
+def _read_parquet_grid(data: bytes, file_name: str, argument: str) -> CellGrid:
     """Read the columns of a Parquet file. Those that pandas stored as its index come first."""
     from pyarrow import parquet
 
     try:
         parquet_file = parquet.ParquetFile(pa.BufferReader(data))
-        check_parquet(data, parquet_file.metadata, file, argument)
+        check_parquet_size(data, parquet_file.metadata, file_name, argument)
         table = parquet_file.read(use_threads=False)
         pandas_metadata = table.schema.pandas_metadata or {}
     except InputError:
         raise
     except (pa.ArrowException, OSError, ValueError) as error:
-        raise InputError(argument, f"{file}, which is damaged", f"a Parquet file ({error})") from None
+        raise InputError(argument, got=f"{file_name}, which is damaged", expected=f"a Parquet file ({error})") from None
 
     stored_names = table.column_names
     index_names = [name for name in pandas_metadata.get("index_columns", ()) if name in stored_names]
@@ -383,13 +390,13 @@ def _read_parquet_grid(data: bytes, file: str, argument: str) -> Grid:
 
     # pandas calls an index without a name `__index_level_0__`.
     header = Row(line=0, cells=["" if name.startswith("__index_level_") else name for name in names])
-    return Grid(
+    return CellGrid(
         columns=[_to_numbers_or_text(column) for column in columns],
         lines=np.arange(1, len(table) + 1),
         widths=np.full(len(table), len(names)),
-        layout=Layout(delimiter="", width=len(names), numeric=[], first=1, header=header),
+        layout=TableLayout(delimiter="", width=len(names), numeric_columns=[], first_data_line=1, header=header),
         format=["Parquet"],
-        durations={index for index, column in enumerate(columns) if pa.types.is_duration(column.type)},
+        duration_columns={index for index, column in enumerate(columns) if pa.types.is_duration(column.type)},
     )
 
 
@@ -427,18 +434,18 @@ class _Sheet(NamedTuple):
     notes: list[str]
 
 
-def _load_sheet(data: bytes, file: str, options: TableOptions, argument: str) -> _Sheet:
+def _load_sheet(data: bytes, file_name: str, options: TableOptions, argument: str) -> _Sheet:
     """Load the sheet of a workbook that the options name, or else the one with the most numbers.
 
     `data` is the file's content. The result has each cell as text. Errors are raised for `argument`, and show the name
-    `file`.
+    `file_name`.
     """
     from python_calamine import CalamineError, CalamineWorkbook
 
     try:
         # The formats that are ZIP archives are checked for their unpacked size first.
         if data.startswith(_ZIP_MAGIC):
-            check_archive(data, file, argument)
+            check_workbook_size(data, file_name, argument)
         workbook = CalamineWorkbook.from_filelike(io.BytesIO(data))
         name, notes = _choose_sheet(workbook, options.sheet)
         sheet = workbook.get_sheet_by_name(name)
@@ -453,10 +460,16 @@ def _load_sheet(data: bytes, file: str, options: TableOptions, argument: str) ->
                 duration_columns.add(index)
         rows = [list(map(_format_cell, row)) for row in zip(*columns, strict=True)]
     except (CalamineError, zipfile.BadZipFile, zlib.error, EOFError, IndexError, NotImplementedError) as error:
-        raise InputError(argument, f"{file}, which is no readable workbook ({error})", EXPECTED) from None
+        raise InputError(
+            argument, got=f"{file_name}, which is no readable workbook ({error})", expected=EXPECTED_TABLE
+        ) from None
 
     if not rows:
-        raise InputError(argument, f"{file} without data in the sheet {name}", f"{EXPECTED}; --sheet names another")
+        raise InputError(
+            argument,
+            got=f"{file_name} without data in the sheet {name}",
+            expected=f"{EXPECTED_TABLE}; --sheet names another",
+        )
 
     # The reader omits empty rows at the top, and counts from 0.
     first_line = sheet.start[0] + 1 if sheet.start else 1
@@ -475,7 +488,7 @@ def _choose_sheet(workbook: CalamineWorkbook, name_or_number: str | None) -> tup
         if len(names) <= 1:
             return names[0], []
         name = max(names, key=lambda name: _count_numbers(workbook.get_sheet_by_name(name)))
-        return name, [f"of the sheets {listed(names)}, {name} has the most numbers (--sheet)"]
+        return name, [f"of the sheets {format_name_list(names)}, {name} has the most numbers (--sheet)"]
 
     if name_or_number in names:
         return name_or_number, []
@@ -489,7 +502,7 @@ def _count_numbers(sheet: CalamineSheet) -> int:
     return sum(type(cell) in (int, float) for row in sheet.to_python(nrows=_MAX_COUNTED_ROWS) for cell in row)
 
 
-def _read_sheet_grid(sheet: _Sheet, options: TableOptions, line_range: range | None) -> Grid:
+def _read_sheet_grid(sheet: _Sheet, options: TableOptions, line_range: range | None) -> CellGrid:
     """Find the layout of a sheet, or of a range of its lines, and turn the table's rows into columns.
 
     Lines are the row numbers that the spreadsheet shows. `sheet.rows` begins at the line `sheet.first_line`.
@@ -501,23 +514,23 @@ def _read_sheet_grid(sheet: _Sheet, options: TableOptions, line_range: range | N
     if line_range is not None:
         rows = rows[first_line - sheet.first_line : line_range.stop - sheet.first_line]
 
-    # Find the header and the first line of data (`layout.first`) from the first rows.
+    # Find the header and the first line of data (`layout.first_data_line`) from the first rows.
     sample_size = max(options.skip or 0, options.header or 0) + _MAX_SAMPLE_LINES
     sample = [Row(line, cells) for line, cells in enumerate(rows[:sample_size], first_line)]
     layout = find_layout(sample, delimiter="", options=options)
     layout.notes += sheet.notes
 
-    preamble = sample[: layout.first - first_line]
-    body = rows[layout.first - first_line :]
-    return Grid(
+    preamble = sample[: layout.first_data_line - first_line]
+    body = rows[layout.first_data_line - first_line :]
+    return CellGrid(
         columns=_transpose(body, layout.width),
-        lines=layout.first + np.arange(len(body)),
+        lines=layout.first_data_line + np.arange(len(body)),
         widths=np.full(len(body), layout.width),
         layout=layout,
         format=[f"sheet {sheet.name}"],
-        above=[row.line for row in preamble if any(row.cells)],
+        nonblank_lines_above=[row.line for row in preamble if any(row.cells)],
         preamble=preamble,
-        durations=sheet.duration_columns,
+        duration_columns=sheet.duration_columns,
     )
 
 
@@ -530,3 +543,6 @@ def _format_cell(cell: object) -> str:
         has_three_decimals = text[-4:-3] == "." and "e" not in text
         return f"{text}0" if has_three_decimals else text  # 1.3030 cannot be mistaken for 1303
     return "" if cell is None else str(cell).strip()
+
+
+serve_old_names(__name__)

@@ -10,17 +10,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from jaxtyping import Float
 
+from .._deprecated import serve_old_names
 from ..core._warning_filters import recorded_warnings
 from ..core.errors import InputError
 from . import limits
-from .reading import Reading, explain_os_error
+from .reading import ReadSummary, explain_os_error
 
 if TYPE_CHECKING:
     from PIL.Image import Image as PillowImage
 
-__all__ = ["IMAGES", "load_image", "read_colors", "read_image"]
+__all__ = ["IMAGE_SUFFIXES", "load_image", "read_luminance", "read_rgb"]
 
-IMAGES = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".webp", ".gif")
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".webp", ".gif")
 """The suffixes of image files."""
 
 LUMINANCE_WEIGHTS = np.array([0.299, 0.587, 0.114])  # of red, green and blue, by ITU-R BT.601
@@ -29,30 +30,30 @@ _NEARLY_WHITE = 250  # of 255; a drawing without a darker pixel cannot be seen o
 _ARGUMENT = "--data"
 
 
-def read_image(path: Path | str) -> Float[np.ndarray, "height width"]:
+def read_luminance(path: Path | str) -> Float[np.ndarray, "height width"]:
     """Read the luminance of an image file, from 0 to 1.
 
     **Raises:** `InputError` if the file cannot be read as an image.
     """
-    return load_image(path, colored=False)[0]
+    return load_image(path, is_color=False)[0]
 
 
-def read_colors(path: Path | str) -> Float[np.ndarray, "height width 3"]:
+def read_rgb(path: Path | str) -> Float[np.ndarray, "height width 3"]:
     """Read the red, green and blue channels of an image file, from 0 to 1.
 
     **Raises:** `InputError` if the file cannot be read as an image.
     """
-    return load_image(path, colored=True)[0]
+    return load_image(path, is_color=True)[0]
 
 
 def load_image(
-    path: Path | str, *, colored: bool, most: float = math.inf, argument: str = _ARGUMENT
-) -> tuple[np.ndarray, Reading]:
+    path: Path | str, *, is_color: bool, max_pixels: float = math.inf, argument: str = _ARGUMENT
+) -> tuple[np.ndarray, ReadSummary]:
     """Read the pixels of an image file, from 0 to 1, in color or as luminance. Return them with a summary.
 
-    An image with more than `most` pixels is scaled down.
+    An image with more than `max_pixels` pixels is scaled down.
 
-    **Raises:** `InputError` if the file cannot be read as an image, or has more than `limits.PIXELS`.
+    **Raises:** `InputError` if the file cannot be read as an image, or has more than `limits.MAX_PIXELS`.
     """
     from PIL import Image
 
@@ -63,31 +64,33 @@ def load_image(
     except InputError:
         raise
     except Image.DecompressionBombError:
-        raise InputError(argument, f"{path} with too many pixels", f"at most {limits.PIXELS:,}") from None
+        raise InputError(
+            argument, got=f"{path} with too many pixels", expected=f"at most {limits.MAX_PIXELS:,}"
+        ) from None
     except (OSError, ValueError, SyntaxError, EOFError, KeyError, IndexError, TypeError, struct.error) as error:
-        raise InputError(argument, path, f"an image file{explain_os_error(error)}") from None
+        raise InputError(argument, got=path, expected=f"an image file{explain_os_error(error)}") from None
 
     width, height = channels[0].size
 
     # Average over boxes of pixels, which keeps the aspect ratio.
-    if width * height > most:
-        scale = math.sqrt(most / (width * height))
+    if width * height > max_pixels:
+        scale = math.sqrt(max_pixels / (width * height))
         new_size = (max(1, int(width * scale)), max(1, int(height * scale)))
         channels = [channel.resize(new_size, Image.Resampling.BOX) for channel in channels]
         notes.append(f"reduced from {height} × {width} pixels (--option megapixels=N allows more)")
 
-    pixels = _stack_channels(channels, colored)
+    pixels = _stack_channels(channels, is_color)
     content = f"{pixels.shape[0]} rows and {pixels.shape[1]} columns of pixels"
-    return pixels, Reading(Path(path).name, file_format, content, notes=tuple(notes))
+    return pixels, ReadSummary(Path(path).name, file_format, content, notes=tuple(notes))
 
 
-def _stack_channels(channels: list[PillowImage], colored: bool) -> np.ndarray:
+def _stack_channels(channels: list[PillowImage], is_color: bool) -> np.ndarray:
     """Turn one gray or three color channels into an array from 0 to 1: of red, green and blue, or of luminance."""
     pixels = np.stack([np.asarray(channel) for channel in channels], axis=-1)
     pixels = pixels / 255 if pixels.dtype == np.uint8 else pixels.astype(np.float64)
     if len(channels) == 3:
-        return pixels if colored else np.minimum(pixels @ LUMINANCE_WEIGHTS, 1)
-    return np.repeat(pixels, 3, axis=-1) if colored else pixels[..., 0]
+        return pixels if is_color else np.minimum(pixels @ LUMINANCE_WEIGHTS, 1)
+    return np.repeat(pixels, 3, axis=-1) if is_color else pixels[..., 0]
 
 
 def _read_channels(path: Path, argument: str, notes: list[str]) -> tuple[list[PillowImage], str]:
@@ -104,7 +107,7 @@ def _read_channels(path: Path, argument: str, notes: list[str]) -> tuple[list[Pi
         return _normalize_deep_channels(_read_tiff(path, argument), argument, path, notes), "TIFF"
 
     with opened_image as image:
-        limits.check_size(argument, path, image.width * image.height, limits.PIXELS, "pixels")
+        limits.check_size(argument, path, image.width * image.height, limits.MAX_PIXELS, "pixels")
         file_format = str(image.format)
         # The further frames of a camera's MPO file are previews.
         if getattr(image, "n_frames", 1) > 1 and file_format != "MPO":
@@ -158,7 +161,7 @@ def _read_tiff(path: Path, argument: str) -> np.ndarray:
 
     with tifffile.TiffFile(path) as tiff:
         page: Any = tiff.pages[0]
-        limits.check_size(argument, path, page.imagewidth * page.imagelength, limits.PIXELS, "pixels")
+        limits.check_size(argument, path, page.imagewidth * page.imagelength, limits.MAX_PIXELS, "pixels")
         is_plain_image = page.axes in ("YX", "YXS", "SYX") and page.samplesperpixel <= 4  # S is the axis of channels
         if not is_plain_image or page.dtype.kind not in "fiu":
             raise ValueError(path)
@@ -179,7 +182,7 @@ def _normalize_deep_channels(pixels: np.ndarray, argument: str, path: Path, note
     pixels = pixels[..., :channel_count]
     is_finite = np.isfinite(pixels)
     if not is_finite.any():
-        raise InputError(argument, f"{path} without a finite pixel", "an image")
+        raise InputError(argument, got=f"{path} without a finite pixel", expected="an image")
 
     black_level = min(float(pixels.min(where=is_finite, initial=0)), 0.0)
     white_level = float(pixels.max(where=is_finite, initial=0))
@@ -194,3 +197,6 @@ def _normalize_deep_channels(pixels: np.ndarray, argument: str, path: Path, note
     floats = pixels.astype(np.result_type(pixels, np.float32))
     scaled = np.where(is_finite, (floats - black_level) / (white_level - black_level), 0)
     return [Image.fromarray(np.ascontiguousarray(channel, np.float32)) for channel in np.moveaxis(scaled, -1, 0)]
+
+
+serve_old_names(__name__)

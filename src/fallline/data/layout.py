@@ -11,12 +11,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from .cells import MAX_INSPECTED_COLUMNS, RULE, Kind, is_unit, kind
-from .limits import TABLE_BYTES
+from .._deprecated import serve_old_names
+from .cells import HORIZONTAL_RULE_PATTERN, MAX_INSPECTED_COLUMNS, CellKind, classify_cell, is_unit
+from .limits import MAX_TABLE_BYTES
 from .options import DELIMITERS, TableOptions
-from .reading import counted
+from .reading import format_count
 
-__all__ = ["Layout", "Row", "find_layout", "sniff", "split"]
+__all__ = ["Row", "TableLayout", "find_layout", "sniff_layout", "split_into_rows"]
 
 _NO_DELIMITER = DELIMITERS["none"]
 
@@ -37,27 +38,27 @@ class Row(NamedTuple):
 
 
 @dataclasses.dataclass
-class Layout:
+class TableLayout:
     """Where a table is in its file, and what form its rows have.
 
     A typical row is one of the first rows that has `width` cells, and values but no text in the numeric columns.
-    `support` and `text` describe these rows, so that the layouts for different delimiters can be compared.
+    `fit_score` and `mean_text_length` describe these rows, so that the layouts for different delimiters can be compared.
     """
 
     delimiter: str
     width: int  # the number of cells in a row
-    numeric: list[int]  # the indices of the columns with numbers or dates, among the first hundred
-    first: int  # the line of the first row of data
+    numeric_columns: list[int]  # the indices of the columns with numbers or dates, among the first hundred
+    first_data_line: int  # the line of the first row of data
     header: Row | None = None
     units: Row | None = None
     header_in_comment: bool = False
     short_header: Row | None = None  # names right above the data, but too few of them
-    support: float = 0.0  # the sum of the typical rows' positions, so that later rows count more
-    text: float = 0.0  # the mean number of characters in a typical row that are not part of a value
+    fit_score: float = 0.0  # the sum of the typical rows' positions, so that later rows count more
+    mean_text_length: float = 0.0  # the mean number of characters in a typical row that are not part of a value
     notes: list[str] = dataclasses.field(default_factory=list)
 
 
-def split(lines: Sequence[str], delimiter: str) -> list[Row]:
+def split_into_rows(lines: Sequence[str], delimiter: str) -> list[Row]:
     """Split lines into rows of cells. A quoted cell may span lines; a quote that is not closed is a plain character."""
     texts = [_collapse_spaces(line) for line in lines] if delimiter == " " else lines
     rows: list[Row] = []
@@ -84,7 +85,7 @@ def _split_quoted_row(lines: Sequence[str], delimiter: str) -> tuple[list[str], 
     """Split the row that begins in the first line, and has quotes. Return its cells and the number of its lines."""
     terminated_lines = (f"{line}\n" for line in lines)
     reader = csv.reader(terminated_lines, delimiter=delimiter, skipinitialspace=delimiter != " ", strict=True)
-    previous_limit = csv.field_size_limit(TABLE_BYTES)  # the module's default is 128 kB
+    previous_limit = csv.field_size_limit(MAX_TABLE_BYTES)  # the module's default is 128 kB
     try:
         cells = next(reader)
         return cells, reader.line_num
@@ -94,16 +95,16 @@ def _split_quoted_row(lines: Sequence[str], delimiter: str) -> tuple[list[str], 
         csv.field_size_limit(previous_limit)
 
 
-def sniff(lines: Sequence[str], options: TableOptions) -> Layout:
+def sniff_layout(lines: Sequence[str], options: TableOptions) -> TableLayout:
     """Find the layout of a text file from its first lines, by trying each delimiter unless one is declared.
 
-    The user's options declare a delimiter, or a first line such as `sep=;`. A layout's `support` sums the positions of
-    the rows that fit it, and its `text` measures how much of these rows is not values.
+    The user's options declare a delimiter, or a first line such as `sep=;`. A layout's `fit_score` sums the positions of
+    the rows that fit it, and its `mean_text_length` measures how much of these rows is not values.
     """
     declaration = re.fullmatch(r'"?sep=([\t;,| ])"?', lines[0], re.IGNORECASE)  # as Excel reads it
     declared_delimiter = options.delimiter_mark or (declaration and declaration[1])
     if declared_delimiter:
-        return find_layout(split(lines, declared_delimiter), declared_delimiter, options)
+        return find_layout(split_into_rows(lines, declared_delimiter), declared_delimiter, options)
 
     sample = "\n".join(lines)
 
@@ -111,40 +112,40 @@ def sniff(lines: Sequence[str], options: TableOptions) -> Layout:
     candidates = [mark for mark in "\t;| ," if mark in sample or (mark == " " and "\t" in sample)]
     max_support = len(lines) ** 2 / 2  # about 1 + 2 + … + n, which n rows that all fit a layout would give it
 
-    layouts: dict[str, Layout] = {}
+    layouts: dict[str, TableLayout] = {}
     for delimiter in (*candidates, _NO_DELIMITER):
-        layout = find_layout(split(lines, delimiter), delimiter, options)
+        layout = find_layout(split_into_rows(lines, delimiter), delimiter, options)
         layouts[delimiter] = layout
 
         # A header above nothing but values needs no comparison with other delimiters.
-        fits_nearly_all_lines = layout.support >= 0.9 * max_support
-        has_only_values = not layout.text
+        fits_nearly_all_lines = layout.fit_score >= 0.9 * max_support
+        has_only_values = not layout.mean_text_length
         if fits_nearly_all_lines and has_only_values and layout.width > 1 and _has_fitting_header(layout):
             return layout
     return _choose_layout(layouts)
 
 
-def _choose_layout(layouts: dict[str, Layout]) -> Layout:
+def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
     """Choose among the layouts that different delimiters give for one file.
 
-    The contenders are those whose `support`, a weighted count of the rows that fit, is at least half the best. Of
-    these, the one that leaves the least `text` among the values wins, and then one that has a header. `_NO_DELIMITER`
+    The contenders are those whose `fit_score`, a weighted count of the rows that fit, is at least half the best. Of
+    these, the one that leaves the least `mean_text_length` among the values wins, and then one that has a header. `_NO_DELIMITER`
     stands for reading each line as a single cell.
     """
-    best_support = max(layout.support for layout in layouts.values())
+    best_support = max(layout.fit_score for layout in layouts.values())
     if not best_support:  # the file has no values at all
         return next(layout for delimiter, layout in layouts.items() if delimiter != " ")
 
     contenders = [
         delimiter
         for delimiter, layout in layouts.items()
-        if layout.support >= best_support / 2 and (layout.width > 1 or delimiter == _NO_DELIMITER)
+        if layout.fit_score >= best_support / 2 and (layout.width > 1 or delimiter == _NO_DELIMITER)
     ]
     with_header = {delimiter for delimiter in contenders if _has_fitting_header(layouts[delimiter])}
 
     # Spaces also stand between the words of a cell. So if they leave text, they win against another delimiter only by
     # being the only one with a header.
-    spaces_leave_text = " " in contenders and layouts[" "].text
+    spaces_leave_text = " " in contenders and layouts[" "].mean_text_length
     has_rival = bool(set(contenders) - {" ", _NO_DELIMITER})
     if spaces_leave_text and has_rival:
         if with_header - {_NO_DELIMITER} == {" "}:
@@ -153,19 +154,19 @@ def _choose_layout(layouts: dict[str, Layout]) -> Layout:
 
     def rank(delimiter: str) -> tuple[int, bool]:
         """Order the layouts by their amount of text, and then put those with a header first."""
-        return round(layouts[delimiter].text), delimiter not in with_header
+        return round(layouts[delimiter].mean_text_length), delimiter not in with_header
 
     winner = min(contenders or layouts, key=rank)
 
     # A line such as `1,2` counts as one number with a decimal comma only below a header. Otherwise the comma is taken
     # as the delimiter.
     is_unnamed_single_column = winner == _NO_DELIMITER and winner not in with_header
-    if is_unnamed_single_column and "," in layouts and layouts[","].support >= best_support / 4:
+    if is_unnamed_single_column and "," in layouts and layouts[","].fit_score >= best_support / 4:
         return layouts[","]
     return layouts[winner]
 
 
-def _has_fitting_header(layout: Layout) -> bool:
+def _has_fitting_header(layout: TableLayout) -> bool:
     """Return whether a layout has a header outside a comment, whose names do not hint at another delimiter."""
     if layout.header is None or layout.header_in_comment:
         return False
@@ -189,25 +190,25 @@ def _look_like_axis(cells: Sequence[str]) -> bool:
 
 def _are_row_numbers(cells: list[str]) -> bool:
     """Return whether the cells of a column are 0, 1, 2, … or 1, 2, 3, …"""
-    return any(cells == count_as_text(len(cells), start) for start in (0, 1))
+    return any(cells == consecutive_integer_labels(len(cells), start) for start in (0, 1))
 
 
-def count_as_text(count: int, start: int = 0) -> list[str]:
+def consecutive_integer_labels(count: int, start: int = 0) -> list[str]:
     """Return `count` consecutive integers as text. With these, pandas labels rows and columns that have no names."""
     return [str(number) for number in range(start, start + count)]
 
 
-def name_by_position(count: int) -> list[str]:
+def default_column_names(count: int) -> list[str]:
     """Return the names of columns without a header: `x`, `y`, `column3`, …"""
     return ["x", "y", *(f"column{number}" for number in range(3, count + 1))][:count]
 
 
-def find_layout(rows: Sequence[Row], delimiter: str, options: TableOptions) -> Layout:
+def find_layout(rows: Sequence[Row], delimiter: str, options: TableOptions) -> TableLayout:
     """Find the layout of a table from the first rows of its file. The delimiter of a workbook is empty."""
-    return _Sample(rows, delimiter, options).find_layout()
+    return _LayoutSample(rows, delimiter, options).find_layout()
 
 
-class _Sample:
+class _LayoutSample:
     """The first rows of a file, and the form that most of them have. The methods refer to a row by its index."""
 
     def __init__(self, rows: Sequence[Row], delimiter: str, options: TableOptions):
@@ -221,8 +222,8 @@ class _Sample:
         self.options = options
         self.comment_marks = options.comment_marks
         missing_marks = options.missing_marks
-        self.kinds: list[list[Kind]] = [
-            [kind(cell, missing_marks) for cell in row.cells[:MAX_INSPECTED_COLUMNS]] for row in rows
+        self.kinds: list[list[CellKind]] = [
+            [classify_cell(cell, missing_marks) for cell in row.cells[:MAX_INSPECTED_COLUMNS]] for row in rows
         ]
 
         # Candidates for data are the rows that are not blank, below the lines that the options skip.
@@ -308,7 +309,7 @@ class _Sample:
         """Count the cells with text that a row has in the numeric columns."""
         return self.list_numeric_kinds(index).count("text")
 
-    def list_numeric_kinds(self, index: int) -> list[Kind]:
+    def list_numeric_kinds(self, index: int) -> list[CellKind]:
         kinds = self.kinds[index]
         return [kinds[column] for column in self.numeric_columns if column < len(kinds)]
 
@@ -317,7 +318,7 @@ class _Sample:
 
     def is_blank(self, index: int) -> bool:
         """Return whether a row has only empty cells and horizontal rules."""
-        return all(not cell or re.match(RULE, cell) for cell in self.rows[index].cells)
+        return all(not cell or re.match(HORIZONTAL_RULE_PATTERN, cell) for cell in self.rows[index].cells)
 
     def find_comment_mark(self, index: int) -> str | None:
         """Return the comment mark with which a row begins. One inside quotes, or that of `#N/A`, does not count."""
@@ -394,7 +395,7 @@ class _Sample:
         # every cell but the first.
         first_column = [row[0] for row in rows_below]
         rows_are_numbered = _are_row_numbers(first_column)
-        if cells == count_as_text(len(cells)) and len(cells) > 2 and not rows_are_numbered:
+        if cells == consecutive_integer_labels(len(cells)) and len(cells) > 2 and not rows_are_numbered:
             return "the column numbers that pandas writes"
         if "missing" in self.kinds[index][1:]:
             return None
@@ -441,7 +442,7 @@ class _Sample:
             if len(names) > self.width and not may_have_extra_names:
                 continue
             numeric_names = [names[column] for column in self.numeric_columns if column < len(names)]
-            if self.options.header == row.line or any(kind(name) == "text" for name in numeric_names):
+            if self.options.header == row.line or any(classify_cell(name) == "text" for name in numeric_names):
                 return names
         return None
 
@@ -456,7 +457,9 @@ class _Sample:
 
         if is_comment_line and not self.comment_mark_is_part_of_name(index):
             text = text.lstrip("".join(self.comment_marks)).strip(" ")
-            splits = [split([text], delimiter)[0].cells for delimiter in (self.delimiter, "\t", ",", ";", " ")]
+            splits = [
+                split_into_rows([text], delimiter)[0].cells for delimiter in (self.delimiter, "\t", ",", ";", " ")
+            ]
         else:
             splits = [row.cells]
 
@@ -553,11 +556,11 @@ class _Sample:
                 first_run = run
         return first_run
 
-    def find_layout(self) -> Layout:
+    def find_layout(self) -> TableLayout:
         """Locate the first row of data, the header and the units, as far as `--skip` and `--header` leave them open.
 
         `candidates` are the indices of the rows that are neither blank nor skipped, and `typical_rows` those that are
-        certainly data. The result's `first` is the line number at which the data begin.
+        certainly data. The result's `first_data_line` is the line number at which the data begin.
         """
         options = self.options
         layout = self.start_layout()
@@ -575,7 +578,7 @@ class _Sample:
             if numeric_header_reason or not self.typical_rows:  # a table without numbers also begins with its header
                 header = self.rows[first_data_row]
                 layout.header = header
-                layout.first = header.line + 1
+                layout.first_data_line = header.line + 1
                 if numeric_header_reason:
                     layout.notes.append(
                         f"line {header.line} is the header: {numeric_header_reason} (--header 0 if it is data)"
@@ -588,7 +591,7 @@ class _Sample:
                 layout.units = self.rows[first_data_row]
                 if len(self.candidates) > 1:
                     first_data_row = self.candidates[1]
-        layout.first = self.rows[first_data_row].line
+        layout.first_data_line = self.rows[first_data_row].line
 
         if options.header is None:
             self.find_header(layout, first_data_row)
@@ -596,23 +599,23 @@ class _Sample:
             layout.header = self.read_declared_header(first_data_row)
         return layout
 
-    def start_layout(self) -> Layout:
+    def start_layout(self) -> TableLayout:
         """Return a layout with the form of the typical rows, but as yet without a header or any row of data.
 
-        Its `first` line of data lies beyond the sample. `support` and `text` serve to compare delimiters: the sum of
+        Its `first_data_line` line of data lies beyond the sample. `fit_score` and `mean_text_length` serve to compare delimiters: the sum of
         the typical rows' positions, and their mean number of characters of text, counting a delimiter for each cell.
         """
         text_length = 0
         for index in self.typical_rows:
             cells_with_kinds = zip(self.rows[index].cells, self.kinds[index], strict=False)
             text_length += sum(len(cell) + 1 for cell, cell_kind in cells_with_kinds if cell_kind == "text")
-        return Layout(
+        return TableLayout(
             delimiter=self.delimiter,
             width=self.width,
-            numeric=self.numeric_columns,
-            first=self.rows[-1].line + 1,
-            support=sum(index + 1 for index in self.typical_rows),
-            text=text_length / max(len(self.typical_rows), 1),
+            numeric_columns=self.numeric_columns,
+            first_data_line=self.rows[-1].line + 1,
+            fit_score=sum(index + 1 for index in self.typical_rows),
+            mean_text_length=text_length / max(len(self.typical_rows), 1),
         )
 
     # ---- the header --------------------------------------------------------------------------------------
@@ -624,7 +627,7 @@ class _Sample:
                 return row._replace(cells=self.read_names(index) or row.cells)
         return None
 
-    def find_header(self, layout: Layout, first_data_row: int) -> None:
+    def find_header(self, layout: TableLayout, first_data_row: int) -> None:
         """Set the layout's header to the nearest names above the data, and its units to a row of units below these.
 
         Comments are searched only if no other line has names.
@@ -674,7 +677,7 @@ class _Sample:
             return position
         return None
 
-    def set_header(self, layout: Layout, index: int, names: list[str], first_data_row: int) -> None:
+    def set_header(self, layout: TableLayout, index: int, names: list[str], first_data_row: int) -> None:
         """Make a row the layout's header, with a note if it has more or fewer names than the data have columns."""
         row = self.rows[index]
         layout.header = row._replace(cells=names)
@@ -688,7 +691,7 @@ class _Sample:
         elif was_padded_in_front:
             self.note_name_count(layout, index, len(row.cells), "the first column is taken as labels of the rows")
 
-    def note_missing_header(self, layout: Layout, rows_above: list[int], first_data_row: int) -> None:
+    def note_missing_header(self, layout: TableLayout, rows_above: list[int], first_data_row: int) -> None:
         """Record in a layout without a header which rows the user may have meant as one.
 
         `rows_above` are the indices of the rows above the data that are not blank, nearest first.
@@ -711,11 +714,16 @@ class _Sample:
 
         # A first row 0, 1, 2, … may be the column numbers that pandas writes.
         first_row = self.rows[first_data_row]
-        if first_row.cells == count_as_text(self.width):
+        if first_row.cells == consecutive_integer_labels(self.width):
             line = first_row.line
             layout.notes.append(f"line {line} is taken as data (--header {line} if it numbers the columns)")
 
-    def note_name_count(self, layout: Layout, index: int, count: int, outcome: str) -> None:
+    def note_name_count(self, layout: TableLayout, index: int, count: int, outcome: str) -> None:
         """Add a note that a row has more or fewer names than there are columns."""
-        mismatch = f"line {self.rows[index].line} has {counted(count, 'name')} for {counted(self.width, 'column')}"
+        mismatch = (
+            f"line {self.rows[index].line} has {format_count(count, 'name')} for {format_count(self.width, 'column')}"
+        )
         layout.notes.append(f"{mismatch}: {outcome} (--columns names them)")
+
+
+serve_old_names(__name__)

@@ -11,22 +11,23 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from jaxtyping import Float, Int
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
-from .arrays import describe, read_arrays
-from .reading import Reading, explain_os_error, listed
+from .arrays import describe_array, read_arrays
+from .reading import ReadSummary, explain_os_error, format_name_list
 
 if TYPE_CHECKING:
     from .table import Table
 
-__all__ = ["Labeled", "Observed", "load_matrix", "matrix_in", "read_matrix"]
+__all__ = ["KnownEntries", "LabeledMatrix", "extract_matrix", "load_matrix", "read_matrix"]
 
 _ARGUMENT = "--data"
 _EXPECTED_ARRAYS = "a .npz file with matrix, missing entries NaN, or with rows, columns and values, all of shape (m,)"
 _COORDINATE_ARRAYS = ("rows", "columns", "values")
 
 
-class Observed(NamedTuple):
+class KnownEntries(NamedTuple):
     """The known entries of a matrix of this shape."""
 
     rows: Int[np.ndarray, " m"]
@@ -35,16 +36,16 @@ class Observed(NamedTuple):
     shape: tuple[int, int]
 
 
-class Labeled(NamedTuple):
+class LabeledMatrix(NamedTuple):
     """A matrix with the columns of `labels` in front of it and the `header` above both, and the summary of its file."""
 
-    entries: Observed
-    reading: Reading
+    entries: KnownEntries
+    reading: ReadSummary
     header: list[str] | None = None
     labels: tuple[list[str], ...] = ()
 
 
-def read_matrix(path: Path | str) -> Observed:
+def read_matrix(path: Path | str) -> KnownEntries:
     """Read the known entries of a matrix from a file.
 
     - `.npz` with `matrix`, where missing entries are NaN; or with `rows`, `columns`, `values`, and `shape` if the last
@@ -58,8 +59,8 @@ def read_matrix(path: Path | str) -> Observed:
     return load_matrix(path).entries
 
 
-def load_matrix(path: Path | str, read: Mapping[str, Any] | None = None) -> Labeled:
-    """Read a matrix as `read_matrix` does, with its labels and a summary. `read` has options of the table reader."""
+def load_matrix(path: Path | str, reader_options: Mapping[str, Any] | None = None) -> LabeledMatrix:
+    """Read a matrix as `read_matrix` does, with its labels and a summary. `reader_options` has options of the table reader."""
     path = Path(path)
     suffix = path.suffix.lower()
     if suffix == ".mtx":
@@ -71,28 +72,30 @@ def load_matrix(path: Path | str, read: Mapping[str, Any] | None = None) -> Labe
     else:
         from .table import read_table  # only a table needs Arrow
 
-        return matrix_in(read_table(path, read, _ARGUMENT), path)
-    limits.check_size(_ARGUMENT, path, max(entries.shape), limits.MATRIX_SIDE, "rows or columns")
-    return Labeled(entries, Reading(path.name, file_format, _describe_entries(entries)))
+        return extract_matrix(read_table(path, reader_options, _ARGUMENT), path)
+    limits.check_size(_ARGUMENT, path, max(entries.shape), limits.MAX_MATRIX_SIDE, "rows or columns")
+    return LabeledMatrix(entries, ReadSummary(path.name, file_format, _describe_entries(entries)))
 
 
-def _describe_entries(entries: Observed) -> str:
+def _describe_entries(entries: KnownEntries) -> str:
     return f"a matrix of {entries.shape[0]} × {entries.shape[1]} with {len(entries.values)} known entries"
 
 
-def matrix_in(table: Table, path: Path) -> Labeled:
+def extract_matrix(table: Table, path: Path) -> LabeledMatrix:
     """Extract the matrix of a table that was read from `path`. Its columns of text or dates label the rows.
 
     Missing cells are the unknown entries. Columns of `table` that share a name are renamed in place.
     """
     # Selecting a name that several columns share is an error, so append the column's number to such names.
-    table.rename([f"{name}#{number}" if name in table.twice else name for number, name in enumerate(table.names, 1)])
+    table.rename_columns(
+        [f"{name}#{number}" if name in table.duplicate_names else name for number, name in enumerate(table.names, 1)]
+    )
     label_names = _find_label_columns(table)
     value_names = [name for name in table.names if name not in label_names]
 
-    columns, row_indices, reading = table.select(value_names, gaps=True)
+    columns, row_indices, reading = table.select(value_names, keeps_missing=True)
     matrix = np.column_stack(list(columns.values()))
-    labels = [np.array(table.texts(name), object)[row_indices] for name in label_names]
+    labels = [np.array(table.read_texts(name), object)[row_indices] for name in label_names]
     if labels:  # a row without labels and entries is only a spacer
         has_label = np.any([column != "" for column in labels], axis=0)
         is_filled = has_label | ~np.isnan(matrix).all(axis=1)
@@ -101,20 +104,22 @@ def matrix_in(table: Table, path: Path) -> Labeled:
 
     entries = _extract_known_entries(path, matrix)
     reading = dataclasses.replace(reading, content=_describe_entries(entries), rows=len(matrix))
-    reading = reading.noting(*_explain_labels(table, label_names))
+    reading = reading.with_notes(*_explain_labels(table, label_names))
 
     # Order the header as the result is: the label columns first, and then those of the matrix.
     header = table.header if table.options.columns is None else table.names
     if header is not None:
         heading_by_name = dict(zip(table.names, header, strict=True))
         header = [heading_by_name[name] for name in (*label_names, *value_names)]
-    return Labeled(entries, reading, header, labels=tuple(column.tolist() for column in labels))
+    return LabeledMatrix(entries, reading, header, labels=tuple(column.tolist() for column in labels))
 
 
 def _find_label_columns(table: Table) -> list[str]:
     """Return the names of the columns that label the rows of a matrix. At least one column is left for its entries."""
     may_have_labels = table.options.index is not False
-    are_labels = [name == table.index or (may_have_labels and table.is_labels(name)) for name in table.names]
+    are_labels = [
+        name == table.index_column or (may_have_labels and table.can_label_rows(name)) for name in table.names
+    ]
     if not table.header:  # then only the first columns can be labels: elsewhere, text is a faulty entry
         are_labels = list(itertools.takewhile(bool, are_labels))
     label_names = list(itertools.compress(table.names, are_labels))
@@ -127,37 +132,41 @@ def _explain_labels(table: Table, label_names: list[str]) -> list[str]:
     if table.header is not None:
         notes.append("the header names the columns (--header 0 if there is none)")
     if label_names:
-        notes.append(f"the rows are labeled by {listed(label_names)} (--no-index if that is data)")
-    elif table.options.index is None and table.counts_rows(table.names[0]):
+        notes.append(f"the rows are labeled by {format_name_list(label_names)} (--no-index if that is data)")
+    elif table.options.index is None and table.is_row_counter(table.names[0]):
         notes.append("the first column counts up, and is taken as data (--index if it labels the rows)")
     return notes
 
 
-def _read_numpy(path: Path) -> Observed:
+def _read_numpy(path: Path) -> KnownEntries:
     """Read a NumPy file with a dense `matrix`, or with the `rows`, `columns` and `values` of the known entries."""
-    arrays = read_arrays(path, _ARGUMENT, _EXPECTED_ARRAYS, single="matrix")
+    arrays = read_arrays(path, _ARGUMENT, _EXPECTED_ARRAYS, single_array_name="matrix")
     if "matrix" in arrays:
         return _extract_known_entries(path, arrays["matrix"])
 
     for name in _COORDINATE_ARRAYS:
         if name not in arrays:
-            raise InputError(_ARGUMENT, f"{path} with {', '.join(arrays) or 'nothing'}, no {name}", _EXPECTED_ARRAYS)
+            raise InputError(
+                _ARGUMENT, got=f"{path} with {', '.join(arrays) or 'nothing'}, no {name}", expected=_EXPECTED_ARRAYS
+            )
     rows, columns, values = (arrays[name] for name in _COORDINATE_ARRAYS)
     have_integer_indices = rows.dtype.kind in "iu" and columns.dtype.kind in "iu"
     if not have_integer_indices or not rows.shape == columns.shape == values.shape:
-        got = ", ".join(f"{name}: {describe(arrays[name])}" for name in _COORDINATE_ARRAYS)
-        raise InputError(_ARGUMENT, got, "whole numbers, whole numbers and numbers, all of one shape (m,)")
+        got = ", ".join(f"{name}: {describe_array(arrays[name])}" for name in _COORDINATE_ARRAYS)
+        raise InputError(_ARGUMENT, got, expected="whole numbers, whole numbers and numbers, all of one shape (m,)")
 
     # Without a stored shape, the matrix ends at its last known row and column.
     min_shape = tuple(int(indices.max()) + 1 if indices.size else 0 for indices in (rows, columns))
     shape = tuple(np.ravel(arrays["shape"]).tolist()) if "shape" in arrays else min_shape
     is_integer_pair = len(shape) == 2 and all(isinstance(n, int | float) and float(n).is_integer() for n in shape)
     if not is_integer_pair or shape[0] < min_shape[0] or shape[1] < min_shape[1]:
-        raise InputError(_ARGUMENT, f"shape: {shape[:4]}", f"two numbers, at least {min_shape} as the indices say")
-    return Observed(rows, columns, _to_finite_floats(path, values), shape=(int(shape[0]), int(shape[1])))
+        raise InputError(
+            _ARGUMENT, got=f"shape: {shape[:4]}", expected=f"two numbers, at least {min_shape} as the indices say"
+        )
+    return KnownEntries(rows, columns, _to_finite_floats(path, values), shape=(int(shape[0]), int(shape[1])))
 
 
-def _read_matrix_market(path: Path) -> Observed:
+def _read_matrix_market(path: Path) -> KnownEntries:
     """Read a Matrix Market file, dense or sparse, unless its header claims more entries than it can hold."""
     import scipy.io
 
@@ -168,38 +177,45 @@ def _read_matrix_market(path: Path) -> Observed:
         max_entries = path.stat().st_size * (1 if symmetry == "general" else 2)
         if entry_count > max_entries:
             got = f"{path}, a damaged file: it is too short for {entry_count} entries"
-            raise InputError(_ARGUMENT, got, "a whole one")
+            raise InputError(_ARGUMENT, got, expected="a whole one")
         matrix: Any = scipy.io.mmread(path, spmatrix=False)
     except InputError:
         raise
     except (OSError, ValueError, TypeError, OverflowError) as error:
-        raise InputError(_ARGUMENT, path, f"a Matrix Market file{explain_os_error(error)}") from None
+        raise InputError(_ARGUMENT, got=path, expected=f"a Matrix Market file{explain_os_error(error)}") from None
 
     # A dense file gives an array, and a sparse one a matrix in coordinate form.
     if isinstance(matrix, np.ndarray):
         return _extract_known_entries(path, matrix)
     shape = (int(matrix.shape[0]), int(matrix.shape[1]))
-    return Observed(matrix.row, matrix.col, _to_finite_floats(path, matrix.data), shape)
+    return KnownEntries(matrix.row, matrix.col, _to_finite_floats(path, matrix.data), shape)
 
 
-def _extract_known_entries(path: Path, matrix: np.ndarray) -> Observed:
+def _extract_known_entries(path: Path, matrix: np.ndarray) -> KnownEntries:
     """Return the entries of a dense matrix that are not NaN, after checking that they are finite real numbers."""
     if matrix.ndim != 2 or 0 in matrix.shape:
-        raise InputError(_ARGUMENT, f"{path}: {describe(matrix)}", "a matrix")
+        raise InputError(_ARGUMENT, got=f"{path}: {describe_array(matrix)}", expected="a matrix")
     if matrix.dtype.kind not in "fiu":
-        raise InputError(_ARGUMENT, f"{path}: {describe(matrix)}", "real numbers")
+        raise InputError(_ARGUMENT, got=f"{path}: {describe_array(matrix)}", expected="real numbers")
 
     dense = matrix.astype(np.float64, copy=False)
     if np.any(np.isinf(dense)):
-        raise InputError(_ARGUMENT, f"{path}: an infinite entry", "numbers, and NaN where an entry is missing")
+        raise InputError(
+            _ARGUMENT, got=f"{path}: an infinite entry", expected="numbers, and NaN where an entry is missing"
+        )
 
     rows, columns = np.nonzero(~np.isnan(dense))
     if not len(rows):
-        raise InputError(_ARGUMENT, f"{path}: no known entry", "at least one")
-    return Observed(rows, columns, dense[rows, columns], (dense.shape[0], dense.shape[1]))
+        raise InputError(_ARGUMENT, got=f"{path}: no known entry", expected="at least one")
+    return KnownEntries(rows, columns, dense[rows, columns], (dense.shape[0], dense.shape[1]))
 
 
 def _to_finite_floats(path: Path, values: np.ndarray) -> Float[np.ndarray, " m"]:
     if values.dtype.kind not in "fiu" or not np.all(np.isfinite(values)):
-        raise InputError(_ARGUMENT, f"{path}: values that are not finite real numbers", "only observed values")
+        raise InputError(
+            _ARGUMENT, got=f"{path}: values that are not finite real numbers", expected="only observed values"
+        )
     return values.astype(np.float64)
+
+
+serve_old_names(__name__)

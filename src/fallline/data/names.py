@@ -7,22 +7,24 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
-__all__ = ["identifier", "spellings"]
+from .._deprecated import serve_old_names
+
+__all__ = ["as_identifier", "columns_by_spelling"]
 
 
-def identifier(name: str) -> str:
+def as_identifier(name: str) -> str:
     """Turn a name into a single word: `time (s)` becomes `time_s`."""
     return re.sub(r"\W+", "_", name).strip("_")
 
 
-def spellings(columns: Sequence[str]) -> dict[str, str]:
+def columns_by_spelling(columns: Sequence[str]) -> dict[str, str]:
     """Map each accepted spelling to the name of its column.
 
     The column `time (s)` may also be spelled `time_s` and `time`. A spelling that fits two columns equally well is
     not accepted, and one that is closer to the full name takes precedence.
     """
     column_by_spelling = {name: name for name in columns}
-    abbreviations = (str, identifier, _strip_unit, lambda name: identifier(_strip_unit(name)))
+    abbreviations = (str, as_identifier, _strip_unit, lambda name: as_identifier(_strip_unit(name)))
     for abbreviate in abbreviations:
         pairs = [(spelling, name) for name in columns for spelling in _list_lookalikes(abbreviate(name)) if spelling]
         counts = Counter(spelling for spelling, _ in pairs)
@@ -42,3 +44,6 @@ def _list_lookalikes(name: str) -> set[str]:
     """Return the name with its accents composed, once with the micro sign and once with the Greek mu."""
     name = unicodedata.normalize("NFC", name)
     return {name, name.replace("\u00b5", "\u03bc"), name.replace("\u03bc", "\u00b5")}
+
+
+serve_old_names(__name__)

@@ -11,15 +11,24 @@ from typing import NamedTuple
 import numpy as np
 from pyarrow import ChunkedArray, StringArray
 
+from .._deprecated import serve_old_names
+from .arrow import cells_matching, is_text_column, pa
 from .arrow import compute as pc
-from .arrow import is_text, matches, pa
-from .cells import MISSING
+from .cells import MISSING_MARKS
 from .reading import join_notes
 
-__all__ = ["AmbiguousError", "Numbers", "decimal_marks", "missing_cells", "read_numbers", "with_percent", "without"]
+__all__ = [
+    "AmbiguousError",
+    "NumberColumn",
+    "apply_percent_option",
+    "find_decimal_marks",
+    "find_missing_cells",
+    "read_numbers",
+    "set_missing_to_null",
+]
 
-_NUMBER = r"^[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?|inf|infinity)$"
-_AMBIGUOUS = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"  # 1,303 may have a thousands separator or three decimals
+_NUMBER_PATTERN = r"^[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?|inf|infinity)$"
+_AMBIGUOUS_PATTERN = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"  # 1,303 may have a thousands separator or three decimals
 _PATTERN_BY_DECIMAL_MARK = {
     ".": r"^[-+]?(?:\d*|[1-9]\d{0,2}(?:,\d\d)*(?:,\d{3})+)(?:\.\d*)?(?:e[-+]?\d+)?$",
     ",": r"^[-+]?(?:\d*|[1-9]\d{0,2}(?:\.\d{3})+)(?:,\d+)?(?:e[-+]?\d+)?$",
@@ -45,14 +54,14 @@ _USUALLY_MISSING = pa.array(["", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "No
 _PEEKED_CELLS = 20  # at the top of a column, in which the fast path looks for the decimal separator
 
 
-class Numbers(NamedTuple):
+class NumberColumn(NamedTuple):
     """The numbers of a column, with a note for the user on how they were read.
 
-    `bad` marks the cells that hold other text or an infinite number. `values` is NaN there, and in missing cells.
+    `is_faulty` marks the cells that hold other text or an infinite number. `values` is NaN there, and in missing cells.
     """
 
     values: np.ndarray
-    bad: np.ndarray
+    is_faulty: np.ndarray
     note: str = ""
 
 
@@ -60,34 +69,38 @@ class AmbiguousError(Exception):
     """A column can be read in two ways. The argument is the row of a cell that shows this."""
 
 
-def missing_cells(column: ChunkedArray, marks: Collection[str] = ()) -> np.ndarray:
-    """Return a mask of the cells that hold a usual mark of a missing value, or one of the user's `marks`."""
-    all_marks = pa.array([*MISSING, *marks])
-    to_lower = pc.ascii_lower if "".join(marks).isascii() else pc.utf8_lower
+def find_missing_cells(column: ChunkedArray, missing_marks: Collection[str] = ()) -> np.ndarray:
+    """Return a mask of the cells that hold a usual mark of a missing value, or one of the user's `missing_marks`."""
+    all_marks = pa.array([*MISSING_MARKS, *missing_marks])
+    to_lower = pc.ascii_lower if "".join(missing_marks).isascii() else pc.utf8_lower
     masks = [pc.is_in(to_lower(chunk), all_marks).to_numpy(zero_copy_only=False) for chunk in column.chunks]
     return np.concatenate([np.zeros(0, bool), *masks])
 
 
-def without(column: ChunkedArray, missing: np.ndarray) -> ChunkedArray:
+def set_missing_to_null(column: ChunkedArray, missing: np.ndarray) -> ChunkedArray:
     """Replace the cells in the mask `missing` by null."""
     return pc.if_else(pa.array(missing), _NULL, column) if missing.any() else column
 
 
 def read_numbers(
-    column: ChunkedArray, decimal: str | None, marks: Collection[str], delimiter: str, others: Callable[[], set[str]]
-) -> Numbers:
+    column: ChunkedArray,
+    decimal: str | None,
+    missing_marks: Collection[str],
+    delimiter: str,
+    get_table_decimals: Callable[[], set[str]],
+) -> NumberColumn:
     """Convert a column to numbers.
 
-    `decimal` is the decimal separator if the user has set it, `marks` are the user's marks of missing values, and
-    `delimiter` is that of the file. If the column does not show its decimal separator, `others()` is asked for those
+    `decimal` is the decimal separator if the user has set it, `missing_marks` are the user's marks of missing values, and
+    `delimiter` is that of the file. If the column does not show its decimal separator, `get_table_decimals()` is asked for those
     that the table's columns use.
 
     **Raises:** `AmbiguousError` where nothing tells 1,303 from 1.303.
     """
-    values, is_bad, note = _convert(column, decimal, marks, delimiter, others)
+    values, is_bad, note = _convert(column, decimal, missing_marks, delimiter, get_table_decimals)
 
     # A numeric mark is compared by value, so that -999 also covers -999.0.
-    for missing_mark in marks:
+    for missing_mark in missing_marks:
         with contextlib.suppress(ValueError):
             values = np.where(values == float(missing_mark), np.nan, values)
 
@@ -96,31 +109,31 @@ def read_numbers(
     if is_infinite.any():
         values = np.where(is_infinite, np.nan, values)
         is_bad = is_bad | is_infinite
-    return Numbers(values, is_bad, note)
+    return NumberColumn(values, is_bad, note)
 
 
-def with_percent(column: ChunkedArray, found: Numbers, percent: str | None) -> Numbers:
-    """Apply the option `percent` to the numbers `found` in a column of text.
+def apply_percent_option(column: ChunkedArray, numbers: NumberColumn, percent: str | None) -> NumberColumn:
+    """Apply the option `percent` to the numbers `numbers` in a column of text.
 
     With "fraction", `17%` becomes 0.17. Otherwise it stays 17; if the option is not set and only some cells have a
     percent sign, a note says so.
 
     **Raises:** `AmbiguousError` where the cells without the sign have the size of fractions, as 0.19 beside 17%.
     """
-    if percent == "number" or not is_text(column):
-        return found
+    if percent == "number" or not is_text_column(column):
+        return numbers
     has_percent_sign = pc.match_substring(column, "%").fill_null(False).to_numpy()
     if not has_percent_sign.any():
-        return found
+        return numbers
     if percent == "fraction":
-        return found._replace(values=np.where(has_percent_sign, found.values / 100, found.values))
+        return numbers._replace(values=np.where(has_percent_sign, numbers.values / 100, numbers.values))
 
     # Zero means the same with and without the sign.
-    magnitudes = np.abs(found.values)
+    magnitudes = np.abs(numbers.values)
     is_percentage = has_percent_sign & (magnitudes > 0)
     is_plain = ~has_percent_sign & (magnitudes > 0)
     if not is_percentage.any() or not is_plain.any():
-        return found
+        return numbers
 
     # A fraction is below 2 (200%), and an order of magnitude below the typical percentage.
     is_far_smaller = 10 * magnitudes < np.median(magnitudes[is_percentage])
@@ -129,17 +142,17 @@ def with_percent(column: ChunkedArray, found: Numbers, percent: str | None) -> N
         raise AmbiguousError(int(np.argmax(may_be_fraction)))
 
     row = int(np.argmax(is_percentage))
-    note = f"only some cells have a percent sign; {column[row].as_py()} is {found.values[row]:g} (--percent fraction)"
-    return found._replace(note=join_notes(found.note, note))
+    note = f"only some cells have a percent sign; {column[row].as_py()} is {numbers.values[row]:g} (--percent fraction)"
+    return numbers._replace(note=join_notes(numbers.note, note))
 
 
-def decimal_marks(column: ChunkedArray) -> set[str]:
+def find_decimal_marks(column: ChunkedArray) -> set[str]:
     """Return each decimal separator, "." or ",", that is the only valid one for some cell of the column."""
-    if not is_text(column):
+    if not is_text_column(column):
         return set()
-    fits_point = matches(column, _PATTERN_BY_DECIMAL_MARK["."])
-    fits_comma = matches(column, _PATTERN_BY_DECIMAL_MARK[","])
-    has_digit = matches(column, r"\d")
+    fits_point = cells_matching(column, _PATTERN_BY_DECIMAL_MARK["."])
+    fits_comma = cells_matching(column, _PATTERN_BY_DECIMAL_MARK[","])
+    has_digit = cells_matching(column, r"\d")
 
     marks = set[str]()
     if (has_digit & fits_point & ~fits_comma).any():
@@ -155,15 +168,15 @@ def _convert(
     missing_marks: Collection[str],
     delimiter: str,
     get_table_decimals: Callable[[], set[str]],
-) -> Numbers:
+) -> NumberColumn:
     """Convert a column to numbers: by a fast cast if its cells are plain numbers, or else by regular expressions.
 
     `decimal` is the user's decimal separator, if any, and `delimiter` is that of the file. `get_table_decimals()`
     returns the separators that the table's columns use, for a column that does not show its own.
     """
     no_faulty_cells = np.zeros(len(column), bool)
-    if not is_text(column):
-        return Numbers(pc.cast(column, pa.float64(), safe=False).to_numpy(), no_faulty_cells)
+    if not is_text_column(column):
+        return NumberColumn(pc.cast(column, pa.float64(), safe=False).to_numpy(), no_faulty_cells)
 
     # The cast needs to know the separator, from the user or from the first cells.
     evident_decimal = decimal or _peek_decimal_mark(column)
@@ -173,10 +186,10 @@ def _convert(
     if evident_decimal is not None:
         values = _cast_column(column, evident_decimal)
         if values is not None:
-            return Numbers(values, no_faulty_cells, "decimal comma" if evident_decimal == "," else "")
+            return NumberColumn(values, no_faulty_cells, "decimal comma" if evident_decimal == "," else "")
 
-    is_missing = missing_cells(column, missing_marks)
-    normalized = _normalize_notation(without(column, is_missing))
+    is_missing = find_missing_cells(column, missing_marks)
+    normalized = _normalize_notation(set_missing_to_null(column, is_missing))
     return _convert_by_patterns(normalized, is_missing, decimal, delimiter, get_table_decimals)
 
 
@@ -185,7 +198,7 @@ def _peek_decimal_mark(column: ChunkedArray) -> str | None:
     for scalar in itertools.islice(column, _PEEKED_CELLS):
         cell = scalar.as_py()
         match = re.fullmatch(r"[-+]?\d*([.,])\d+(?:[eE][-+]?\d+)?", cell)
-        if match and not re.fullmatch(_AMBIGUOUS, cell):
+        if match and not re.fullmatch(_AMBIGUOUS_PATTERN, cell):
             return match[1]
     return None
 
@@ -196,17 +209,17 @@ def _convert_by_patterns(
     decimal: str | None,
     delimiter: str,
     get_table_decimals: Callable[[], set[str]],
-) -> Numbers:
+) -> NumberColumn:
     """Convert a column that may have thousands separators or faulty cells. `decimal` is the user's separator, if any.
 
     A cell such as 1,303 is ambiguous. The other cells of the column decide how to read it, or else the other columns,
     whose separators `get_table_decimals()` returns. If nothing decides, raise `AmbiguousError`. The result marks as
-    `bad` the cells that are neither numbers nor in the mask `is_missing`.
+    `is_faulty` the cells that are neither numbers nor in the mask `is_missing`.
     """
-    decimal_separators = {decimal} if decimal else decimal_marks(column)
+    decimal_separators = {decimal} if decimal else find_decimal_marks(column)
     note = ""
 
-    is_ambiguous = matches(column, _AMBIGUOUS)
+    is_ambiguous = cells_matching(column, _AMBIGUOUS_PATTERN)
     if is_ambiguous.any():
         row = int(np.argmax(is_ambiguous))
         cell = column[row].as_py()
@@ -222,13 +235,13 @@ def _convert_by_patterns(
     for mark in decimal_separators or {"."}:
         thousands_mark = "," if mark == "." else "."
         with_decimal_points = pc.replace_substring(pc.replace_substring(column, thousands_mark, ""), ",", ".")
-        fits_mark = matches(column, _PATTERN_BY_DECIMAL_MARK[mark]) | matches(column, "inf")
-        is_valid = matches(with_decimal_points, _NUMBER) & fits_mark
+        fits_mark = cells_matching(column, _PATTERN_BY_DECIMAL_MARK[mark]) | cells_matching(column, "inf")
+        is_valid = cells_matching(with_decimal_points, _NUMBER_PATTERN) & fits_mark
         values[is_valid] = pc.cast(with_decimal_points.filter(pa.array(is_valid)), pa.float64()).to_numpy()
 
     if not note and "," in decimal_separators:
         note = "decimal comma"
-    return Numbers(values, bad=np.isnan(values) & ~is_missing, note=note)
+    return NumberColumn(values, is_faulty=np.isnan(values) & ~is_missing, note=note)
 
 
 def _choose_decimal_mark(cell: str, column: ChunkedArray, decimals: set[str], delimiter: str) -> str | None:
@@ -245,11 +258,11 @@ def _choose_decimal_mark(cell: str, column: ChunkedArray, decimals: set[str], de
     # Otherwise look at the cell's own separator, which stands before its last three digits.
     if cell[-4] == ".":
         # Beside 697, the cell 1.303 may mean 1303, unless the file is comma-separated.
-        may_be_thousands = delimiter != "," and matches(column, r"^[-+]?[1-9]\d\d?$").any()
+        may_be_thousands = delimiter != "," and cells_matching(column, r"^[-+]?[1-9]\d\d?$").any()
         return None if may_be_thousands else "."
 
     # Beside 697 and 997, the cell 1,303 means 1303.
-    has_hundreds = matches(column, r"^[-+]?[1-9]\d\d$").any()
+    has_hundreds = cells_matching(column, r"^[-+]?[1-9]\d\d$").any()
     if has_hundreds:
         return "."
     # Semicolons separate the cells where commas separate the decimals.
@@ -308,14 +321,17 @@ def _swap_commas_and_points(chunk: StringArray) -> StringArray:
 
 def _normalize_notation(column: ChunkedArray) -> ChunkedArray:
     """Remove currency signs, percent signs and gaps between thousands, and write each minus as a leading `-`."""
-    has_special_notation = matches(column, r"[^-+.,\de]|-$").any()
+    has_special_notation = cells_matching(column, r"[^-+.,\de]|-$").any()
     if not has_special_notation:
         return column
 
-    if matches(column, _FULL_WIDTH).any():
+    if cells_matching(column, _FULL_WIDTH).any():
         is_full_width = pc.match_substring_regex(column, _FULL_WIDTH)
         column = pc.if_else(is_full_width, pc.utf8_normalize(column, "NFKC"), column)
     for pattern, replacement, trigger in _REWRITES:
-        if matches(column, trigger).any():
+        if cells_matching(column, trigger).any():
             column = pc.replace_substring_regex(column, pattern, replacement)
     return column
+
+
+serve_old_names(__name__)

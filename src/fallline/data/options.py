@@ -21,8 +21,8 @@ _CHOICES = {
     "percent": ("number", "fraction"),
     "clock": ("h:mm", "m:ss"),
 }
-_SWITCHES = ("index", "midnight")
-_LINE_COUNTS = ("header", "skip", "footer")
+_BOOLEAN_OPTIONS = ("index", "midnight")
+_LINE_COUNT_OPTIONS = ("header", "skip", "footer")
 _LATEST_FIRST_YEAR = 9900  # the hundred years from then on still have four digits
 
 
@@ -95,29 +95,31 @@ class TableOptions:
 
     def __post_init__(self) -> None:
         """Check each option that is set, and that the options agree with each other."""
-        for name, value in self.given().items():
+        for name, value in self.explicit_options().items():
             _check_option(name, value)
 
         delimiter = self.delimiter_mark
         if delimiter is not None and not _can_delimit(delimiter):
-            raise InputError("--delimiter", repr(self.delimiter), f"one of {', '.join(DELIMITERS)}, or a single sign")
+            raise InputError(
+                "--delimiter", got=repr(self.delimiter), expected=f"one of {', '.join(DELIMITERS)}, or a single sign"
+            )
         if self.header is not None and self.skip is not None and self.header > self.skip:
-            raise InputError("--skip", self.skip, f"at least {self.header}, the line of --header")
+            raise InputError("--skip", got=self.skip, expected=f"at least {self.header}, the line of --header")
 
     @staticmethod
-    def of(given: TableOptions | Mapping[str, Any] | None) -> TableOptions:
+    def from_mapping(given: TableOptions | Mapping[str, Any] | None) -> TableOptions:
         """Return the options for a mapping from their names to their values, or the defaults for None."""
         if given is None or isinstance(given, TableOptions):
             return given or TableOptions()
         if not isinstance(given, Mapping):
-            raise InputError("read", repr(given), "a mapping of options, such as {'decimal': 'comma'}")
+            raise InputError("read", got=repr(given), expected="a mapping of options, such as {'decimal': 'comma'}")
 
         option_names = [field.name for field in dataclasses.fields(TableOptions)]
         for name in given:
             check_choice("read", name, option_names)
         return TableOptions(**given)
 
-    def given(self) -> dict[str, Any]:
+    def explicit_options(self) -> dict[str, Any]:
         """Return the options that are set, by name."""
         return {name: value for name, value in dataclasses.asdict(self).items() if value is not None}
 
@@ -156,21 +158,21 @@ class TableOptions:
 def _check_option(name: str, value: object) -> None:
     """Raise an `InputError` that names the command-line flag if an option of the table reader has an invalid value."""
     flag = f"--{name.replace('_', '-')}"
-    if name in _LINE_COUNTS:
+    if name in _LINE_COUNT_OPTIONS:
         if type(value) is not int or value < 0:
-            raise InputError(flag, repr(value), "a whole number of at least 0")
+            raise InputError(flag, got=repr(value), expected="a whole number of at least 0")
     elif name == "first_year":
         if type(value) is not int or not 1000 <= value <= _LATEST_FIRST_YEAR:
-            raise InputError(flag, repr(value), "a year of four digits, such as 1950")
+            raise InputError(flag, got=repr(value), expected="a year of four digits, such as 1950")
     elif name == "block":
         is_positive_integer = str(value).isdecimal() and int(str(value)) > 0
         if value != "all" and not is_positive_integer:
-            raise InputError(flag, repr(value), "a number from 1 on, or all")
-    elif name in _SWITCHES:
+            raise InputError(flag, got=repr(value), expected="a number from 1 on, or all")
+    elif name in _BOOLEAN_OPTIONS:
         if not isinstance(value, bool):
-            raise InputError(flag, repr(value), "true or false")
+            raise InputError(flag, got=repr(value), expected="true or false")
     elif not isinstance(value, str):
-        raise InputError(flag, repr(value), "text")
+        raise InputError(flag, got=repr(value), expected="text")
     elif name in _CHOICES:
         # The decimal separator may also be given as the character itself.
         is_decimal_character = name == "decimal" and value in (".", ",")

@@ -8,54 +8,57 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float, Int
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from .images import LUMINANCE_WEIGHTS
 
 __all__ = [
-    "PHOTOGRAPHS",
-    "PINES",
-    "colored_photograph",
-    "health_insurance",
-    "indian_pines",
-    "indian_pines_survey",
+    "INDIAN_PINES_CLASSES",
+    "PHOTOGRAPH_NAMES",
+    "load_color_photograph",
+    "load_health_insurance",
+    "load_indian_pines_labels",
+    "load_indian_pines_scene",
+    "load_photograph",
     "nile",
-    "photograph",
 ]
 
-PHOTOGRAPHS = ("china", "flower", "camera", "moon", "cell")
+PHOTOGRAPH_NAMES = ("china", "flower", "camera", "moon", "cell")
 """Names of photographs: the first two are scikit-learn's, the others scikit-image's."""
 
 _COLORED = ("china", "flower")
 
-PINES = (
+INDIAN_PINES_CLASSES = (
     "alfalfa", "corn, no till", "corn, min till", "corn", "grass and pasture", "grass and trees", "mown pasture", "hay",
     "oats", "soybeans, no till", "soybeans, min till", "soybeans, clean till", "wheat", "woods",
     "buildings among trees", "stone and steel",
 )  # fmt: skip
-"""The names of the classes 1 to 16 of `indian_pines_survey`."""
+"""The names of the classes 1 to 16 of `load_indian_pines_labels`."""
 
 
 @functools.cache
-def photograph(name: str = "china") -> Float[np.ndarray, "height width"]:
-    """Load the luminance of one of `PHOTOGRAPHS`, from 0 to 1.
+def load_photograph(name: str = "china") -> Float[np.ndarray, "height width"]:
+    """Load the luminance of one of `PHOTOGRAPH_NAMES`, from 0 to 1.
 
     **Source:** scikit-learn's sample images (Creative Commons Attribution 2.0, from Flickr: china by danielbuechele,
     flower by vultilion); those of scikit-image's package, which says where each is from.
 
     **Raises:** `InputError` for another name, or if scikit-image is not installed.
     """
-    check_choice("photograph", name, PHOTOGRAPHS)
+    check_choice("photograph", name, PHOTOGRAPH_NAMES)
     if name in _COLORED:
-        return colored_photograph(name) @ LUMINANCE_WEIGHTS
+        return load_color_photograph(name) @ LUMINANCE_WEIGHTS
     try:
         from skimage import data
     except ImportError:
-        raise InputError("photograph", f"{name} without scikit-image", "pip install 'fallline[data]'") from None
+        raise InputError(
+            "photograph", got=f"{name} without scikit-image", expected="pip install 'fallline[data]'"
+        ) from None
     return np.asarray(getattr(data, name)(), np.float64) / 255.0
 
 
-def colored_photograph(name: str = "china") -> Float[np.ndarray, "height width 3"]:
-    """Load red, green and blue, from 0 to 1, of the photograph `"china"` or `"flower"` (see `photograph`)."""
+def load_color_photograph(name: str = "china") -> Float[np.ndarray, "height width 3"]:
+    """Load red, green and blue, from 0 to 1, of the photograph `"china"` or `"flower"` (see `load_photograph`)."""
     from sklearn.datasets import load_sample_image
 
     check_choice("photograph", name, _COLORED)
@@ -64,7 +67,7 @@ def colored_photograph(name: str = "china") -> Float[np.ndarray, "height width 3
 
 
 @functools.cache
-def health_insurance() -> tuple[Float[np.ndarray, "20190 9"], Float[np.ndarray, " 20190"]]:
+def load_health_insurance() -> tuple[Float[np.ndarray, "20190 9"], Float[np.ndarray, " 20190"]]:
     """Load nine features of the insurance and health of each person, and their visits to a doctor in a year.
 
     **Source:** the RAND Health Insurance Experiment (public domain), as statsmodels carries it.
@@ -74,7 +77,9 @@ def health_insurance() -> tuple[Float[np.ndarray, "20190 9"], Float[np.ndarray, 
     try:
         from statsmodels.datasets import randhie
     except ImportError:
-        raise InputError("data", "the RAND data without statsmodels", "pip install 'fallline[data]'") from None
+        raise InputError(
+            "data", got="the RAND data without statsmodels", expected="pip install 'fallline[data]'"
+        ) from None
     data: Any = randhie.load_pandas()
     return np.asarray(data.exog, np.float64), np.asarray(data.endog, np.float64)
 
@@ -89,13 +94,13 @@ def nile() -> Float[np.ndarray, " 100"]:
     try:
         from statsmodels.datasets import nile
     except ImportError:
-        raise InputError("data", "the Nile without statsmodels", "pip install 'fallline[data]'") from None
+        raise InputError("data", got="the Nile without statsmodels", expected="pip install 'fallline[data]'") from None
     data: Any = nile.load_pandas()
     return np.array(data.data["volume"], np.float64)
 
 
 @functools.cache
-def indian_pines() -> Float[np.ndarray, "145 145 200"]:
+def load_indian_pines_scene() -> Float[np.ndarray, "145 145 200"]:
     """Load the hyperspectral scene Indian Pines, 145 × 145 pixels in 200 bands, scaled to a maximum of 1.
 
     **Source:** M. F. Baumgardner, L. L. Biehl and D. A. Landgrebe, *220 Band AVIRIS Hyperspectral Image Data Set:
@@ -107,8 +112,8 @@ def indian_pines() -> Float[np.ndarray, "145 145 200"]:
     return cube / cube.max()
 
 
-def indian_pines_survey() -> Int[np.ndarray, "145 145"]:
-    """Load the land cover of each pixel of `indian_pines`: a class from 1 to 16, or 0 where it was not surveyed.
+def load_indian_pines_labels() -> Int[np.ndarray, "145 145"]:
+    """Load the land cover of each pixel of `load_indian_pines_scene`: a class from 1 to 16, or 0 where it was not surveyed.
 
     **Raises:** `InputError` if TensorLy is not installed.
     """
@@ -119,5 +124,8 @@ def _load_pines() -> Any:
     try:
         from tensorly.datasets import load_indian_pines
     except ImportError:
-        raise InputError("data", "Indian Pines without TensorLy", "pip install 'fallline[data]'") from None
+        raise InputError("data", got="Indian Pines without TensorLy", expected="pip install 'fallline[data]'") from None
     return load_indian_pines()
+
+
+serve_old_names(__name__)

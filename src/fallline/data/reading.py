@@ -10,21 +10,29 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ..core.errors import first_names
+from .._deprecated import serve_old_names
+from ..core.errors import join_first_names
 
-__all__ = ["ESCAPES", "Reading", "counted", "listed", "printable", "ranges"]
+__all__ = [
+    "ANSI_ESCAPE_PATTERN",
+    "ReadSummary",
+    "escape_control_characters",
+    "format_count",
+    "format_line_ranges",
+    "format_name_list",
+]
 
-ESCAPES = r"\x1b\[[0-9;]*m"
+ANSI_ESCAPE_PATTERN = r"\x1b\[[0-9;]*m"
 """The pattern of a terminal's color codes."""
 
 LineNumbers = Sequence[int] | np.ndarray
 
 _MAX_NAME_LENGTH = 200  # characters that are shown; a question of a survey fits
-_CONTROLS = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+_CONTROL_CHARACTERS = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
 @dataclasses.dataclass(frozen=True)
-class Reading:
+class ReadSummary:
     """What was taken from a file.
 
     **Fields:**
@@ -43,22 +51,23 @@ class Reading:
     left_out: Mapping[str, LineNumbers] = dataclasses.field(default_factory=dict)
     notes: tuple[str, ...] = ()
 
-    def noting(self, *notes: str) -> Reading:
+    def with_notes(self, *notes: str) -> ReadSummary:
         """Return a copy with these notes added."""
         return dataclasses.replace(self, notes=(*self.notes, *notes))
 
-    def without(self, reason: str, lines: LineNumbers) -> Reading:
+    def with_dropped_lines(self, reason: str, lines: LineNumbers) -> ReadSummary:
         """Return a copy in which these lines of the table are also left out, for the given reason."""
         old_count = self.rows or 0
         new_count = old_count - len(lines)
         left_out = {**self.left_out, reason: np.union1d(self.left_out.get(reason, lines), lines)}
-        content = self.content.replace(counted(old_count, "row"), counted(new_count, "row"), 1)
+        content = self.content.replace(format_count(old_count, "row"), format_count(new_count, "row"), 1)
         return dataclasses.replace(self, content=content, rows=new_count, left_out=left_out)
 
-    def about(self) -> dict[str, Any]:
+    def as_json_dict(self) -> dict[str, Any]:
         """Return the summary as plain values, for JSON. The entry `text` has the lines that are printed."""
         left_out = [
-            {"reason": reason, "count": len(lines), "lines": ranges(lines)} for reason, lines in self.left_out.items()
+            {"reason": reason, "count": len(lines), "lines": format_line_ranges(lines)}
+            for reason, lines in self.left_out.items()
         ]
         return {
             "file": self.file,
@@ -73,35 +82,35 @@ class Reading:
     def __str__(self) -> str:
         summary = [f"read {self.file} ({self.format}): {self.content}"]
         for reason, lines in self.left_out.items():
-            summary.append(f"  left out {counted(len(lines), 'row')}, {reason}: {ranges(lines)}")
+            summary.append(f"  left out {format_count(len(lines), 'row')}, {reason}: {format_line_ranges(lines)}")
         summary += [f"  {note}" for note in self.notes]
-        return "\n".join(printable(line.replace("\n", " ")) for line in summary)
+        return "\n".join(escape_control_characters(line.replace("\n", " ")) for line in summary)
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Escape all control characters except line breaks, so that no terminal obeys them."""
-    return _CONTROLS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+    return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Write a number with its noun in the singular or plural: `1 row`, `2 rows`."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def listed(names: Sequence[str], most: int = 12) -> str:
-    """Join up to `most` names with commas, and shorten very long ones."""
-    return first_names([shorten(name, _MAX_NAME_LENGTH) for name in names], most)
+def format_name_list(names: Sequence[str], max_count: int = 12) -> str:
+    """Join up to `max_count` names with commas, and shorten very long ones."""
+    return join_first_names([shorten(name, _MAX_NAME_LENGTH) for name in names], max_count)
 
 
-def ranges(lines: ArrayLike, most: int = 6) -> str:
-    """Write line numbers as up to `most` ranges: `lines 1-3, 7`."""
+def format_line_ranges(lines: ArrayLike, max_count: int = 6) -> str:
+    """Write line numbers as up to `max_count` ranges: `lines 1-3, 7`."""
     lines = np.unique(lines)
     run_starts = np.flatnonzero(np.diff(lines, prepend=-2) > 1)
     run_ends = np.append(run_starts[1:], len(lines)) - 1
 
-    runs = zip(lines[run_starts[:most]], lines[run_ends[:most]], strict=True)
+    runs = zip(lines[run_starts[:max_count]], lines[run_ends[:max_count]], strict=True)
     text = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
-    if len(run_starts) > most:
+    if len(run_starts) > max_count:
         text += ", …"
     return f"lines {text}" if len(lines) > 1 else f"line {text}"
 
@@ -121,3 +130,6 @@ def explain_os_error(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f" ({error.strerror})"
     return ""
+
+
+serve_old_names(__name__)

@@ -7,16 +7,17 @@ import re
 import numpy as np
 from pyarrow import ChunkedArray
 
+from .._deprecated import serve_old_names
 from ._padding import count_zero_rows
+from .arrow import cells_matching, is_text_column, pa
 from .arrow import compute as pc
-from .arrow import is_text, matches, pa
-from .cells import MAX_INSPECTED_COLUMNS, RULE, SUMMARY, kind
-from .grid import Grid
-from .layout import Layout, Row
+from .cells import HORIZONTAL_RULE_PATTERN, MAX_INSPECTED_COLUMNS, SUMMARY_LABEL_PATTERN, classify_cell
+from .grid import CellGrid
+from .layout import Row, TableLayout
 from .options import TableOptions
-from .totals import subtotals
+from .totals import find_subtotal_rows
 
-__all__ = ["data_rows"]
+__all__ = ["find_data_rows"]
 
 # Rows are inspected one by one in Python only up to these counts, which bound the time.
 _MAX_FOOTER_ROWS = 200
@@ -30,43 +31,43 @@ _SUM_TOLERANCE = 1e-6  # relative; a sum without a label must be exact but for r
 _TOTALS_REASON = "totals (--totals keep)"
 
 
-def data_rows(grid: Grid, options: TableOptions) -> tuple[np.ndarray, dict[str, np.ndarray]]:
+def find_data_rows(grid: CellGrid, options: TableOptions) -> tuple[np.ndarray, dict[str, np.ndarray]]:
     """Return a mask of the rows that are data, and the line numbers of the other rows by the reason for dropping them.
 
     Blank lines and horizontal rules are dropped without being listed.
     """
     rows = _RowFilter(grid, options)
     row_count = len(grid.widths)
-    if row_count and all(map(is_text, grid.columns)):
+    if row_count and all(map(is_text_column, grid.columns)):
         rows.drop_all_but_data()
     else:  # the typed columns of a Parquet file hold nothing but data
         footer_start = max(row_count - (options.footer or 0), 0)
         rows.drop(np.arange(footer_start, row_count), "by --footer")
-    return rows.keep, rows.left_out
+    return rows.is_kept, rows.dropped_lines
 
 
 class _RowFilter:
-    """The mask `keep` of a grid's rows that still count as data, and by reason the lines that were `left_out`."""
+    """The mask `is_kept` of a grid's rows that still count as data, and by reason the lines that were `dropped_lines`."""
 
-    def __init__(self, grid: Grid, options: TableOptions):
+    def __init__(self, grid: CellGrid, options: TableOptions):
         self.grid = grid
         self.layout = grid.layout
         self.options = options
-        self.keep = grid.widths > 0
-        self.left_out = dict[str, np.ndarray]()
+        self.is_kept = grid.widths > 0
+        self.dropped_lines = dict[str, np.ndarray]()
 
     def drop(self, rows: np.ndarray | list[int], reason: str | None = None) -> None:
         """Drop the rows with these indices. They are reported to the user only if there is a reason."""
         rows = np.asarray(rows, int)
-        rows = rows[self.keep[rows]]
-        self.keep[rows] = False
+        rows = rows[self.is_kept[rows]]
+        self.is_kept[rows] = False
         if reason and len(rows):
-            self.left_out[reason] = self.grid.lines[rows]
+            self.dropped_lines[reason] = self.grid.lines[rows]
 
     def drop_all_but_data(self) -> None:
         """Drop everything that is not data from a grid of text, one kind of row after the other.
 
-        This clears entries of the mask `keep`, and records their lines by reason in `left_out`.
+        This clears entries of the mask `is_kept`, and records their lines by reason in `dropped_lines`.
         """
         grid = self.grid
         options = self.options
@@ -81,23 +82,33 @@ class _RowFilter:
         leading_column = _find_leading_column(grid)
         first_characters = pc.utf8_slice_codeunits(leading_column, 0, 1)
         begins_with_digit = pc.ascii_is_decimal(first_characters).to_numpy(zero_copy_only=False)
-        suspect_rows = np.flatnonzero(self.keep & ~begins_with_digit)
-        leading_cells = _take(leading_column, suspect_rows)
+        suspect_rows = np.flatnonzero(self.is_kept & ~begins_with_digit)
+        leading_cells = _take_rows(leading_column, suspect_rows)
 
         # Drop horizontal rules, comments, and repetitions of the header.
-        self.drop([row for row in suspect_rows[matches(leading_cells, RULE)] if _is_rule(grid, row)])
+        self.drop(
+            [
+                row
+                for row in suspect_rows[cells_matching(leading_cells, HORIZONTAL_RULE_PATTERN)]
+                if _is_horizontal_rule(grid, row)
+            ]
+        )
         if options.comment_marks:
             self.drop_comments(suspect_rows)
-        if self.layout.header is not None and self.layout.numeric:
+        if self.layout.header is not None and self.layout.numeric_columns:
             self.drop_repeated_headers(self.layout.header, suspect_rows, leading_cells)
 
         # Drop the footer, of the length that the user gave or else as detected, and the rows of totals.
         if options.footer is not None:
-            self.drop(np.flatnonzero(self.keep)[::-1][: options.footer], "by --footer")
+            self.drop(np.flatnonzero(self.is_kept)[::-1][: options.footer], "by --footer")
             self.drop(self.find_subtotals(is_empty), _TOTALS_REASON)
-        elif self.layout.numeric:
+        elif self.layout.numeric_columns:
             # In a numeric first column, a label such as `Total` cannot be a category.
-            labeled_totals = suspect_rows[matches(leading_cells, SUMMARY)].tolist() if 0 in self.layout.numeric else []
+            labeled_totals = (
+                suspect_rows[cells_matching(leading_cells, SUMMARY_LABEL_PATTERN)].tolist()
+                if 0 in self.layout.numeric_columns
+                else []
+            )
             self.drop_totals_and_footer(labeled_totals, is_empty)
 
     def drop_rows_after_last(self, mask: np.ndarray) -> None:
@@ -113,7 +124,7 @@ class _RowFilter:
         """
         first_column = self.grid.columns[0]
         any_mark = "|".join(map(re.escape, self.options.comment_marks))
-        marked_rows = suspects[matches(_take(first_column, suspects), f"^(?:{any_mark})")]
+        marked_rows = suspects[cells_matching(_take_rows(first_column, suspects), f"^(?:{any_mark})")]
         if self.options.comment is not None:
             self.drop(marked_rows, "comments")
             return
@@ -146,18 +157,18 @@ class _RowFilter:
         """
         grid = self.grid
         if len(grid.columns) > 1:
-            padding = _find_padding(grid, np.flatnonzero(self.keep & ~is_empty))
+            padding = _find_padding(grid, np.flatnonzero(self.is_kept & ~is_empty))
             self.drop(padding, "padding (--footer 0 keeps it)")
 
         inner_totals = self.find_subtotals(is_empty)
-        last_rows = np.flatnonzero(self.keep & ~is_empty)[-_MAX_FOOTER_ROWS:]
+        last_rows = np.flatnonzero(self.is_kept & ~is_empty)[-_MAX_FOOTER_ROWS:]
         final_totals, footer = _find_totals_and_footer(grid, last_rows, is_empty)
         if self.skips_totals:
             self.drop(sorted({*final_totals, *labeled_totals, *inner_totals}), _TOTALS_REASON)
         self.drop(footer, "below the table (--footer 0 keeps them)")
 
-        self.drop_rows_after_last(self.keep & ~is_empty)
-        _complete_short_rows(grid, np.flatnonzero(self.keep))
+        self.drop_rows_after_last(self.is_kept & ~is_empty)
+        _complete_short_rows(grid, np.flatnonzero(self.is_kept))
 
     @property
     def skips_totals(self) -> bool:
@@ -168,12 +179,12 @@ class _RowFilter:
 
     def find_subtotals(self, is_empty: np.ndarray) -> list[int]:
         """Return the rows anywhere in the table that sum up others, if totals are to be dropped."""
-        if not self.skips_totals or not self.layout.numeric:
+        if not self.skips_totals or not self.layout.numeric_columns:
             return []
-        return subtotals(self.grid, self.keep & ~is_empty, self.options).tolist()
+        return find_subtotal_rows(self.grid, self.is_kept & ~is_empty, self.options).tolist()
 
 
-def _find_empty_rows(grid: Grid) -> np.ndarray:
+def _find_empty_rows(grid: CellGrid) -> np.ndarray:
     """Return a mask of the rows whose cells are all empty."""
     is_empty = np.ones(len(grid.widths), bool)
     for column in grid.columns:
@@ -182,37 +193,37 @@ def _find_empty_rows(grid: Grid) -> np.ndarray:
     return is_empty
 
 
-def _find_leading_column(grid: Grid) -> ChunkedArray:
+def _find_leading_column(grid: CellGrid) -> ChunkedArray:
     """Return the column in which the rows begin: the first that is filled in the first row."""
     filled_columns = (column for column in grid.columns[:_LEADING_COLUMNS] if column[0].as_py())
     return next(filled_columns, grid.columns[0])
 
 
-def _is_rule(grid: Grid, row: int) -> bool:
+def _is_horizontal_rule(grid: CellGrid, row: int) -> bool:
     """Return whether each filled cell of a row is a horizontal rule, such as `---`."""
-    return all(re.match(RULE, cell) for cell in _get_cells(grid, row) if cell)
+    return all(re.match(HORIZONTAL_RULE_PATTERN, cell) for cell in _get_cells(grid, row) if cell)
 
 
-def _get_cells(grid: Grid, row: int) -> list[str]:
+def _get_cells(grid: CellGrid, row: int) -> list[str]:
     return [column[int(row)].as_py() for column in grid.columns[:MAX_INSPECTED_COLUMNS]]
 
 
-def _take(column: ChunkedArray, rows: np.ndarray) -> ChunkedArray:
+def _take_rows(column: ChunkedArray, rows: np.ndarray) -> ChunkedArray:
     """Select rows of a column by ascending indices. Arrow's own `take` would first copy the whole column."""
     mask = np.zeros(len(column), bool)
     mask[rows] = True
     return column.filter(pa.array(mask))
 
 
-def _find_padding(grid: Grid, rows: np.ndarray) -> np.ndarray:
+def _find_padding(grid: CellGrid, rows: np.ndarray) -> np.ndarray:
     """Return those of the row indices `rows` whose rows pad the end of the data with zeros.
 
     Rows with notes may follow the padding. The first numeric column is taken as the time.
     """
     # As a cheap test, the last time that begins with a digit must be zero.
-    time_column = grid.layout.numeric[0]
-    last_times = _take(grid.columns[time_column], rows[-_MAX_FOOTER_ROWS:])
-    with_digit = np.flatnonzero(matches(last_times, r"^\d"))
+    time_column = grid.layout.numeric_columns[0]
+    last_times = _take_rows(grid.columns[time_column], rows[-_MAX_FOOTER_ROWS:])
+    with_digit = np.flatnonzero(cells_matching(last_times, r"^\d"))
     ends_with_zero = len(with_digit) and re.fullmatch("[0:.,]+", last_times[int(with_digit[-1])].as_py())
     if not ends_with_zero:
         return rows[:0]
@@ -220,12 +231,12 @@ def _find_padding(grid: Grid, rows: np.ndarray) -> np.ndarray:
     # Leave out the rows of notes below it, and count the zero rows from there upward.
     note_count = len(last_times) - 1 - with_digit[-1]
     rows = rows[: len(rows) - note_count][-_MAX_PADDING_ROWS:]
-    columns = [_take(column, rows).to_pylist() for column in grid.columns[:MAX_INSPECTED_COLUMNS]]
+    columns = [_take_rows(column, rows).to_pylist() for column in grid.columns[:MAX_INSPECTED_COLUMNS]]
     padding_count = count_zero_rows(list(zip(*columns, strict=True)), time_column)
     return rows[len(rows) - padding_count :]
 
 
-def _complete_short_rows(grid: Grid, rows: np.ndarray) -> None:
+def _complete_short_rows(grid: CellGrid, rows: np.ndarray) -> None:
     """Give the full width to two or more last rows that are equally short: their last values are missing.
 
     A single short row at the end keeps its width, since the file may have been cut off.
@@ -241,27 +252,27 @@ def _complete_short_rows(grid: Grid, rows: np.ndarray) -> None:
     grid.widths[rows[len(rows) - short_count :]] = layout.width
 
 
-def _find_data_among_comments(grid: Grid, rows: np.ndarray) -> np.ndarray:
+def _find_data_among_comments(grid: CellGrid, rows: np.ndarray) -> np.ndarray:
     """Mark which of the `rows`, which all begin with a comment mark, are data and not comments.
 
     A row is data if it begins with a missing value such as `#N/A`. If the first column is not numeric, it may also
     begin with a label such as `#5`, provided that it has the table's width and no text in the first numeric column.
     """
     layout = grid.layout
-    first_cells = _take(grid.columns[0], rows)
-    is_missing_value = np.array([kind(cell) == "missing" for cell in first_cells.to_pylist()], bool)
-    if 0 in layout.numeric:
+    first_cells = _take_rows(grid.columns[0], rows)
+    is_missing_value = np.array([classify_cell(cell) == "missing" for cell in first_cells.to_pylist()], bool)
+    if 0 in layout.numeric_columns:
         return is_missing_value
 
-    has_label = matches(first_cells, r"^.[\pL\pN]")  # a letter or digit follows the mark
+    has_label = cells_matching(first_cells, r"^.[\pL\pN]")  # a letter or digit follows the mark
     fits_table = grid.widths[rows] == layout.width
-    if layout.numeric:
-        numeric_cells = _take(grid.columns[layout.numeric[0]], rows).to_pylist()
-        fits_table &= np.array([kind(cell) != "text" for cell in numeric_cells], bool)
+    if layout.numeric_columns:
+        numeric_cells = _take_rows(grid.columns[layout.numeric_columns[0]], rows).to_pylist()
+        fits_table &= np.array([classify_cell(cell) != "text" for cell in numeric_cells], bool)
     return is_missing_value | (has_label & fits_table)
 
 
-def _find_totals_and_footer(grid: Grid, rows: np.ndarray, is_empty: np.ndarray) -> tuple[list[int], list[int]]:
+def _find_totals_and_footer(grid: CellGrid, rows: np.ndarray, is_empty: np.ndarray) -> tuple[list[int], list[int]]:
     """Walk up the last `rows` of a table until one is plainly data. Return the totals and the footer passed on the way.
 
     The footer reaches from the highest row that looks like a note to the end. Both results are lists of row indices.
@@ -275,24 +286,24 @@ def _find_totals_and_footer(grid: Grid, rows: np.ndarray, is_empty: np.ndarray) 
 
         # A total has a label such as `Sum` that is not a category of its column, or is a last row with the sums.
         first_filled_column = next((column for column, cell in enumerate(cells) if cell), 0)
-        has_total_label = re.match(SUMMARY, cells[first_filled_column], re.IGNORECASE) and not _is_category(
-            grid, first_filled_column, row
-        )
+        has_total_label = re.match(
+            SUMMARY_LABEL_PATTERN, cells[first_filled_column], re.IGNORECASE
+        ) and not _is_category(grid, first_filled_column, row)
         if has_total_label or (row == rows[-1] and _is_sum_of_rows_above(grid, row)):
             totals.append(row)
             continue
 
         # A row with values and no text in the numeric columns is data, unless it is a short one that begins with text.
-        numeric_kinds = [kind(cells[column]) for column in layout.numeric]
+        numeric_kinds = [classify_cell(cells[column]) for column in layout.numeric_columns]
         has_full_width = grid.widths[row] == layout.width
-        begins_with_text = kind(cells[first_filled_column]) == "text"
+        begins_with_text = classify_cell(cells[first_filled_column]) == "text"
         has_clean_values = "value" in numeric_kinds and "text" not in numeric_kinds
         if has_clean_values and (has_full_width or not begins_with_text):
             break
 
         # Text begins a footer if a blank line or another width sets it off, or if it is a lone remark.
         is_set_off = is_empty[row - 1] or not has_full_width
-        has_mostly_values = kind(cells[0]) == "value" and 2 * numeric_kinds.count("value") > len(numeric_kinds)
+        has_mostly_values = classify_cell(cells[0]) == "value" and 2 * numeric_kinds.count("value") > len(numeric_kinds)
         if begins_with_text and (is_set_off or _is_lone_remark(cells, first_filled_column, layout)):
             footer = rows[rows >= row].tolist()
         elif has_full_width and has_mostly_values:
@@ -300,24 +311,24 @@ def _find_totals_and_footer(grid: Grid, rows: np.ndarray, is_empty: np.ndarray) 
     return totals, footer
 
 
-def _is_lone_remark(cells: list[str], column: int, layout: Layout) -> bool:
+def _is_lone_remark(cells: list[str], column: int, layout: TableLayout) -> bool:
     """Return whether the text in `column` stands alone in its row, and is a remark rather than a label or a value."""
     if any(cells[column + 1 :]):
         return False
     may_be_faulty_number = layout.width <= 1 and cells[0][0].isdigit()
-    return not may_be_faulty_number and (column in layout.numeric or ":" in cells[column])
+    return not may_be_faulty_number and (column in layout.numeric_columns or ":" in cells[column])
 
 
-def _is_category(grid: Grid, column: int, row: int) -> bool:
+def _is_category(grid: CellGrid, column: int, row: int) -> bool:
     """Return whether a cell's label also stands in an earlier row of a text column, as a class `average` would."""
-    if column in grid.layout.numeric:
+    if column in grid.layout.numeric_columns:
         return False
     cells = grid.columns[column]
     first_occurrence = pc.index(cells, cells[row]).as_py()
     return first_occurrence != row
 
 
-def _is_sum_of_rows_above(grid: Grid, row: int) -> bool:
+def _is_sum_of_rows_above(grid: CellGrid, row: int) -> bool:
     """Return whether a row has no number in its first cell, and in each other numeric column the sum of those above.
 
     Empty cells of the row are not tested. The answer is no if there are few rows above it, or if its first cell is
@@ -325,17 +336,17 @@ def _is_sum_of_rows_above(grid: Grid, row: int) -> bool:
     """
     cells = _get_cells(grid, row)
     lacks_label = not cells[0] and len(cells) > 2
-    if row < _MIN_SUMMED_ROWS or kind(cells[0]) == "value" or lacks_label:
+    if row < _MIN_SUMMED_ROWS or classify_cell(cells[0]) == "value" or lacks_label:
         return False
 
-    summed_columns = [grid.columns[column] for column in grid.layout.numeric if column > 0 and cells[column]]
+    summed_columns = [grid.columns[column] for column in grid.layout.numeric_columns if column > 0 and cells[column]]
     try:
         columns = [pc.cast(column[: row + 1], pa.float64()).to_numpy() for column in summed_columns]
     except pa.ArrowInvalid:
         return False
 
     # Where every row begins with a label, a single matching column may be chance.
-    min_columns = 1 if 0 in grid.layout.numeric else 2
+    min_columns = 1 if 0 in grid.layout.numeric_columns else 2
     return len(columns) >= min_columns and all(map(_ends_with_its_sum, columns))
 
 
@@ -344,3 +355,6 @@ def _ends_with_its_sum(values: np.ndarray) -> bool:
     if not np.isfinite(values).all() or values[-1] == 0:
         return False
     return bool(np.isclose(values[:-1].sum(), values[-1], rtol=_SUM_TOLERANCE, atol=0))
+
+
+serve_old_names(__name__)

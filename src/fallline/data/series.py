@@ -8,14 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from .arrow import pa
 from .cells import MAX_INSPECTED_COLUMNS
-from .dates import UNITS, in_words, months_of, read_dates
-from .reading import Reading, counted, listed
+from .dates import SECONDS_PER_UNIT, format_dates, months_if_monthly, read_dates
+from .reading import ReadSummary, format_count, format_name_list
 from .table import Table
 
-__all__ = ["Series", "read_series"]
+__all__ = ["TimeSeries", "read_series"]
 
 _TIME_NAME = re.compile(
     r"(?i)(t|time|timestamp|date|datetime|year|yr|quarter|month|week|day|period|step|jahr|datum|zeit)\b.*"
@@ -25,19 +26,19 @@ _STEP_TOLERANCE = 0.25  # as a fraction of the usual step, by which evenly space
 _MAX_LISTED_GAPS = 4  # so that the note stays short
 
 
-class Series(NamedTuple):
+class TimeSeries(NamedTuple):
     """The values of the column `name`, oldest first.
 
-    `times` are their dates or numbers, from the column `time`, or their row numbers. `following(n)` returns the next
+    `times` are their dates or numbers, from the column `time_column`, or their row numbers. `next_times(n)` returns the next
     n times.
     """
 
     name: str
     values: np.ndarray
-    time: str
+    time_column: str
     times: np.ndarray
-    following: Callable[[int], np.ndarray]
-    reading: Reading
+    next_times: Callable[[int], np.ndarray]
+    reading: ReadSummary
 
 
 class _TimeScale(NamedTuple):
@@ -48,7 +49,7 @@ class _TimeScale(NamedTuple):
     to_times: Callable[[np.ndarray], np.ndarray]
 
 
-def read_series(table: Table, column: str | None = None, time: str | bool | None = None) -> Series:
+def read_series(table: Table, column: str | None = None, time: str | bool | None = None) -> TimeSeries:
     """Read the time series in a column, by default the last one with numbers.
 
     `time` names the column that orders the rows, or is False for the order of the file. By default it is the first with
@@ -57,7 +58,7 @@ def read_series(table: Table, column: str | None = None, time: str | bool | None
     **Raises:** `InputError` for an unknown column, a time that stands in two rows, and as `Table.select` does.
     """
     _check_for_decimal_comma(table)
-    value_name = None if column is None else table.find(column, "column")
+    value_name = None if column is None else table.resolve_column_name(column, "column")
 
     is_time_guessed = time in (None, True)
     if is_time_guessed:
@@ -65,20 +66,20 @@ def read_series(table: Table, column: str | None = None, time: str | bool | None
     elif time is False:
         time_names = []
     else:
-        time_names = [table.find(str(time), "time")]
+        time_names = [table.resolve_column_name(str(time), "time")]
     if value_name is None:
         value_name = _guess_value_column(table, time_names)
 
     # Only a later part of a time, such as the month after the year, may be text.
-    date_names = [time_name for time_name in time_names if table.kind(time_name) == "dates"]
-    text_names = [time_name for time_name in time_names[1:] if table.kind(time_name) == "text"]
+    date_names = [time_name for time_name in time_names if table.column_kind(time_name) == "dates"]
+    text_names = [time_name for time_name in time_names[1:] if table.column_kind(time_name) == "text"]
     number_names = [time_name for time_name in time_names if time_name not in (*text_names, *date_names)]
     columns, row_indices, reading = table.select([value_name, *number_names], date_names, text_names)
 
     # A guessed time that cannot order the rows is dropped in favor of the order of the file.
     times = _combine_times([columns[time_name] for time_name in time_names], time_names) if time_names else None
     if times is not None and is_time_guessed and not _can_order_rows(times):
-        reading = reading.noting(f"{time_names[0]} does not order the rows (--option time=NAME)")
+        reading = reading.with_notes(f"{time_names[0]} does not order the rows (--option time=NAME)")
         times = None
     if times is None:
         return _keep_file_order(value_name, columns[value_name], row_indices, reading)
@@ -89,16 +90,16 @@ def read_series(table: Table, column: str | None = None, time: str | bool | None
     times = times[order]
     _check_distinct(times, time_label, table.lines[row_indices[order]], table)
 
-    span_note = f"{time_label} runs from {' to '.join(in_words(times[[0, -1]]))}"
+    span_note = f"{time_label} runs from {' to '.join(format_dates(times[[0, -1]]))}"
     if np.any(np.diff(order) < 0):
         span_note += "; the rows were put in this order (--option time=false keeps that of the file)"
     next_times, gap_notes = _extrapolate_times(times)
-    return Series(
-        value_name, columns[value_name][order], time_label, times, next_times, reading.noting(span_note, *gap_notes)
+    return TimeSeries(
+        value_name, columns[value_name][order], time_label, times, next_times, reading.with_notes(span_note, *gap_notes)
     )
 
 
-def _keep_file_order(name: str, values: np.ndarray, rows: np.ndarray, reading: Reading) -> Series:
+def _keep_file_order(name: str, values: np.ndarray, rows: np.ndarray, reading: ReadSummary) -> TimeSeries:
     """Make a series whose times are 1, 2, 3, … `rows` has the indices of the values in their table."""
     note = "the rows are taken in the order of the file, oldest first"
     if np.ptp(rows) >= len(rows):
@@ -107,7 +108,7 @@ def _keep_file_order(name: str, values: np.ndarray, rows: np.ndarray, reading: R
     def following(count: int) -> np.ndarray:
         return len(values) + np.arange(1, count + 1)
 
-    return Series(name, values, "row", np.arange(1, len(values) + 1), following, reading.noting(note))
+    return TimeSeries(name, values, "row", np.arange(1, len(values) + 1), following, reading.with_notes(note))
 
 
 def _check_distinct(sorted_times: np.ndarray, time_label: str, lines: np.ndarray, table: Table) -> None:
@@ -115,9 +116,11 @@ def _check_distinct(sorted_times: np.ndarray, time_label: str, lines: np.ndarray
     repeats = np.flatnonzero(sorted_times[1:] == sorted_times[:-1])
     if repeats.size:
         index = int(repeats[0])
-        (time,) = in_words(sorted_times[index])
+        (time,) = format_dates(sorted_times[index])
         got = f"{table.file} with the {time_label} {time} in lines {lines[index]} and {lines[index + 1]}"
-        raise InputError(table.argument, got, "one row for each time; --option time=false keeps the order of the file")
+        raise InputError(
+            table.argument, got, expected="one row for each time; --option time=false keeps the order of the file"
+        )
 
 
 def _check_for_decimal_comma(table: Table) -> None:
@@ -128,24 +131,24 @@ def _check_for_decimal_comma(table: Table) -> None:
     is_comma_guessed = table.layout.delimiter == "," and table.options.delimiter is None
     if table.header is not None or not is_comma_guessed or len(table.names) != 2:
         return
-    left, right = (table.texts(name) for name in table.names)
+    left, right = (table.read_texts(name) for name in table.names)
     if not all(re.fullmatch(r"-?\d*", cell) for cell in left + right):
         return
 
-    steps = np.diff(table.numbers(table.names[0]))
+    steps = np.diff(table.read_numbers(table.names[0]))
     counts_like_time = not len(steps) or (np.ptp(steps) == 0 and steps[0] != 0)
     if not counts_like_time:
         got = f"{table.file}, where {left[0]},{right[0]} may be one number with a decimal comma, or two"
-        raise InputError(table.argument, got, "--delimiter none for one, or --delimiter comma for two")
+        raise InputError(table.argument, got, expected="--delimiter none for one, or --delimiter comma for two")
 
 
 def _guess_value_column(table: Table, time_names: list[str]) -> str:
     """Return the last column with numbers that is neither a time nor an index, or else the last such column at all."""
-    candidates = [name for name in reversed(table.names) if name not in (*time_names, table.index)]
+    candidates = [name for name in reversed(table.names) if name not in (*time_names, table.index_column)]
     if not candidates:
-        got = f"{table.file} with only the columns {listed(table.names)}"
-        raise InputError(table.argument, got, "also a column of values, or --option column=NAME")
-    return next((name for name in candidates if table.kind(name) == "numbers"), candidates[0])
+        got = f"{table.file} with only the columns {format_name_list(table.names)}"
+        raise InputError(table.argument, got, expected="also a column of values, or --option column=NAME")
+    return next((name for name in candidates if table.column_kind(name) == "numbers"), candidates[0])
 
 
 def _guess_time_columns(table: Table, value_name: str | None) -> list[str]:
@@ -162,7 +165,7 @@ def _guess_time_columns(table: Table, value_name: str | None) -> list[str]:
     clock_names = list[str]()
     for name in names:
         # A column of times of day without dates has `clock` set.
-        dates = table.dates(name) if table.kind(name) == "dates" else None
+        dates = table.read_dates(name) if table.column_kind(name) == "dates" else None
         if dates is not None:
             (clock_names if dates.clock else date_names).append(name)
     if date_names or clock_names:
@@ -176,14 +179,14 @@ def _guess_time_columns(table: Table, value_name: str | None) -> list[str]:
         return [by_lower_case["year"], part_of_year, *day]
 
     # Third choice: numbers with the name of a time, or years in the first column.
-    numeric_names = [name for name in names if table.kind(name) == "numbers"]
+    numeric_names = [name for name in names if table.column_kind(name) == "numbers"]
     if len(numeric_names) < 2 and value_name is None:  # the only numbers are the values
         return []
     time_names = [name for name in numeric_names if _TIME_NAME.fullmatch(name)]
     if time_names:
         return time_names[:1]
     first_name = table.names[0]
-    return [first_name] if first_name in numeric_names and _look_like_years(table.numbers(first_name)) else []
+    return [first_name] if first_name in numeric_names and _look_like_years(table.read_numbers(first_name)) else []
 
 
 def _look_like_years(numbers: np.ndarray) -> bool:
@@ -214,7 +217,7 @@ def _combine_times(columns: list[np.ndarray], names: list[str]) -> np.ndarray | 
     # and they fall in the years 1927 to 2119.
     is_named_date = re.match("(?i)dat[eu]", names[0])
     if is_named_date and np.all((first_column > 10_000) & (first_column < 80_000)):
-        return _SPREADSHEET_DAY_ZERO + np.round(first_column * UNITS["days"]).astype("timedelta64[s]")
+        return _SPREADSHEET_DAY_ZERO + np.round(first_column * SECONDS_PER_UNIT["days"]).astype("timedelta64[s]")
     return first_column
 
 
@@ -270,9 +273,9 @@ def _extrapolate_times(times: np.ndarray) -> tuple[Callable[[int], np.ndarray], 
     if not len(gaps):
         return following, []
     absent_count = int(np.sum(np.round(step_multiples) - 1))
-    absent = counted(absent_count, _name_step(median_step, scale.unit))
+    absent = format_count(absent_count, _name_step(median_step, scale.unit))
     verb = "is" if absent_count == 1 else "are"
-    before_gaps = listed(in_words(times[gaps[:_MAX_LISTED_GAPS]]))
+    before_gaps = format_name_list(format_dates(times[gaps[:_MAX_LISTED_GAPS]]))
     if len(gaps) > _MAX_LISTED_GAPS:
         before_gaps += ", …"
     return following, [f"{absent} {verb} absent, after {before_gaps}; the rows are taken as consecutive"]
@@ -281,7 +284,7 @@ def _extrapolate_times(times: np.ndarray) -> tuple[Callable[[int], np.ndarray], 
 def _name_step(length: float, unit: str) -> str:
     """Return the word for a step of `length` units, such as "quarter" for 3 months, or "step" if there is none."""
     if unit == "microsecond":
-        names = (plural.removesuffix("s") for plural, seconds in UNITS.items() if length == seconds * 10**6)
+        names = (plural.removesuffix("s") for plural, seconds in SECONDS_PER_UNIT.items() if length == seconds * 10**6)
         return next(names, "step")
     if length == 1:
         return unit
@@ -300,7 +303,7 @@ def _choose_time_scale(times: np.ndarray) -> _TimeScale:
         return _TimeScale(times, "step", to_times=lambda ticks: ticks)
     days = times.astype("datetime64[D]")
 
-    months = months_of(times) if len(times) > 1 else None
+    months = months_if_monthly(times) if len(times) > 1 else None
     if months is not None:
         # New dates get the typical day of the month. Days that vary within the last week mean the month's end, which
         # the offset 30 gives since `_date_months` stops at the last day.
@@ -325,3 +328,6 @@ def _date_months(months: np.ndarray, offset: int) -> np.ndarray:
     first_days = months.astype("datetime64[M]").astype("datetime64[D]")
     last_days = (months + 1).astype("datetime64[M]").astype("datetime64[D]") - one_day
     return np.minimum(first_days + offset * one_day, last_days).astype("datetime64[us]")
+
+
+serve_old_names(__name__)

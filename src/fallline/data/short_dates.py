@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-__all__ = ["compact_dates", "in_century", "past_midnight", "years_of"]
+from .._deprecated import serve_old_names
+
+__all__ = ["assign_century", "parse_compact_dates", "unwrap_midnight", "years_of"]
 
 _LAST_YEAR = 2049  # that two digits can mean by default
 _MICROSECONDS_PER_DAY = 86_400_000_000
@@ -19,7 +21,7 @@ def years_of(dates: np.ndarray) -> np.ndarray:
     return dates[~np.isnat(dates)].astype("datetime64[Y]").astype(np.int64) + 1970
 
 
-def in_century(dates: np.ndarray, first_year: int | None) -> np.ndarray:
+def assign_century(dates: np.ndarray, first_year: int | None) -> np.ndarray:
     """Move dates that were written with two-digit years into the hundred years from `first_year` on.
 
     If `first_year` is None, it is guessed from the dates, such that the last of them is before 2050.
@@ -68,7 +70,7 @@ def _guess_first_year(years: np.ndarray) -> int:
     return century + start
 
 
-def past_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarray, str]:
+def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarray, str]:
     """Continue times of day into the next day where they pass midnight. Return them with a note for the user.
 
     `times` count from the start of 1970. If `midnight` is true, every step back in time starts a new day, and if it is
@@ -128,7 +130,7 @@ def _infer_days(microseconds: np.ndarray) -> np.ndarray | None:
     return None
 
 
-def compact_dates(values: np.ndarray, order: str | None) -> tuple[np.ndarray, str] | None:
+def parse_compact_dates(values: np.ndarray, order: str | None) -> tuple[np.ndarray, str] | None:
     """Read numbers such as 20240128, 202401 or 202401281305 as dates. Return these and their form, such as YYYYMMDD.
 
     With the `order` dmy or mdy the numbers may also be like 28012024 or 01282024. NaN becomes NaT. If any other
@@ -186,3 +188,6 @@ def _decode_digits(numbers: np.ndarray, form: str) -> np.ndarray | None:
     if not np.all(is_valid_date & is_valid_time):
         return None
     return days.astype("datetime64[us]") + (3600 * hour + 60 * minute + second).astype("timedelta64[s]")
+
+
+serve_old_names(__name__)

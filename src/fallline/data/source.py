@@ -13,13 +13,14 @@ import zlib
 from pathlib import Path
 from typing import IO
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
-from ._expansion import check_stream
+from ._expansion import check_decompressed_size
 
-__all__ = ["EXPECTED", "as_utf8", "read_bytes"]
+__all__ = ["EXPECTED_TABLE", "as_utf8", "read_bytes"]
 
-EXPECTED = "a table: a text file such as .csv, a workbook, or a Parquet file"
+EXPECTED_TABLE = "a table: a text file such as .csv, a workbook, or a Parquet file"
 """What the table reader accepts, as its error messages say it."""
 
 _OPENER_BY_MAGIC_NUMBER = {rb"\x1f\x8b": gzip.open, rb"BZh\d1AY": bz2.open, rb"\xfd7zXZ": lzma.open}
@@ -40,24 +41,24 @@ def read_bytes(path: Path, argument: str) -> bytes:
     try:
         if str(path) == "-":
             if sys.stdin is None or sys.stdin.isatty():
-                raise InputError(argument, "- without a pipe", "a table on standard input")
+                raise InputError(argument, got="- without a pipe", expected="a table on standard input")
             data = _read_stream(sys.stdin.buffer, path, argument)
         else:
-            limits.check_size(argument, path, path.stat().st_size, limits.TABLE_BYTES, "bytes")
+            limits.check_size(argument, path, path.stat().st_size, limits.MAX_TABLE_BYTES, "bytes")
             with path.open("rb") as file:
                 # The size of a named pipe is not known in advance.
                 data = file.read() if path.is_file() else _read_stream(file, path, argument)
         return _decompress(data, path, argument)
     except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
-        raise InputError(argument, path, f"{EXPECTED} ({reason})") from None
+        raise InputError(argument, got=path, expected=f"{EXPECTED_TABLE} ({reason})") from None
 
 
 def _read_stream(stream: IO[bytes], path: Path, argument: str) -> bytes:
     """Read a stream of unknown length, and refuse it as soon as it exceeds the size limit."""
     content = io.BytesIO()
     while block := stream.read(_BLOCK_BYTES):
-        limits.check_size(argument, path, content.tell() + len(block), limits.TABLE_BYTES, "bytes or more")
+        limits.check_size(argument, path, content.tell() + len(block), limits.MAX_TABLE_BYTES, "bytes or more")
         content.write(block)
     return content.getvalue()
 
@@ -67,13 +68,13 @@ def _decompress(data: bytes, path: Path, argument: str) -> bytes:
     for magic_number, open_compressed in _OPENER_BY_MAGIC_NUMBER.items():
         if re.match(magic_number, data):
             with open_compressed(io.BytesIO(data)) as stream:
-                check_stream(stream, path, argument)
+                check_decompressed_size(stream, path, argument)
                 stream.seek(0)
                 return stream.read()
     return data
 
 
-def as_utf8(data: bytes, encoding: str | None, file: str, argument: str) -> tuple[bytes, str]:
+def as_utf8(data: bytes, encoding: str | None, file_name: str, argument: str) -> tuple[bytes, str]:
     """Convert text to UTF-8 with `\\n` at the ends of its lines. Return it with the name of its original encoding.
 
     Without an `encoding` it is guessed, and bytes that do not fit the guess are replaced. Binary data are refused.
@@ -86,13 +87,15 @@ def as_utf8(data: bytes, encoding: str | None, file: str, argument: str) -> tupl
             data = data.decode(original_encoding, "strict" if encoding else "replace").encode()
         except LookupError:
             expected = "a text encoding, such as utf-8 or cp1252"
-            raise InputError("--encoding", repr(original_encoding), expected) from None
+            raise InputError("--encoding", got=repr(original_encoding), expected=expected) from None
         except ValueError as error:
-            raise InputError("--encoding", repr(original_encoding), f"the encoding of {file} ({error})") from None
+            raise InputError(
+                "--encoding", got=repr(original_encoding), expected=f"the encoding of {file_name} ({error})"
+            ) from None
 
     if b"\0" in data:
         if _looks_binary(data):
-            raise InputError(argument, f"{file}, which is no text", EXPECTED)
+            raise InputError(argument, got=f"{file_name}, which is no text", expected=EXPECTED_TABLE)
         data = data.replace(b"\0", b"")  # the padding of fixed-width exports
 
     if b"\r" in data:
@@ -162,3 +165,6 @@ def _is_utf8(data: bytes) -> bool:
     except UnicodeDecodeError:
         return False
     return True
+
+
+serve_old_names(__name__)

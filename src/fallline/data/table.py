@@ -17,23 +17,32 @@ from typing import Any, NamedTuple
 import numpy as np
 from pyarrow import ChunkedArray
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from ._block_choice import choose_blocks
+from .arrow import cells_matching, is_text_column, pa
 from .arrow import compute as pc
-from .arrow import is_text, matches, pa
-from .cells import MAX_INSPECTED_COLUMNS, kind
-from .dates import Dates, read_dates
-from .grid import Grid, grid_reader
-from .layout import count_as_text, name_by_position
-from .names import spellings
-from .numbers import AmbiguousError, Numbers, decimal_marks, missing_cells, read_numbers, with_percent, without
+from .cells import MAX_INSPECTED_COLUMNS, classify_cell
+from .dates import DateColumn, read_dates
+from .grid import CellGrid, make_grid_reader
+from .layout import consecutive_integer_labels, default_column_names
+from .names import columns_by_spelling
+from .numbers import (
+    AmbiguousError,
+    NumberColumn,
+    apply_percent_option,
+    find_decimal_marks,
+    find_missing_cells,
+    read_numbers,
+    set_missing_to_null,
+)
 from .options import TableOptions
-from .reading import ESCAPES, LineNumbers, Reading, counted, join_notes, listed, shorten
-from .rows import data_rows
-from .short_dates import compact_dates, past_midnight
-from .source import EXPECTED
+from .reading import ANSI_ESCAPE_PATTERN, LineNumbers, ReadSummary, format_count, format_name_list, join_notes, shorten
+from .rows import find_data_rows
+from .short_dates import parse_compact_dates, unwrap_midnight
+from .source import EXPECTED_TABLE
 
-__all__ = ["Selection", "Table", "read_table"]
+__all__ = ["ColumnSelection", "Table", "read_table"]
 
 _INDEX_NAMES = re.compile(r"(?i)index|idx|id|no\.?|nr\.?|#|row|rownames?|row[ _.]?(id|number)|obs|\.\.\.1")
 _SKIP_HINT = "--bad-rows skip leaves such rows out"
@@ -47,12 +56,12 @@ _SAMPLED_ROWS = 200
 _PEEKED_ROWS = 10_000
 
 
-class Selection(NamedTuple):
+class ColumnSelection(NamedTuple):
     """Some columns of a table by name, the indices of the rows that have them all, and a summary for the user."""
 
     columns: dict[str, np.ndarray]
     rows: np.ndarray
-    reading: Reading
+    reading: ReadSummary
 
 
 class _ColumnValues(NamedTuple):
@@ -65,18 +74,18 @@ class _ColumnValues(NamedTuple):
 
 
 class _RowSelection:
-    """The mask `keep` of the rows that are still selected, and by reason the lines that were `left_out`."""
+    """The mask `is_kept` of the rows that are still selected, and by reason the lines that were `dropped_lines`."""
 
     def __init__(self, lines: np.ndarray, left_out: Mapping[str, LineNumbers]):
         self.lines = lines
-        self.keep = np.ones(len(lines), bool)
-        self.left_out = dict(left_out)
+        self.is_kept = np.ones(len(lines), bool)
+        self.dropped_lines = dict(left_out)
 
     def drop(self, mask: np.ndarray, reason: str) -> None:
-        dropped = mask & self.keep
+        dropped = mask & self.is_kept
         if dropped.any():
-            self.left_out[reason] = self.lines[dropped]
-            self.keep[dropped] = False
+            self.dropped_lines[reason] = self.lines[dropped]
+            self.is_kept[dropped] = False
 
 
 def read_table(
@@ -86,9 +95,9 @@ def read_table(
 
     **Raises:** `InputError` for a file that cannot be read, has no rows of data, or is beyond `data.limits`.
     """
-    options = TableOptions.of(options)
+    options = TableOptions.from_mapping(options)
     file = "standard input" if str(path) == "-" else Path(path).name
-    grid = choose_blocks(grid_reader(Path(path), file, options, argument), file, options, argument)
+    grid = choose_blocks(make_grid_reader(Path(path), file, options, argument), file, options, argument)
     return Table(grid, file, options, argument)
 
 
@@ -99,7 +108,7 @@ class Table:
     the header's cells as they are, or is None. `lines` has the line of each row, or its number in a Parquet file.
     """
 
-    def __init__(self, grid: Grid, file: str, options: TableOptions, argument: str):
+    def __init__(self, grid: CellGrid, file: str, options: TableOptions, argument: str):
         """Take the rows of data and the named or filled columns from a grid of cells, and name the columns.
 
         Errors are raised for `argument`, and show the name `file`.
@@ -111,9 +120,9 @@ class Table:
         self._format = grid.format
 
         # Keep the rows of data, and remember by reason which lines were left out.
-        is_data, left_out = data_rows(grid, options)
+        is_data, left_out = find_data_rows(grid, options)
         if not is_data.any() or not grid.columns:
-            raise InputError(argument, f"{file} without data", EXPECTED)
+            raise InputError(argument, got=f"{file} without data", expected=EXPECTED_TABLE)
         self._check_header_width()
         self._left_out = _list_skipped_preamble(grid) | left_out
         columns, self.lines, self._row_widths = _filter_rows(grid, is_data)
@@ -126,22 +135,24 @@ class Table:
         self.header = [header[index] for index in self._grid_indices] if self.layout.header else None
         self._columns = [columns[index] for index in self._grid_indices]
         self._duration_columns = {
-            position for position, index in enumerate(self._grid_indices) if index in grid.durations
+            position for position, index in enumerate(self._grid_indices) if index in grid.duration_columns
         }
 
         # The columns that have been converted, by position.
-        self._numbers: dict[int, Numbers] = {}
-        self._dates: dict[int, Dates | None] = {}
-        self._compact_dates: dict[int, Dates | None] = {}
-        self.rename(self._choose_names())
+        self._numbers: dict[int, NumberColumn] = {}
+        self._dates: dict[int, DateColumn | None] = {}
+        self._compact_dates: dict[int, DateColumn | None] = {}
+        self.rename_columns(self._choose_names())
 
     def _check_header_width(self) -> None:
         """Refuse a header with too few names, unless the user names the columns."""
         layout = self.layout
         if layout.short_header and self.options.columns is None:
             name_count = len(layout.short_header.cells)
-            got = f"{self.file}, line {layout.first}: {layout.width} cells below {name_count} names"
-            raise InputError(self.argument, got, "as many of each; see --delimiter, or name the columns by --columns")
+            got = f"{self.file}, line {layout.first_data_line}: {layout.width} cells below {name_count} names"
+            raise InputError(
+                self.argument, got, expected="as many of each; see --delimiter, or name the columns by --columns"
+            )
 
     # ---- names -------------------------------------------------------------------------------------------
 
@@ -151,16 +162,18 @@ class Table:
         if self.options.columns is not None:
             names = [name.strip() for name in self.options.columns.split(",")]
             if len(names) != count or len(set(names) - {""}) != count:
-                raise InputError("--columns", repr(self.options.columns), f"{count} different names, with commas")
+                raise InputError(
+                    "--columns", got=repr(self.options.columns), expected=f"{count} different names, with commas"
+                )
             return names
 
         if not self.header:
             return self.positional_names()
 
         # pandas writes 0, 1, 2, … for columns without names, and nothing above its index.
-        if self.header == count_as_text(count):
+        if self.header == consecutive_integer_labels(count):
             return self.positional_names()
-        if self.header == ["", *count_as_text(count - 1)]:
+        if self.header == ["", *consecutive_integer_labels(count - 1)]:
             return ["column1", *self.positional_names(skipped=1)]
 
         names = [name or f"column{number}" for number, name in enumerate(self.header, 1)]
@@ -170,47 +183,47 @@ class Table:
             unit_cells = self.layout.units.cells[self._grid_indices.start :]
             for position, cell in enumerate(unit_cells[:count]):
                 unit = _clean_text(cell).strip("()[]")
-                if kind(unit) != "missing":
+                if classify_cell(unit) != "missing":
                     names[position] += f" ({unit})"
         return names
 
     def positional_names(self, skipped: int = 0) -> list[str]:
         """Return the names `x`, `y`, `column3`, … for all but the first `skipped` columns."""
-        names = name_by_position(len(self._columns))
+        names = default_column_names(len(self._columns))
         return ["x", "y", *names[2 + skipped :]][: len(names) - skipped]
 
-    def rename(self, names: Sequence[str]) -> None:
+    def rename_columns(self, names: Sequence[str]) -> None:
         """Give the columns these names.
 
         Columns that share a name are told apart as `name#1`, `name#2`, … The attribute `names` lists the first of them
-        as plain `name`, `aliases` has its `name#1`, and `twice` has all names that occur more than once.
+        as plain `name`, `aliases` has its `name#1`, and `duplicate_names` has all names that occur more than once.
         """
-        self.twice = {name for name, count in Counter(names).items() if count > 1}
+        self.duplicate_names = {name for name, count in Counter(names).items() if count > 1}
         occurrences = Counter[str]()
         self.names: list[str] = []
         for name in names:
             occurrences[name] += 1
             self.names.append(name if occurrences[name] == 1 else f"{name}#{occurrences[name]}")
 
-        self.aliases = [f"{name}#1" for name in self.names if name in self.twice]
+        self.aliases = [f"{name}#1" for name in self.names if name in self.duplicate_names]
         self._position_by_name = {name: position for position, name in enumerate(self.names)}
         self._position_by_name |= {alias: self._position_by_name[alias.removesuffix("#1")] for alias in self.aliases}
 
-    def copies(self, name: str) -> list[str]:
+    def duplicate_column_names(self, name: str) -> list[str]:
         """Return a distinct name for each of the columns that have this name in the file."""
-        if name not in self.twice:
+        if name not in self.duplicate_names:
             return [name]
         later_copies = [other for other in self.names if re.fullmatch(rf"{re.escape(name)}#\d+", other)]
         return [f"{name}#1", *later_copies]
 
-    def find(self, name: str, argument: str) -> str:
+    def resolve_column_name(self, name: str, argument: str) -> str:
         """Return the name of the column that a user means, who may have left out the unit or changed the case.
 
         Raise `InputError` for the `argument` if no column, or more than one, fits.
         """
         if name in self._position_by_name:
             return name
-        column_by_spelling = spellings([*self.names, *self.aliases])
+        column_by_spelling = columns_by_spelling([*self.names, *self.aliases])
         if name in column_by_spelling:
             return column_by_spelling[name]
 
@@ -221,21 +234,21 @@ class Table:
             check_choice(argument, name, self.names)  # raises, and suggests a name
         return matches_ignoring_case.pop()
 
-    def position(self, name: str) -> int:
+    def column_position(self, name: str) -> int:
         """Return the index of a column, by any spelling of its name."""
-        return self._position_by_name[self.find(name, "column")]
+        return self._position_by_name[self.resolve_column_name(name, "column")]
 
     # ---- what a column holds -----------------------------------------------------------------------------
 
     def is_duration(self, name: str) -> bool:
         """Return whether the file stores a column as durations. Its numbers are then seconds."""
-        return self.position(name) in self._duration_columns
+        return self.column_position(name) in self._duration_columns
 
     @functools.cached_property
-    def index(self) -> str | None:
+    def index_column(self) -> str | None:
         """The name of the first column if it labels the rows, or else None.
 
-        Unless the option `index` decides, it does so if the header leaves it without a name, or if it has a name such
+        Unless the option `index_column` decides, it does so if the header leaves it without a name, or if it has a name such
         as `id` and holds increasing integers.
         """
         name = self.names[0]
@@ -247,22 +260,22 @@ class Table:
         heading = self.header[0]
         if not heading or heading.startswith("Unnamed: "):  # as pandas calls such a column when it reads it back
             return name
-        if not _INDEX_NAMES.fullmatch(heading) or self.kind(name) != "numbers":
+        if not _INDEX_NAMES.fullmatch(heading) or self.column_kind(name) != "numbers":
             return None
-        values = self.numbers(name)
+        values = self.read_numbers(name)
         are_increasing_integers = np.all(values % 1 == 0) and np.all(np.diff(values) > 0)
         return name if are_increasing_integers else None
 
-    def counts_rows(self, name: str) -> bool:
+    def is_row_counter(self, name: str) -> bool:
         """Return whether a column is 0, 1, 2, … or 1, 2, 3, …"""
-        if self.kind(name) != "numbers":
+        if self.column_kind(name) != "numbers":
             return False
-        values = self.numbers(name)
+        values = self.read_numbers(name)
         return len(values) > 2 and values[0] in (0, 1) and bool(np.all(np.diff(values) == 1))
 
-    def kind(self, name: str) -> str:
+    def column_kind(self, name: str) -> str:
         """Say what most cells of a column hold: "numbers", "dates" or "text"; or "nothing" if all are missing."""
-        position = self.position(name)
+        position = self.column_position(name)
 
         # A cheap test on a sample spares a long column of text the conversion to numbers.
         if not self._is_evidently_not_numeric(position):
@@ -272,40 +285,41 @@ class Table:
                 return "numbers"
 
             number_count = np.sum(~np.isnan(numbers.values))
-            faulty_count = numbers.bad.sum()
+            faulty_count = numbers.is_faulty.sum()
             if number_count == faulty_count == 0:
                 return "nothing"
             if number_count >= faulty_count:
                 # Numbers such as 20240128 are dates.
                 return "numbers" if self._read_compact_dates(position) is None else "dates"
-        return "text" if self.dates(name) is None else "dates"
+        return "text" if self.read_dates(name) is None else "dates"
 
     def _is_evidently_not_numeric(self, position: int) -> bool:
         """Return whether a sample of a long column of text is mostly not numbers, with either decimal separator."""
         column = self._columns[position]
-        if not is_text(column) or position in self._numbers or len(column) <= _LONG_COLUMN_ROWS:
+        if not is_text_column(column) or position in self._numbers or len(column) <= _LONG_COLUMN_ROWS:
             return False
         rows = range(0, len(column), len(column) // _SAMPLED_ROWS)
         sample = pa.chunked_array([pa.array([column[row].as_py() for row in rows])])
         attempts = (
-            read_numbers(sample, decimal, self.options.missing_marks, delimiter="", others=set) for decimal in ".,"
+            read_numbers(sample, decimal, self.options.missing_marks, delimiter="", get_table_decimals=set)
+            for decimal in ".,"
         )
-        return all(numbers.bad.mean() > 0.5 for numbers in attempts)
+        return all(numbers.is_faulty.mean() > 0.5 for numbers in attempts)
 
-    def is_labels(self, name: str) -> bool:
+    def can_label_rows(self, name: str) -> bool:
         """Return whether a column can label rows: it holds dates, or text with hardly any numbers."""
-        column_kind = self.kind(name)
+        column_kind = self.column_kind(name)
         if column_kind == "text":
-            return float(np.mean(~np.isnan(self.numbers(name)))) < _MAX_NUMBERS_AMONG_LABELS
+            return float(np.mean(~np.isnan(self.read_numbers(name)))) < _MAX_NUMBERS_AMONG_LABELS
         return column_kind == "dates"
 
     # ---- conversion --------------------------------------------------------------------------------------
 
-    def numbers(self, name: str) -> np.ndarray:
+    def read_numbers(self, name: str) -> np.ndarray:
         """Return a column as numbers, with NaN where a cell has none. `select` tells missing cells from faulty ones."""
-        return self._convert_numbers(self.position(name)).values
+        return self._convert_numbers(self.column_position(name)).values
 
-    def _convert_numbers(self, position: int) -> Numbers:
+    def _convert_numbers(self, position: int) -> NumberColumn:
         """Convert the column at this position to numbers, and cache the result.
 
         If it can be read in two ways, raise an `InputError` that names the option which decides. An `AmbiguousError`
@@ -320,16 +334,16 @@ class Table:
             numbers = read_numbers(
                 column,
                 decimal=options.decimal_mark,
-                marks=options.missing_marks,
+                missing_marks=options.missing_marks,
                 delimiter=self.layout.delimiter,
-                others=lambda: self._decimal_marks,
+                get_table_decimals=lambda: self._decimal_marks,
             )
         except AmbiguousError as error:
             got = f"{self._describe_cell(position, row=error.args[0])}, which may have thousands or three decimals"
-            raise InputError(self.argument, got, "--decimal point or --decimal comma") from None
+            raise InputError(self.argument, got, expected="--decimal point or --decimal comma") from None
 
         try:
-            numbers = with_percent(column, numbers, options.percent)
+            numbers = apply_percent_option(column, numbers, options.percent)
         except AmbiguousError as error:
             got = f"{self._describe_cell(position, row=error.args[0])}, which may be a fraction among percentages"
             expected = "--percent fraction (17% is 0.17) or --percent number (17% is 17)"
@@ -342,72 +356,72 @@ class Table:
     def _decimal_marks(self) -> set[str]:
         """The decimal separators that the first rows of any column use unambiguously."""
         columns = self._columns[:MAX_INSPECTED_COLUMNS]
-        return {mark for column in columns for mark in decimal_marks(column[:_PEEKED_ROWS])}
+        return {mark for column in columns for mark in find_decimal_marks(column[:_PEEKED_ROWS])}
 
-    def dates(self, name: str) -> Dates | None:
+    def read_dates(self, name: str) -> DateColumn | None:
         """Return a column as dates or times, or None if most of its cells have none."""
-        position = self.position(name)
+        position = self.column_position(name)
         if self.options.dates == "none":
             return None
         compact = self._read_compact_dates(position)
         if compact is not None:
             return compact
-        if position not in self._dates and is_text(self._columns[position]):
+        if position not in self._dates and is_text_column(self._columns[position]):
             self._dates[position] = self._convert_dates(position)
         return self._dates.get(position)
 
-    def _convert_dates(self, position: int) -> Dates | None:
+    def _convert_dates(self, position: int) -> DateColumn | None:
         """Convert a column of text to dates. If day and month can be swapped, the error names the option for it."""
         options = self.options
         column = self._columns[position]
-        column = without(column, missing_cells(column, options.missing_marks))
-        has_digits = matches(column[:_PEEKED_ROWS], r"\d").any()
+        column = set_missing_to_null(column, find_missing_cells(column, options.missing_marks))
+        has_digits = cells_matching(column[:_PEEKED_ROWS], r"\d").any()
         if not has_digits:
             return None
         try:
             return read_dates(column, options.dates, options.first_year, self.names[position], options.clock)
         except AmbiguousError as error:
             got = f"{self._describe_cell(position, row=error.args[0])}, where day and month may be in either order"
-            raise InputError(self.argument, got, "--dates dmy or --dates mdy") from None
+            raise InputError(self.argument, got, expected="--dates dmy or --dates mdy") from None
 
-    def _read_compact_dates(self, position: int) -> Dates | None:
+    def _read_compact_dates(self, position: int) -> DateColumn | None:
         """Return a column as dates if all its numbers are like 20240128, or else None. The result is cached."""
         if position not in self._compact_dates:
             self._compact_dates[position] = self._convert_compact_dates(position)
         return self._compact_dates[position]
 
-    def _convert_compact_dates(self, position: int) -> Dates | None:
+    def _convert_compact_dates(self, position: int) -> DateColumn | None:
         """Read the numbers of a column as dates without separators, such as 20240128. Return None if they are not."""
         column = self._columns[position]
         if self.options.dates == "none":
             return None
 
         # As a cheap test, one of the first cells must have 6 to 14 digits.
-        if is_text(column) and not matches(column[:_LONG_COLUMN_ROWS], r"^\d{6,14}(?:\.0)?$").any():
+        if is_text_column(column) and not cells_matching(column[:_LONG_COLUMN_ROWS], r"^\d{6,14}(?:\.0)?$").any():
             return None
 
         numbers = self._convert_numbers(position)
-        is_mostly_numbers = numbers.bad.mean() < 0.5
-        dates_and_form = compact_dates(numbers.values, self.options.dates) if is_mostly_numbers else None
+        is_mostly_numbers = numbers.is_faulty.mean() < 0.5
+        dates_and_form = parse_compact_dates(numbers.values, self.options.dates) if is_mostly_numbers else None
         if dates_and_form is None:
             return None
         dates, form = dates_and_form
-        return Dates(dates, note=f"the numbers are read as dates, {form} (--dates none keeps them numbers)")
+        return DateColumn(dates, note=f"the numbers are read as dates, {form} (--dates none keeps them numbers)")
 
-    def texts(self, name: str) -> list[str]:
+    def read_texts(self, name: str) -> list[str]:
         """Return a column as text, without color codes, and with accents and spaces normalized."""
-        column = pc.cast(self._columns[self.position(name)], pa.string()).fill_null("")
+        column = pc.cast(self._columns[self.column_position(name)], pa.string()).fill_null("")
         encoded = pc.dictionary_encode(column.combine_chunks())  # so that each distinct text is cleaned once
         distinct_texts = np.array([_clean_text(text) for text in encoded.dictionary.to_pylist()], object)
         return distinct_texts[encoded.indices.to_numpy()].tolist()
 
-    def check_clock(self, name: str) -> None:
+    def check_times_unambiguous(self, name: str) -> None:
         """Refuse times such as 1:30 whose unit is in doubt. A caller that needs only their order need not check."""
-        dates = self.dates(name)
+        dates = self.read_dates(name)
         if dates is not None and dates.doubtful is not None:
-            cell = self._describe_cell(self.position(name), row=dates.doubtful)
+            cell = self._describe_cell(self.column_position(name), row=dates.doubtful)
             got = f"{cell}, which may be hours and minutes, or minutes and seconds"
-            raise InputError(self.argument, got, "--clock h:mm or --clock m:ss")
+            raise InputError(self.argument, got, expected="--clock h:mm or --clock m:ss")
 
     def _describe_cell(self, position: int, row: int) -> str:
         """Quote a cell and say where it is, for a message."""
@@ -421,19 +435,19 @@ class Table:
         numbers: Sequence[str] = (),
         dates: Sequence[str] = (),
         texts: Sequence[str] = (),
-        gaps: bool = False,
-        series: np.ndarray | None = None,
-    ) -> Selection:
+        keeps_missing: bool = False,
+        series_labels: np.ndarray | None = None,
+    ) -> ColumnSelection:
         """Convert the named columns to numbers, dates and texts, and keep the rows in which none of them is missing.
 
-        With `gaps`, rows with missing values stay, and missing numbers are NaN. `series` has a label for each row;
+        With `keeps_missing`, rows with missing values stay, and missing numbers are NaN. `series_labels` has a label for each row;
         times of day run on past midnight only among rows with the same label.
 
         **Raises:** `InputError` for a faulty row, unless the options say to skip it, and if no row is left.
         """
         # A name that several columns share is accepted only if these are equal.
-        positions = {name: self.position(name) for name in (*numbers, *dates, *texts)}
-        for name in sorted(self.twice.intersection(positions)):
+        positions = {name: self.column_position(name) for name in (*numbers, *dates, *texts)}
+        for name in sorted(self.duplicate_names.intersection(positions)):
             self._check_copies_agree(name)
 
         selection = _RowSelection(self.lines, self._left_out)
@@ -448,32 +462,38 @@ class Table:
 
             # Times of day can pass midnight only if no selected column gives the date.
             if name in dates and all(map(self._has_only_times, dates)):
-                column = self._continue_past_midnight(column, series, is_only_time_column=len(dates) == 1)
+                column = self._continue_past_midnight(column, series_labels, is_only_time_column=len(dates) == 1)
             columns[name] = column.values
 
-            self._check_cells(name, column.is_faulty & selection.keep, as_dates=name in dates)
+            self._check_cells(name, column.is_faulty & selection.is_kept, as_dates=name in dates)
             selection.drop(column.is_faulty, f"with text in place of {name}")
-            if not gaps:
+            if not keeps_missing:
                 selection.drop(column.is_missing, f"without a value of {name}")
 
             note = "durations are read as seconds" if self.is_duration(name) else column.note
             names_by_note.setdefault(note, []).append(name)
 
-        if not selection.keep.any():
-            raise InputError(self.argument, f"{self.file} without a complete row", f"values of {listed(list(columns))}")
-        rows = np.flatnonzero(selection.keep)
-        if not selection.keep.all():
+        if not selection.is_kept.any():
+            raise InputError(
+                self.argument,
+                got=f"{self.file} without a complete row",
+                expected=f"values of {format_name_list(list(columns))}",
+            )
+        rows = np.flatnonzero(selection.is_kept)
+        if not selection.is_kept.all():
             columns = {name: values[rows] for name, values in columns.items()}
-        return Selection(columns, rows, self._summarize(list(columns), len(rows), selection.left_out, names_by_note))
+        return ColumnSelection(
+            columns, rows, self._summarize(list(columns), len(rows), selection.dropped_lines, names_by_note)
+        )
 
     def _check_copies_agree(self, name: str) -> None:
         """Refuse a name that several columns share, unless they all have the same cells."""
-        column = self._columns[self.position(name)]
-        copies = self.copies(name)
-        if not all(self._columns[self.position(copy)].equals(column) for copy in copies):
+        column = self._columns[self.column_position(name)]
+        copies = self.duplicate_column_names(name)
+        if not all(self._columns[self.column_position(copy)].equals(column) for copy in copies):
             count = "two" if len(copies) == 2 else len(copies)
-            expected = f"one of {listed(copies, 4)}; or --each to fit them all, or other names by --columns"
-            raise InputError(self.argument, f"{self.file} with {count} columns {name}", expected)
+            expected = f"one of {format_name_list(copies, 4)}; or --each to fit them all, or other names by --columns"
+            raise InputError(self.argument, got=f"{self.file} with {count} columns {name}", expected=expected)
 
     def _find_ragged_rows(self, last_position: int) -> np.ndarray:
         """Return a mask of the rows with too many cells, or too few to reach the column at `last_position`.
@@ -495,37 +515,37 @@ class Table:
     def _check_cells(self, name: str, is_faulty: np.ndarray, as_dates: bool) -> None:
         """Raise an `InputError` for the first faulty cell of a column, unless the options say to skip such rows."""
         if is_faulty.any() and self.options.bad_rows != "skip":
-            cell = self._describe_cell(self.position(name), row=int(np.argmax(is_faulty)))
+            cell = self._describe_cell(self.column_position(name), row=int(np.argmax(is_faulty)))
             content = "a date" if as_dates else "a finite number"
             expected = f"{content}; --missing declares a mark of missing values, and {_SKIP_HINT}"
-            raise InputError(self.argument, cell, expected)
+            raise InputError(self.argument, got=cell, expected=expected)
 
     def _convert_column(self, name: str, as_text: bool, as_dates: bool) -> _ColumnValues:
         """Convert a column to text, to dates if it has them, or else to numbers, and mark missing and faulty cells."""
-        position = self.position(name)
+        position = self.column_position(name)
         if as_text:
-            texts = np.array(self.texts(name), object)
+            texts = np.array(self.read_texts(name), object)
             missing_marks = {"", *self.options.missing_marks}
             is_missing = np.array([text.lower() in missing_marks for text in texts], bool)
             return _ColumnValues(texts, is_missing, is_faulty=np.zeros(len(texts), bool), note="")
 
-        dates = self.dates(name) if as_dates else None
+        dates = self.read_dates(name) if as_dates else None
         if dates is None:
             values, is_faulty, note = self._convert_numbers(position)
             return _ColumnValues(values, np.isnan(values) & ~is_faulty, is_faulty, note)
 
         # Dates such as 20240128 were first read as numbers, which has already told faulty cells from missing ones.
         if self._read_compact_dates(position) is not None:
-            is_faulty = self._convert_numbers(position).bad
+            is_faulty = self._convert_numbers(position).is_faulty
             is_missing = np.isnat(dates.values) & ~is_faulty
         else:
-            is_missing = missing_cells(self._columns[position], self.options.missing_marks)
+            is_missing = find_missing_cells(self._columns[position], self.options.missing_marks)
             is_faulty = np.isnat(dates.values) & ~is_missing
         return _ColumnValues(dates.values, is_missing, is_faulty, dates.note)
 
     def _has_only_times(self, name: str) -> bool:
         """Return whether a column holds times without dates."""
-        dates = self.dates(name)
+        dates = self.read_dates(name)
         return dates is not None and dates.clock
 
     def _continue_past_midnight(
@@ -538,9 +558,9 @@ class Table:
         """
         # Stacked blocks are separate series. Their numbers are in the last column.
         if series is None and self.options.block == "all":
-            series = self.numbers(self.names[-1])
+            series = self.read_numbers(self.names[-1])
         if series is None:
-            times, note = past_midnight(column.values, self.options.midnight)
+            times, note = unwrap_midnight(column.values, self.options.midnight)
         else:
             times, note = _continue_each_series(column.values, series, self.options.midnight)
 
@@ -552,7 +572,7 @@ class Table:
 
     def _summarize(
         self, names: list[str], row_count: int, left_out: Mapping[str, LineNumbers], names_by_note: dict[str, list[str]]
-    ) -> Reading:
+    ) -> ReadSummary:
         """Build the summary for the user: which columns and rows were read, what was left out, and what was guessed.
 
         `names` are the selected columns. `left_out` has line numbers by the reason for dropping them, and
@@ -566,16 +586,16 @@ class Table:
             if note == "decimal comma":
                 file_format.append(note)
             elif note:
-                column_notes.append(f"{listed(noted_names, 3)}: {note}")
+                column_notes.append(f"{format_name_list(noted_names, 3)}: {note}")
 
         noun = "columns" if len(names) > 1 else "column"
-        content = f"{counted(row_count, 'row')} of the {noun} {listed(names)}"
+        content = f"{format_count(row_count, 'row')} of the {noun} {format_name_list(names)}"
         used_names = set(names)
         unused_names = [name for name in self.names if name not in used_names]
         if unused_names:
-            content += f"; not used: {listed(unused_names, 6)}"
+            content += f"; not used: {format_name_list(unused_names, 6)}"
 
-        return Reading(
+        return ReadSummary(
             file=self.file,
             format=", ".join(file_format),
             content=content,
@@ -586,17 +606,17 @@ class Table:
         )
 
 
-def _list_skipped_preamble(grid: Grid) -> dict[str, LineNumbers]:
+def _list_skipped_preamble(grid: CellGrid) -> dict[str, LineNumbers]:
     """Report the lines above the data, other than header and units, from the first that has text to the last."""
     header_lines = {row.line for row in (grid.layout.header, grid.layout.units) if row}
-    skipped = [line for line in grid.above if line not in header_lines]
+    skipped = [line for line in grid.nonblank_lines_above if line not in header_lines]
     if not skipped:
         return {}
     lines = [line for line in range(skipped[0], skipped[-1] + 1) if line not in header_lines]
     return {"above the table (--skip, --header)": lines}
 
 
-def _filter_rows(grid: Grid, keep: np.ndarray) -> tuple[list[ChunkedArray], np.ndarray, np.ndarray]:
+def _filter_rows(grid: CellGrid, keep: np.ndarray) -> tuple[list[ChunkedArray], np.ndarray, np.ndarray]:
     """Return the columns, line numbers and widths of the rows in the mask `keep`."""
     count = int(keep.sum())
     if keep[:count].all():  # a slice needs no copy
@@ -605,14 +625,14 @@ def _filter_rows(grid: Grid, keep: np.ndarray) -> tuple[list[ChunkedArray], np.n
     return [column.filter(mask) for column in grid.columns], grid.lines[keep], grid.widths[keep]
 
 
-def _clean_header(grid: Grid) -> list[str]:
+def _clean_header(grid: CellGrid) -> list[str]:
     """Return the header's cell above each column, without single quotes around it. It is empty if there is none."""
     cells = grid.layout.header.cells if grid.layout.header else []
     names = [re.sub(r"^'(.*)'$", r"\1", _clean_text(cell)) for cell in cells]
     return names + [""] * (len(grid.columns) - len(names))
 
 
-def _find_used_columns(columns: list[ChunkedArray], header: list[str], grid: Grid) -> range:
+def _find_used_columns(columns: list[ChunkedArray], header: list[str], grid: CellGrid) -> range:
     """Return the range of columns that remains when those without name and content are cut from both sides."""
     used = [index for index, column in enumerate(columns) if header[index] or not _is_empty(column)]
     if not used:
@@ -623,24 +643,27 @@ def _find_used_columns(columns: list[ChunkedArray], header: list[str], grid: Gri
 
 
 def _continue_each_series(times: np.ndarray, labels: np.ndarray, midnight: bool | None) -> tuple[np.ndarray, str]:
-    """Apply `past_midnight` to the rows with each label. Return all times, and the first note."""
+    """Apply `unwrap_midnight` to the rows with each label. Return all times, and the first note."""
     groups = np.unique(labels, return_inverse=True)[1]
     group_ends = np.cumsum(np.bincount(groups))
     continued = times.copy()
     first_note = ""
     for rows in np.split(np.argsort(groups, kind="stable"), group_ends[:-1]):
-        continued[rows], note = past_midnight(times[rows], midnight)
+        continued[rows], note = unwrap_midnight(times[rows], midnight)
         first_note = first_note or note
     return continued, first_note
 
 
 def _clean_text(text: str) -> str:
     """Remove color codes and invisible characters, compose accents, and leave single spaces between words."""
-    text = unicodedata.normalize("NFC", re.sub(ESCAPES, "", text))
+    text = unicodedata.normalize("NFC", re.sub(ANSI_ESCAPE_PATTERN, "", text))
     text = re.sub("[\ufeff\u200b]", "", text)  # the byte order mark and the zero-width space
     text = re.sub("[\x00-\x1f\x7f-\x9f]", " ", text)  # control characters
     return " ".join(text.split())
 
 
 def _is_empty(column: ChunkedArray) -> bool:
-    return is_text(column) and not pc.max(pc.binary_length(column)).as_py()
+    return is_text_column(column) and not pc.max(pc.binary_length(column)).as_py()
+
+
+serve_old_names(__name__)

@@ -7,45 +7,46 @@ import re
 import numpy as np
 from pyarrow import ChunkedArray
 
-from .arrow import matches, pa
+from .._deprecated import serve_old_names
+from .arrow import cells_matching, pa
 from .cells import MAX_INSPECTED_COLUMNS
-from .grid import Grid
+from .grid import CellGrid
 from .numbers import read_numbers
 from .options import TableOptions
 
-__all__ = ["subtotals"]
+__all__ = ["find_subtotal_rows"]
 
 _TOTAL = (
     r"(?:(?:grand|sub|sous|overall)[ -]?)?total(?:s|e|es)?|(?:sub)?totaal|sum|(?:zwischen|gesamt)?summe|(?:ins)?gesamt"
     r"|somme|suma|итого|всего|[合小总][計计]"
 )
 _MEAN = "mean|average|avg|mittelwert"
-_LABEL = rf"^(?:{_TOTAL}|{_MEAN})(?:[ :.(_-].{{0,40}})?$|^.{{1,40}}[ (_-](?:{_TOTAL}|{_MEAN})[:)]?$"
+_TOTAL_LABEL_PATTERN = rf"^(?:{_TOTAL}|{_MEAN})(?:[ :.(_-].{{0,40}})?$|^.{{1,40}}[ (_-](?:{_TOTAL}|{_MEAN})[:)]?$"
 _AROUND_GROUP = re.compile(rf"(?i)^(?:{_TOTAL}|{_MEAN})\b(?: for | of )?|\b(?:{_TOTAL}|{_MEAN})[:)]?$")
 _LABEL_COLUMNS = 4  # labels are sought in so many first columns, and in as many first columns of text
-_ROUNDING = 2e-3  # the relative error of a total that is printed with few digits
+_ROUNDING_TOLERANCE = 2e-3  # the relative error of a total that is printed with few digits
 
 # These limits bound the time that the search takes.
 _MAX_LABELS = 20_000  # that are compared with their neighbors one by one
 _MAX_SUMMED_COLUMNS = 10
 
 
-def subtotals(grid: Grid, keep: np.ndarray, options: TableOptions) -> np.ndarray:
-    """Return the indices of the rows in the mask `keep` that are totals or means of other rows.
+def find_subtotal_rows(grid: CellGrid, is_kept: np.ndarray, options: TableOptions) -> np.ndarray:
+    """Return the indices of the rows in the mask `is_kept` that are totals or means of other rows.
 
     A row that is labeled like a total but cannot be confirmed as one stays, and the layout gets a note on it.
     """
-    is_total = np.zeros(len(keep), bool)
-    is_doubtful = np.zeros(len(keep), bool)
-    for column, has_label in _find_total_labels(grid, keep).items():
+    is_total = np.zeros(len(is_kept), bool)
+    is_doubtful = np.zeros(len(is_kept), bool)
+    for column, has_label in _find_total_labels(grid, is_kept).items():
         # A label such as `Total` cannot be a category in a numeric column, and `--totals skip` drops all such rows. In
         # a column of text, it must be confirmed.
-        if column in grid.layout.numeric or options.totals == "skip":
+        if column in grid.layout.numeric_columns or options.totals == "skip":
             is_total |= has_label
             continue
 
         rows = np.flatnonzero(has_label)
-        is_confirmed, is_mean = _confirm_totals(grid, column, has_label, keep, options)
+        is_confirmed, is_mean = _confirm_totals(grid, column, has_label, is_kept, options)
         is_total[rows[is_confirmed]] = True
         is_doubtful[rows[~is_confirmed & ~is_mean]] = True
 
@@ -56,17 +57,17 @@ def subtotals(grid: Grid, keep: np.ndarray, options: TableOptions) -> np.ndarray
     return np.flatnonzero(is_total)
 
 
-def _find_total_labels(grid: Grid, keep: np.ndarray) -> dict[int, np.ndarray]:
-    """Map each column that has labels such as `Total` or `A mean` to a mask of those rows, within the mask `keep`."""
+def _find_total_labels(grid: CellGrid, is_kept: np.ndarray) -> dict[int, np.ndarray]:
+    """Map each column that has labels such as `Total` or `A mean` to a mask of those rows, within the mask `is_kept`."""
     columns = range(min(len(grid.columns), MAX_INSPECTED_COLUMNS))
-    text_columns = [column for column in columns if column not in grid.layout.numeric]
+    text_columns = [column for column in columns if column not in grid.layout.numeric_columns]
 
     masks = {}
     for column in sorted({*columns[:_LABEL_COLUMNS], *text_columns[:_LABEL_COLUMNS]}):
         if not _has_letters(grid.columns[column]):
             continue
-        has_label = keep & matches(grid.columns[column], _LABEL)
-        is_category = 3 * has_label.sum() > 2 * keep.sum()  # more than two thirds of the rows cannot be totals
+        has_label = is_kept & cells_matching(grid.columns[column], _TOTAL_LABEL_PATTERN)
+        is_category = 3 * has_label.sum() > 2 * is_kept.sum()  # more than two thirds of the rows cannot be totals
         if has_label.any() and not is_category:
             masks[column] = has_label
     return masks
@@ -79,17 +80,17 @@ def _has_letters(column: ChunkedArray) -> bool:
 
 
 def _confirm_totals(
-    grid: Grid, column: int, has_label: np.ndarray, keep: np.ndarray, options: TableOptions
+    grid: CellGrid, column: int, has_label: np.ndarray, is_kept: np.ndarray, options: TableOptions
 ) -> tuple[np.ndarray, np.ndarray]:
     """Decide which rows with a label such as `Total` in a text column are totals, since the label may be a category.
 
-    `has_label` masks these rows and `keep` all rows of the table. Return two masks with an entry for each labeled row:
+    `has_label` masks these rows and `is_kept` all rows of the table. Return two masks with an entry for each labeled row:
     whether it is confirmed, and whether its label speaks of a mean.
     """
     rows = np.flatnonzero(has_label)
     labels = grid.columns[column].filter(pa.array(has_label))
-    is_mean = matches(labels, rf"\b(?:{_MEAN})\b")
-    is_explicit = matches(labels, r"\b(?:grand|sub|sous)[ -]?total|zwischensumme")
+    is_mean = cells_matching(labels, rf"\b(?:{_MEAN})\b")
+    is_explicit = cells_matching(labels, r"\b(?:grand|sub|sous)[ -]?total|zwischensumme")
 
     # A label is confirmed if it is explicit, as `Subtotal` is, or names an adjacent group, as `A Total` does.
     is_confirmed = is_explicit | _match_adjacent_groups(grid.columns[column], rows, is_mean)
@@ -97,16 +98,16 @@ def _confirm_totals(
         return is_confirmed, is_mean
 
     # If most labeled rows do add up, so presumably do the others that are simply called "Total".
-    is_bare_total = matches(labels, rf"^(?:{_TOTAL}):?$")
-    adds_up = _check_sums(grid, keep & ~has_label, rows, is_mean, options)
+    is_bare_total = cells_matching(labels, rf"^(?:{_TOTAL}):?$")
+    adds_up = _check_sums(grid, is_kept & ~has_label, rows, is_mean, options)
     if 2 * adds_up.sum() > len(rows):
         return is_confirmed | adds_up | is_bare_total, is_mean
 
     # Otherwise judge these by their pattern. Unlike the rows of a class called "total", real totals are not adjacent
     # (apart from a last one) and make up at most a third of the rows.
-    last_row = np.flatnonzero(keep)[-1]
+    last_row = np.flatnonzero(is_kept)[-1]
     inner_rows = rows[is_bare_total & (rows < last_row)]
-    if np.all(np.diff(inner_rows) > 1) and 3 * len(inner_rows) <= keep.sum():
+    if np.all(np.diff(inner_rows) > 1) and 3 * len(inner_rows) <= is_kept.sum():
         is_confirmed |= is_bare_total
     return is_confirmed, is_mean
 
@@ -136,7 +137,7 @@ def _match_adjacent_groups(labels: ChunkedArray, rows: np.ndarray, is_mean: np.n
 
 
 def _check_sums(
-    grid: Grid, is_data: np.ndarray, rows: np.ndarray, is_mean: np.ndarray, options: TableOptions
+    grid: CellGrid, is_data: np.ndarray, rows: np.ndarray, is_mean: np.ndarray, options: TableOptions
 ) -> np.ndarray:
     """Mark which of the `rows` hold the sum of a span of data rows, or their mean where `is_mean` says so.
 
@@ -149,8 +150,10 @@ def _check_sums(
     decimal = options.decimal_mark or ("," if grid.layout.delimiter == ";" else ".")
 
     best_mask = np.zeros(len(rows), bool)
-    for column in grid.layout.numeric[:_MAX_SUMMED_COLUMNS]:
-        values = read_numbers(grid.columns[column], decimal, options.missing_marks, delimiter="", others=set).values
+    for column in grid.layout.numeric_columns[:_MAX_SUMMED_COLUMNS]:
+        values = read_numbers(
+            grid.columns[column], decimal, options.missing_marks, delimiter="", get_table_decimals=set
+        ).values
         is_term = is_data & ~np.isnan(values)
         if not is_term.any() or values[is_term].min() == values[is_term].max():
             continue  # a constant column equals its mean in any row
@@ -164,9 +167,12 @@ def _check_sums(
             counts = cumulative_counts[end] - cumulative_counts[start]
             sums = cumulative_sums[end] - cumulative_sums[start]
             expected = sums / np.where(is_mean, np.maximum(counts, 1), 1)
-            is_close = np.isclose(values[rows], expected, rtol=_ROUNDING, atol=0)
+            is_close = np.isclose(values[rows], expected, rtol=_ROUNDING_TOLERANCE, atol=0)
 
             # A single term or a sum of 0 is no evidence.
             adds_up |= is_close & (counts > 1) & (expected != 0)
         best_mask = max(best_mask, adds_up, key=np.count_nonzero)
     return best_mask
+
+
+serve_old_names(__name__)

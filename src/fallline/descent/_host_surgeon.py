@@ -10,16 +10,16 @@ import numpy as np
 import scipy
 from jaxtyping import Bool, Float
 
-__all__ = ["host_surgeon"]
+__all__ = ["prune_step_on_host"]
 
 Weights = Float[np.ndarray, " d"]
 Mask = Bool[np.ndarray, " d"]
 
 
-def host_surgeon(
-    weights: Weights, mask: Mask, gradients: Float[np.ndarray, "m d"], keep: int, lam: float
+def prune_step_on_host(
+    weights: Weights, mask: Mask, gradients: Float[np.ndarray, "m d"], num_kept: int, lam: float
 ) -> tuple[Weights, Mask] | None:
-    """Take one step of the optimal brain surgeon: keep the `keep` most salient weights, and adjust them.
+    """Take one step of the optimal brain surgeon: keep the `num_kept` most salient weights, and adjust them.
 
     The curvature is the damped Fisher matrix F = λ I + Gᵀ G / m, where G has the m `gradients` as rows and λ is `lam`.
     `mask` is True for the weights that are not pruned yet. Return the new weights and their mask, or None if rounding
@@ -36,7 +36,7 @@ def host_surgeon(
     # NaN is kept, since removing it would hide the NaN.
     saliency = np.nan_to_num(active_weights**2 / (2 * inverse_diagonal), nan=np.inf)
     is_kept = np.zeros(len(active_indices), bool)
-    is_kept[np.argsort(-saliency, kind="stable")[:keep]] = True
+    is_kept[np.argsort(-saliency, kind="stable")[:num_kept]] = True
 
     # The kept weights move by F⁻¹ t, where t_p = −w_p / [F⁻¹]_pp for each removed weight w_p.
     t = np.where(is_kept, 0, -active_weights / inverse_diagonal).astype(gradients.dtype)

@@ -20,9 +20,9 @@ import numpy as np
 
 from ..core.arrays import trees
 from ..core.errors import InputError
-from ..core.models.tensors import is_tensor, pytorch, without_tensors
-from ..core.models.torch_model import parameters_of
-from ..core.models.torch_state import module_kept, random_state_kept
+from ..core.models.tensors import import_torch, is_tensor, without_tensors
+from ..core.models.torch_model import trainable_parameters
+from ..core.models.torch_state import preserving_module, preserving_random_state
 from ..parts._heap import trim_heap
 
 # PyTorch is optional, so its types cannot be named.
@@ -47,8 +47,8 @@ class State(NamedTuple):
     masks: dict[str, np.ndarray]
 
 
-class LayerwiseSurgeon:
-    """Prunes one group of layers in each of its `steps` steps. The arguments are those of `m_fac_prune`."""
+class LayerwisePruner:
+    """Prunes one group of layers in each of its `num_steps` steps. The arguments are those of `m_fac_prune`."""
 
     def __init__(
         self,
@@ -70,8 +70,8 @@ class LayerwiseSurgeon:
         self._losses = losses
         self._sparsity = sparsity
         self._recomputations = recomputations
-        self._lam = lam
-        self._block = block
+        self._damping = lam
+        self._block_size = block
         self._parameters = _choose_parameters(module, prunable)
 
         # Pruning treats a weight as a matrix with a row for each output. Transformers' `Conv1D` stores the transpose.
@@ -79,7 +79,7 @@ class LayerwiseSurgeon:
             f"{name}.weight" for name, part in module.named_modules() if type(part).__name__ == "Conv1D"
         }
         self._groups = _group_parameters(self._parameters)
-        self.steps = recomputations * len(self._groups)
+        self.num_steps = recomputations * len(self._groups)
 
     def init(self, mask: Mapping[str, Tensor] | None) -> State:
         """Return the module's prunable weights and their masks, which are True for the weights that are left.
@@ -94,16 +94,20 @@ class LayerwiseSurgeon:
 
         for name, weight in weights.items():
             if not isinstance(mask, Mapping) or np.shape(mask.get(name, ())) != weight.shape:
-                raise InputError("mask", f"none in the shape of {name}", "booleans for each parameter, by name")
+                raise InputError(
+                    "mask", got=f"none in the shape of {name}", expected="booleans for each parameter, by name"
+                )
             masks[name] = np.array(without_tensors(mask[name]), bool)
-            weights[name] = weight * pytorch().as_tensor(masks[name], device=weight.device)
+            weights[name] = weight * import_torch().as_tensor(masks[name], device=weight.device)
 
         # A mask that was made for the same sparsity must pass, though rounding may have removed one more weight per
         # layer.
         rounding_slack = len(masks) / sum(layer_mask.size for layer_mask in masks.values())
         initial_sparsity = measure_sparsity(masks)
         if initial_sparsity > self._sparsity + rounding_slack:
-            raise InputError("sparsity", self._sparsity, f"at least that of the mask, {initial_sparsity:.6g}")
+            raise InputError(
+                "sparsity", got=self._sparsity, expected=f"at least that of the mask, {initial_sparsity:.6g}"
+            )
         return State(weights, masks)
 
     def step(self, state: State, number: int) -> State:
@@ -151,7 +155,7 @@ class LayerwiseSurgeon:
 
         The gradients are taken with respect to the parameters `names`. Return how many were written.
         """
-        torch = pytorch()
+        torch = import_torch()
         parameters = [self._parameters[name] for name in names]
         devices = {parameter.device for parameter in parameters}
         gradient_bytes = _BYTES_PER_ENTRY * sum(parameter.numel() for parameter in parameters)
@@ -159,7 +163,7 @@ class LayerwiseSurgeon:
 
         # Load the current weights into the module. The contexts restore the module and PyTorch's random state
         # afterward.
-        with module_kept(self._module), random_state_kept(recomputation, devices):
+        with preserving_module(self._module), preserving_random_state(recomputation, devices):
             for name, parameter in self._parameters.items():
                 parameter.data = weights[name]
 
@@ -181,7 +185,7 @@ class LayerwiseSurgeon:
         `file` holds several gradients of the matrix, which begin at the entries `offsets`. `recomputation` is the index
         of the current round; the last round reaches the target sparsity.
         """
-        torch = pytorch()
+        torch = import_torch()
         current_count = int(mask.sum())
         final_count = mask.size - round(self._sparsity * mask.size)
         if final_count >= current_count:
@@ -212,16 +216,16 @@ class LayerwiseSurgeon:
             piece[is_active] = new_weights.to(weights.dtype)
             piece_mask.flat[np.flatnonzero(piece_mask)] = is_kept.numpy(force=True)
 
-    def _prune_piece(self, weights: Tensor, gradients: Tensor, keep: int) -> tuple[Tensor, Tensor]:
-        """Keep the `keep` most salient entries of a weight vector, and adjust them. Return the vector and its mask.
+    def _prune_piece(self, weights: Tensor, gradients: Tensor, num_kept: int) -> tuple[Tensor, Tensor]:
+        """Keep the `num_kept` most salient entries of a weight vector, and adjust them. Return the vector and its mask.
 
         This is a step of the optimal brain surgeon. The curvature is the block diagonal of the damped Fisher matrix F =
         λ (I + Gᵀ G), where the rows of G are the m `gradients` divided by √(m λ). The saliency of weight p is
         proportional to w_p² / [F⁻¹]_pp.
         """
-        torch = pytorch()
+        torch = import_torch()
         m, length = gradients.shape
-        block_size = min(self._block or _BLOCK_WEIGHTS_PER_GRADIENT * m, length)
+        block_size = min(self._block_size or _BLOCK_WEIGHTS_PER_GRADIENT * m, length)
         lam = self._choose_damping(gradients, block_size)
 
         # G has the axes (block, gradient, weight in the block). `_solve_damped_gram(G)` is (I + G Gᵀ)⁻¹ G by block.
@@ -233,7 +237,7 @@ class LayerwiseSurgeon:
 
         saliency = weights.square() / inverse_diagonal.flatten()[:length]
         is_kept = torch.zeros_like(weights, dtype=torch.bool)
-        is_kept[saliency.topk(keep, sorted=False).indices] = True
+        is_kept[saliency.topk(num_kept, sorted=False).indices] = True
 
         # The kept weights (k) make up for the removed ones (r) by moving G_kᵀ (I + G_k G_kᵀ)⁻¹ G_r w_r.
         removed_image = G @ _split_into_blocks(weights * ~is_kept, block_size)[..., None]
@@ -245,10 +249,10 @@ class LayerwiseSurgeon:
         """Return the damping λ: the user's, or one relative to the gradients, but well above rounding errors."""
         mean_square = float(gradients.square().mean())
         if not np.isfinite(mean_square):
-            raise InputError("gradients", "NaN or infinity in a gradient", "losses with finite gradients")
+            raise InputError("gradients", got="NaN or infinity in a gradient", expected="losses with finite gradients")
 
-        min_damping = _ROUNDING_MARGIN * pytorch().finfo(gradients.dtype).eps * block_size * mean_square
-        damping = max(self._lam or _RELATIVE_DAMPING * mean_square, min_damping)
+        min_damping = _ROUNDING_MARGIN * import_torch().finfo(gradients.dtype).eps * block_size * mean_square
+        damping = max(self._damping or _RELATIVE_DAMPING * mean_square, min_damping)
         return damping or 1.0  # if all gradients are zero, any damping gives the same result
 
 
@@ -258,21 +262,21 @@ def iterate_losses(losses: object) -> Iterator[Tensor]:
     Raise an `InputError` for the argument `gradients` unless they are scalar tensors that require gradients, and there
     is at least one.
     """
-    description = f"a function that returns {trees.describe(losses)}"
+    description = f"a function that returns {trees.describe_array(losses)}"
     is_scalar = getattr(losses, "ndim", 1) == 0
     if is_scalar or not isinstance(losses, Iterable):
-        raise InputError("gradients", description, _EXPECTED_LOSSES)
+        raise InputError("gradients", got=description, expected=_EXPECTED_LOSSES)
 
     is_empty = True
     for loss in cast(Iterable[Tensor], losses):
         if not is_tensor(loss) or loss.ndim or not loss.requires_grad:
-            raise InputError("gradients", description, _EXPECTED_LOSSES)
+            raise InputError("gradients", got=description, expected=_EXPECTED_LOSSES)
         is_empty = False
         yield loss
         del loss  # free this graph before the next one is built
 
     if is_empty:
-        raise InputError("gradients", "a function that returns no loss", _EXPECTED_LOSSES)
+        raise InputError("gradients", got="a function that returns no loss", expected=_EXPECTED_LOSSES)
 
 
 def _check_free_disk(gradient_bytes: int, written_count: int) -> None:
@@ -280,12 +284,12 @@ def _check_free_disk(gradient_bytes: int, written_count: int) -> None:
     folder = tempfile.gettempdir()
     if shutil.disk_usage(folder).free < 2 * gradient_bytes:
         got = f"more than {written_count}, which fill {folder}"
-        raise InputError("gradients", got, "fewer losses, or a larger disk named by TMPDIR")
+        raise InputError("gradients", got, expected="fewer losses, or a larger disk named by TMPDIR")
 
 
 def _read_gradients(file: IO[bytes], offsets: np.ndarray, mask: np.ndarray) -> Tensor:
     """Read `mask.size` entries of bfloat16 at each offset, and return those that `mask` selects as a row each."""
-    torch = pytorch()
+    torch = import_torch()
     indices = np.flatnonzero(mask)
     bits = np.empty((len(offsets), len(indices)), np.int16)
     for row, offset in zip(bits, offsets, strict=True):
@@ -297,7 +301,7 @@ def _read_gradients(file: IO[bytes], offsets: np.ndarray, mask: np.ndarray) -> T
 def _split_into_blocks(array: Tensor, block_size: int) -> Tensor:
     """Split the last axis into blocks, and pad the last block with zeros."""
     padding = -array.shape[-1] % block_size
-    return pytorch().nn.functional.pad(array, (0, padding)).unflatten(-1, (-1, block_size))
+    return import_torch().nn.functional.pad(array, (0, padding)).unflatten(-1, (-1, block_size))
 
 
 def _solve_damped_gram(G: Tensor) -> Tensor:
@@ -306,7 +310,7 @@ def _solve_damped_gram(G: Tensor) -> Tensor:
     wide = G if is_wide else G.mT
     gram = wide @ wide.mT
     gram.diagonal(dim1=1, dim2=2).add_(1)
-    solution = pytorch().linalg.inv(gram) @ wide
+    solution = import_torch().linalg.inv(gram) @ wide
     return solution if is_wide else solution.mT
 
 
@@ -331,19 +335,21 @@ def measure_sparsity(masks: Mapping[str, np.ndarray]) -> float:
 
 def _choose_parameters(module: Module, prunable: Mapping[str, bool] | None) -> dict[str, Tensor]:
     """Return the parameters that `prunable` marks, by name."""
-    parameters = parameters_of(module, "params")
+    parameters = trainable_parameters(module, "params")
     if prunable is None:
         prunable = _mark_weight_matrices(module, parameters)
 
     names_each_parameter = isinstance(prunable, Mapping) and prunable.keys() == parameters.keys()
     if not names_each_parameter or not any(prunable.values()):
-        raise InputError("prunable", repr(prunable)[:80], "True or False for each parameter by name, and one True")
+        raise InputError(
+            "prunable", got=repr(prunable)[:80], expected="True or False for each parameter by name, and one True"
+        )
     return {name: parameter for name, parameter in parameters.items() if prunable[name]}
 
 
 def _mark_weight_matrices(module: Module, parameters: Mapping[str, Tensor]) -> dict[str, bool]:
     """Mark the matrices and kernels as prunable, except for embeddings and the head of a language model."""
-    nn = pytorch().nn
+    nn = import_torch().nn
     embeddings = [part for part in module.modules() if isinstance(part, nn.Embedding | nn.EmbeddingBag)]
     if hasattr(module, "get_output_embeddings"):
         embeddings.append(module.get_output_embeddings())

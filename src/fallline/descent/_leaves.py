@@ -9,22 +9,22 @@ from jaxtyping import Array, Float, PyTree
 from ..core.arrays import trees
 from ..core.errors import InputError
 
-__all__ = ["check_real_arrays", "flatten_or_empty", "wide_dtype", "widen"]
+__all__ = ["at_least_float32_dtype", "check_real_arrays", "flatten_or_empty", "promote_to_float32"]
 
 
 def check_real_arrays(argument: str, tree: PyTree, expected: str = "real floating arrays") -> None:
     """Raise an `InputError` that names `argument` unless every leaf has a real floating-point dtype."""
     for leaf in jax.tree.leaves(tree):
         if not trees.is_floating(leaf) or jnp.iscomplexobj(leaf):
-            raise InputError(argument, trees.describe(leaf), expected)
+            raise InputError(argument, got=trees.describe_array(leaf), expected=expected)
 
 
-def wide_dtype(array: Array) -> jnp.dtype:
+def at_least_float32_dtype(array: Array) -> jnp.dtype:
     """Return the dtype of an array, promoted to at least float32. In half precision, sums would lose small terms."""
     return jnp.promote_types(array.dtype, jnp.float32)
 
 
-def widen(tree: PyTree) -> PyTree:
+def promote_to_float32(tree: PyTree) -> PyTree:
     """Convert every leaf to a JAX array of at least float32."""
     return jax.tree.map(lambda leaf: jnp.asarray(leaf, jnp.promote_types(jnp.result_type(leaf), jnp.float32)), tree)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-__all__ = ["Factors", "bounded", "dense_sides", "fitted", "is_fit_due", "whiten_matrices"]
+__all__ = ["Factors", "choose_dense_sides", "clip_update", "is_fit_due", "update_factors", "whiten_matrices"]
 
 Array: TypeAlias = Any  # of JAX or of PyTorch
 
@@ -27,7 +27,7 @@ class Factors(NamedTuple):
     p_right: Array
 
 
-def dense_sides(rows: int, columns: int, max_dense: int) -> tuple[bool, bool]:
+def choose_dense_sides(rows: int, columns: int, max_dense: int) -> tuple[bool, bool]:
     """Return whether the left and the right factor of a matrix are dense. None has more entries than the matrix."""
     is_left_dense = 1 < rows <= min(columns, max_dense)
     is_right_dense = 1 < columns <= min(rows, max_dense)
@@ -68,7 +68,7 @@ def whiten_matrices(xp: ModuleType, factors: Factors, x: Array, eps: Array) -> A
     return x
 
 
-def bounded(xp: ModuleType, update: Array, max_rms: Array) -> Array:
+def clip_update(xp: ModuleType, update: Array, max_rms: Array) -> Array:
     """Clip the entries of an update, and then scale it down to a root mean square of at most `max_rms`."""
     update = xp.clip(update, -_MAX_ENTRY, _MAX_ENTRY)
     max_norm = max_rms * (update.shape[-2] * update.shape[-1]) ** 0.5
@@ -76,7 +76,7 @@ def bounded(xp: ModuleType, update: Array, max_rms: Array) -> Array:
     return update
 
 
-def fitted(xp: ModuleType, factors: Factors, whitened: Array, step: Array, damping: Array) -> Factors:
+def update_factors(xp: ModuleType, factors: Factors, whitened: Array, step: Array, damping: Array) -> Factors:
     """Move both factors one step toward E[U Uᵀ] ∝ I and E[Uᵀ U] ∝ I, where U is the `whitened` sample."""
     left_size = _mean_eigenvalue(xp, factors.p_left)
     right_size = _mean_eigenvalue(xp, factors.p_right)

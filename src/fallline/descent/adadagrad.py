@@ -60,16 +60,24 @@ from .._deprecated import renamed_keywords
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.errors import InputError, check_flag, check_nonnegative, check_positive, check_rate, in_one_line, is_traced
+from ..core.errors import (
+    InputError,
+    check_flag,
+    check_nonnegative,
+    check_positive,
+    check_rate_or_schedule,
+    is_traced,
+    summarize_error,
+)
 from ..core.objectives.problem import EmpiricalRisk, Problem
-from ..core.results.calls import Calls, strong
-from ..parts._ignored import differs, warn_ignored
+from ..core.results.calls import Calls, counts_as_int32
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count
 from ..parts._transformations import is_transformation, make_transformation
 from ..parts.control import in_place
 from ..parts.tuning.tuned import Default, Tuned, Tuning, are_defaults
 from ..parts.tuning.variables import Suits, in_suitable_variables
-from ._leaves import wide_dtype
+from ._leaves import at_least_float32_dtype
 from .batch_size import (
     MIN_BATCH_SIZE,
     BatchSizeTest,
@@ -78,10 +86,10 @@ from .batch_size import (
     Statistics,
     add_samples,
     by_samples,
-    check_sizes,
+    check_batch_size_settings,
     grow_batch_size,
     merge,
-    resolve_test,
+    resolve_batch_size_test,
     unit_direction,
 )
 from .micro_batches import Batch
@@ -95,7 +103,7 @@ _OPTIMIZER_STREAM = 0x6F776E
 _DEFAULT_BATCH_SIZE = 32  # examples in the first batch, if there are so many
 _DEFAULT_STEP_SIZE = Default(1.0)
 _DEFAULT_ACCUMULATOR = Default(1e-2)
-_SUITED_PROBLEM = Suits(distance=1.0)
+_ASSUMED_SCALES = Suits(distance=1.0)
 
 # The defaults for a network. With one scalar for all its layers and η = 0.5, the batch soon has all examples, and tens
 # of passes give a few dozen steps.
@@ -149,7 +157,7 @@ def scale_by_adagrad(initial_accumulator: float = 0.0, eps: float = 1e-10) -> op
         del params
 
         def accumulate(s: Array, g: Array) -> Array:
-            return s + jnp.square(jnp.abs(g.astype(wide_dtype(g))))
+            return s + jnp.square(jnp.abs(g.astype(at_least_float32_dtype(g))))
 
         def divide(s: Array, g: Array) -> Array:
             denominator = jnp.sqrt(s) + eps
@@ -167,7 +175,7 @@ def adagrad_norm(
 ) -> optax.GradientTransformation:
     """AdaGradNorm, x ← x − α g/√s; see `scale_by_adagrad_norm`. `learning_rate` α is a number or a schedule."""
     scaling = scale_by_adagrad_norm(initial_accumulator)
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     return optax.chain(scaling, optax.scale_by_learning_rate(learning_rate))
 
 
@@ -176,7 +184,7 @@ def adagrad(
 ) -> optax.GradientTransformation:
     """AdaGrad, x ← x − α g/(√s + ε); see `scale_by_adagrad`. `learning_rate` α is a number or a schedule."""
     scaling = scale_by_adagrad(initial_accumulator, eps)
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     return optax.chain(scaling, optax.scale_by_learning_rate(learning_rate))
 
 
@@ -220,11 +228,11 @@ class AdAdaGrad(Solver):
         """
         if problem.batch_size is None:
             expected = "FiniteSum(..., batch_size=m), with m examples in a micro-batch"
-            raise InputError("problem", f"{problem.label} without a batch size", expected)
+            raise InputError("problem", got=f"{problem.label} without a batch size", expected=expected)
 
         for name, size in (("batch_size", self.batch_size), ("max_batch_size", self.max_batch_size)):
             if size is not None and not is_traced(size) and int(size) > problem.size:
-                raise InputError(name, int(size), f"at most the number of examples, {problem.size}")
+                raise InputError(name, got=int(size), expected=f"at most the number of examples, {problem.size}")
 
         with _as_input_error("update", self.update.label, expected="one that needs only gradients"):
             jax.eval_shape(self._trial_update, x)
@@ -243,7 +251,7 @@ class AdAdaGrad(Solver):
             return self
         if trees.flat_size(x) >= _MIN_NETWORK_SIZE:
             return Tuned(self, _NetworkDefaults(Calls()))
-        return in_suitable_variables(_SUITED_PROBLEM, self, problem, x)
+        return in_suitable_variables(_ASSUMED_SCALES, self, problem, x)
 
     def init(self, problem: EmpiricalRisk, x: PyTree, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
         """Choose the size of the first batch, and shuffle the examples if batches are drawn without replacement.
@@ -256,7 +264,7 @@ class AdAdaGrad(Solver):
 
         # A sweep does not call `check`, so the size may still exceed the number of examples.
         batch_size = jnp.minimum(jnp.asarray(self._initial_batch_size(), jnp.int32), problem.size)
-        optimizer_state = trees.strongly_typed(self.update.begin(x))  # `update` is the Optax optimizer
+        optimizer_state = trees.drop_weak_types(self.update.begin(x))  # `update` is the Optax optimizer
 
         order = None
         cursor = None
@@ -267,7 +275,7 @@ class AdAdaGrad(Solver):
 
         return AdAdaGradState(
             x=x,
-            calls=strong(Calls()),
+            calls=counts_as_int32(Calls()),
             inner=optimizer_state,
             batch_size=batch_size,
             samples=zero_count,
@@ -300,11 +308,11 @@ class AdAdaGrad(Solver):
 
         requested_size = jnp.where(is_test_due, self.test.candidate(statistics), state.candidate)
 
-        # Count one call for each micro-batch (`batch.passes`), twice if the test needed a second pass over them.
+        # Count one call for each micro-batch (`batch.num_micro_batches`), twice if the test needed a second pass over them.
         passes_over_batch = 1 + is_test_due * self._needs_second_pass
         return AdAdaGradState(
             x=x,
-            calls=state.calls + Calls(minibatch=batch.passes * passes_over_batch),
+            calls=state.calls + Calls(minibatch=batch.num_micro_batches * passes_over_batch),
             inner=optimizer_state,
             batch_size=jnp.where(is_test_due, grow_batch_size(requested_size, batch_size, max_batch_size), batch_size),
             samples=add_samples(state.samples, batch_size),
@@ -337,25 +345,25 @@ class AdAdaGrad(Solver):
         needs_total = "total" in self.test.needs
         by_coordinate = "variances" in self.test.needs
         value = jnp.zeros((), trees.real_dtype(x))
-        moments = batch.nothing(x, by_coordinate)  # the moments of no examples
+        moments = batch.empty_moments(x, by_coordinate)  # the moments of no examples
 
         def add_example_gradients(j: Array, sums: tuple[Array, Moments]) -> tuple[Array, Moments]:
-            return batch.add_examples(j, x, *sums, by_coordinate=by_coordinate)
+            return batch.accumulate_moments(j, x, *sums, by_coordinate=by_coordinate)
 
         def add_mean_gradient(j: Array, sums: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
-            return batch.add_mean(j, x, *sums)
+            return batch.accumulate_mean(j, x, *sums)
 
-        # If a test is due, the first loop runs over the `batch.passes` micro-batches with per-example gradients.
+        # If a test is due, the first loop runs over the `batch.num_micro_batches` micro-batches with per-example gradients.
         # Otherwise the cheaper second loop does. The other loop gets a count of 0, since `cond` would run both under
         # `vmap`.
         zero = jnp.int32(0)
         per_example_iterations = zero
         variance = None
         if needs_total or by_coordinate:
-            per_example_iterations = jnp.where(is_test_due, batch.passes, zero)
+            per_example_iterations = jnp.where(is_test_due, batch.num_micro_batches, zero)
             value, moments = jax.lax.fori_loop(zero, per_example_iterations, add_example_gradients, (value, moments))
             variance = moments.variance()
-        mean_only_iterations = jnp.where(per_example_iterations > 0, zero, batch.passes)
+        mean_only_iterations = jnp.where(per_example_iterations > 0, zero, batch.num_micro_batches)
         value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, (value, moments.mean))
 
         gradient_norm = trees.norm(gradient)
@@ -430,17 +438,17 @@ def _measure_variance_along(batch: Batch, x: PyTree, direction: PyTree, is_test_
     direction = trees.cast_like(direction, x)
 
     def add_micro_batch(j: Array, moments: Moments) -> Moments:
-        return trees.cast_like(merge(moments, batch.slopes(j, x, direction)), moments)
+        return trees.cast_like(merge(moments, batch.directional_moments(j, x, direction)), moments)
 
     zero = jnp.zeros((), trees.real_dtype(x))
-    micro_batches = jnp.where(is_test_due, batch.passes, jnp.int32(0))
+    micro_batches = jnp.where(is_test_due, batch.num_micro_batches, jnp.int32(0))
     return jax.lax.fori_loop(jnp.int32(0), micro_batches, add_micro_batch, Moments(zero, zero, zero)).variance()
 
 
 def _check_forward_derivatives(problem: EmpiricalRisk, x: PyTree) -> None:
     """Refuse losses that JAX cannot differentiate in forward mode."""
     batch = Batch(problem, size=jnp.int32(2), key=jax.random.key(0), order=None, cursor=None)
-    directional_derivatives = jax.jit(lambda x: batch.slopes(jnp.int32(0), x, x))
+    directional_derivatives = jax.jit(lambda x: batch.directional_moments(jnp.int32(0), x, x))
     expected = "losses with forward derivatives, for an inner-product test"
     with _as_input_error("problem", problem.label, expected):
         # JAX reports a custom derivative rule that has no forward mode only when a program is lowered.
@@ -455,7 +463,9 @@ def _as_input_error(argument: str, label: str, expected: str) -> Generator[None]
     except InputError:
         raise
     except Exception as error:
-        raise InputError(argument, f"{label}, which fails with {in_one_line(error)}", expected) from error
+        raise InputError(
+            argument, got=f"{label}, which fails with {summarize_error(error)}", expected=expected
+        ) from error
 
 
 def _by_samples(schedule: optax.Schedule, initial_accumulator: float) -> optax.GradientTransformation:
@@ -520,16 +530,20 @@ def adadagrad(
     """
     check_flag("replace", replace)
     has_default_test = test is None
-    test = resolve_test(test)
-    check_sizes(MIN_BATCH_SIZE if batch_size is None else batch_size, max_batch_size, test_interval)
+    test = resolve_batch_size_test(test)
+    check_batch_size_settings(MIN_BATCH_SIZE if batch_size is None else batch_size, max_batch_size, test_interval)
 
     # The default optimizer is AdaGradNorm. The user's own `update` has its own learning rate.
     if update is None:
         update = _make_default_optimizer(step_size, initial_accumulator)
     else:
-        warn_ignored("with an `update`", initial_accumulator=differs(initial_accumulator, _DEFAULT_ACCUMULATOR))
+        warn_of_ignored_options(
+            "with an `update`", initial_accumulator=differs_from_default(initial_accumulator, _DEFAULT_ACCUMULATOR)
+        )
         if step_size is not None:
-            raise InputError("step_size", step_size, "None with an update, which has its own learning rate")
+            raise InputError(
+                "step_size", got=step_size, expected="None with an update, which has its own learning rate"
+            )
         update = _as_first_order_optimizer(update)
 
     return AdAdaGrad(
@@ -559,11 +573,11 @@ def _as_first_order_optimizer(update: Optimizer | optax.GradientTransformation) 
     """Convert the user's `update` to an `Optimizer`, and refuse one that needs more than the gradient of a batch."""
     if not isinstance(update, Optimizer):
         if not is_transformation(update):
-            raise InputError("update", type(update).__name__, "optimizer(…), or an Optax transformation")
+            raise InputError("update", got=type(update).__name__, expected="optimizer(…), or an Optax transformation")
         update = optimizer(update)
 
     unavailable = sorted(update.extra_arguments & {"vector", "hvp", "per_example_gradients"})
     if unavailable:
         got = f"{update.label}, which needs {', '.join(unavailable)}"
-        raise InputError("update", got, "one that needs only gradients")
+        raise InputError("update", got, expected="one that needs only gradients")
     return update

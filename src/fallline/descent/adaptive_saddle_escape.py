@@ -55,15 +55,15 @@ from ..core.errors import (
     check_nonnegative,
     check_positive,
     is_traced,
-    warn,
+    warn_user,
 )
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
 from ..parts._transformations import make_transformation
 from ..parts.linalg import least_singular_value
 from ..parts.tuning.tuned import Default, are_defaults, plain
 from ..parts.tuning.variables import Suits, tunable
-from ._leaves import check_real_arrays, flatten_or_empty, widen
+from ._leaves import check_real_arrays, flatten_or_empty, promote_to_float32
 
 __all__ = [
     "Isotropy",
@@ -77,13 +77,13 @@ __all__ = [
     "scale_by_preconditioner",
 ]
 
-_BLOCKS = ("full", "leaf", "diag")
+_BLOCK_KINDS = ("full", "leaf", "diag")
 _MAX_STATE_BYTES = 2 * 2**30  # for all matrices together; their eigendecompositions need several times as much
 _MAX_BURN_IN = 10_000  # steps; the default would grow without bound as the learning rate falls
 _DEFAULT_T_THRESH = 100
 _DEFAULT_LEARNING_RATE = Default(1e-3)
 _DEFAULT_EPS = Default(1e-8)
-_SUITED_PROBLEM = Suits(distance=0.03, curvature=0.05)  # near the minimum, ε then damps the steps to half of Newton's
+_ASSUMED_SCALES = Suits(distance=0.03, curvature=0.05)  # near the minimum, ε then damps the steps to half of Newton's
 
 
 # ---- Algorithm 1: a preconditioner that the user knows ------------------------------------------------------
@@ -100,7 +100,7 @@ def scale_by_preconditioner(preconditioner: Callable[[PyTree], PyTree]) -> optax
     any other shape.
     """
     if not callable(preconditioner):
-        raise InputError("preconditioner", type(preconditioner).__name__, "a function of the parameters")
+        raise InputError("preconditioner", got=type(preconditioner).__name__, expected="a function of the parameters")
 
     def init(params: PyTree) -> optax.EmptyState:
         check_real_arrays("params", params)
@@ -111,7 +111,7 @@ def scale_by_preconditioner(preconditioner: Callable[[PyTree], PyTree]) -> optax
         updates: PyTree, state: optax.EmptyState, params: PyTree | None = None
     ) -> tuple[PyTree, optax.EmptyState]:
         if params is None:
-            raise InputError("params", None, "the parameters, of which the preconditioner is a function")
+            raise InputError("params", got=None, expected="the parameters, of which the preconditioner is a function")
         return _apply_preconditioner(preconditioner(params), updates), state
 
     return make_transformation(init, update)
@@ -132,8 +132,8 @@ def _apply_preconditioner(preconditioner: PyTree, gradient: PyTree) -> PyTree:
 
     d = trees.flat_size(gradient)
     if getattr(preconditioner, "shape", None) != (d, d):
-        got = ", ".join(trees.describe(leaf) for leaf in jax.tree.leaves(preconditioner)) or "nothing"
-        raise InputError("preconditioner", got, f"a matrix [{d},{d}], or a pytree like the parameters")
+        got = ", ".join(trees.describe_array(leaf) for leaf in jax.tree.leaves(preconditioner)) or "nothing"
+        raise InputError("preconditioner", got, expected=f"a matrix [{d},{d}], or a pytree like the parameters")
     return trees.unflatten(preconditioner @ trees.flatten(gradient), gradient)
 
 
@@ -144,8 +144,10 @@ def _apply_block(block: Array, leaf: Array) -> Array:
     if jnp.shape(block) == (leaf.size, leaf.size):
         return (block @ leaf.ravel()).reshape(leaf.shape).astype(leaf.dtype)
 
-    expected = f"for a leaf {trees.describe(leaf)} its diagonal, of that shape, or a matrix [{leaf.size},{leaf.size}]"
-    raise InputError("preconditioner", trees.describe(block), expected)
+    expected = (
+        f"for a leaf {trees.describe_array(leaf)} its diagonal, of that shape, or a matrix [{leaf.size},{leaf.size}]"
+    )
+    raise InputError("preconditioner", got=trees.describe_array(block), expected=expected)
 
 
 # ---- Algorithm 2: the preconditioner from the gradients seen so far -----------------------------------------
@@ -182,7 +184,7 @@ def scale_by_full_matrix_rms(
     check_fraction("beta", beta)
     check_positive("eps", eps)
     check_count("burn_in", burn_in, 0)
-    check_choice("blocks", blocks, _BLOCKS)
+    check_choice("blocks", blocks, _BLOCK_KINDS)
     check_flag("bias_correction", bias_correction)
 
     def init(params: PyTree) -> FullMatrixRmsState:
@@ -251,15 +253,15 @@ def _split_into_blocks(tree: PyTree, blocks: str) -> PyTree:
     if blocks == "full":
         return flatten_or_empty(tree)
     if blocks == "leaf":
-        return jax.tree.map(jnp.ravel, widen(tree))
-    return widen(tree)
+        return jax.tree.map(jnp.ravel, promote_to_float32(tree))
+    return promote_to_float32(tree)
 
 
-def _join_blocks(vectors: PyTree, like: PyTree, blocks: str) -> PyTree:
-    """Undo `_split_into_blocks`, with the shapes and dtypes of `like`."""
+def _join_blocks(vectors: PyTree, template: PyTree, blocks: str) -> PyTree:
+    """Undo `_split_into_blocks`, with the shapes and dtypes of `template`."""
     if blocks == "full":
-        return trees.unflatten(vectors, like)
-    return jax.tree.map(lambda v, leaf: v.reshape(jnp.shape(leaf)).astype(jnp.result_type(leaf)), vectors, like)
+        return trees.unflatten(vectors, template)
+    return jax.tree.map(lambda v, leaf: v.reshape(jnp.shape(leaf)).astype(jnp.result_type(leaf)), vectors, template)
 
 
 # ---- steps and defaults -------------------------------------------------------------------------------------
@@ -354,9 +356,11 @@ def adaptive_saddle_escape(
 
     has_constant_steps = big_learning_rate is None and not callable(learning_rate)
     if has_constant_steps:
-        warn_ignored("without `big_learning_rate`", t_thresh=differs(t_thresh, _DEFAULT_T_THRESH))
+        warn_of_ignored_options(
+            "without `big_learning_rate`", t_thresh=differs_from_default(t_thresh, _DEFAULT_T_THRESH)
+        )
         transformation = optax.chain(whitening, optax.scale_by_learning_rate(learning_rate))
-        return tunable(transformation, _SUITED_PROBLEM) if has_default_units else transformation
+        return tunable(transformation, _ASSUMED_SCALES) if has_default_units else transformation
 
     # Otherwise take a big step once in `t_thresh` steps. A schedule without big steps serves for both sizes.
     if big_learning_rate is None:
@@ -373,10 +377,10 @@ def adaptive_saddle_escape(
 def _choose_beta(learning_rate: optax.ScalarOrSchedule) -> float:
     """Return the default decay 1 − η^(2/3), which needs a constant learning rate η of at most 1."""
     if callable(learning_rate):
-        raise InputError("beta", None, "a number, where the learning rate is a schedule")
+        raise InputError("beta", got=None, expected="a number, where the learning rate is a schedule")
     rate = cast(float, learning_rate)
     if not is_traced(rate) and rate > 1:
-        raise InputError("beta", None, f"a number: 1 − η^(2/3) is negative at the learning rate {rate}")
+        raise InputError("beta", got=None, expected=f"a number: 1 − η^(2/3) is negative at the learning rate {rate}")
     return cast(float, balanced_beta(rate))
 
 
@@ -441,17 +445,21 @@ def _measure_isotropy(gradients: PyTree, preconditioner: PyTree | None, unit_vec
     return Isotropy(nu, gamma, along)
 
 
-def _as_unit_vector(direction: PyTree, like: PyTree) -> Array:
-    """Flatten and normalize a direction, which must be nonzero and have the shapes and dtypes of `like`."""
+def _as_unit_vector(direction: PyTree, template: PyTree) -> Array:
+    """Flatten and normalize a direction, which must be nonzero and have the shapes and dtypes of `template`."""
     leaves = jax.tree.leaves(direction)
-    expected_types = [(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(like)]
+    expected_types = [(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(template)]
     if [(jnp.shape(leaf), jnp.result_type(leaf)) for leaf in leaves] != expected_types:
-        raise InputError("direction", [trees.describe(leaf) for leaf in leaves], "a pytree like one of the gradients")
+        raise InputError(
+            "direction",
+            got=[trees.describe_array(leaf) for leaf in leaves],
+            expected="a pytree like one of the gradients",
+        )
 
     vector = trees.flatten(direction)
     norm = jnp.linalg.norm(vector)
     if not is_traced(norm) and not norm > 0:
-        raise InputError("direction", f"norm {norm}", "a direction of positive norm")
+        raise InputError("direction", got=f"norm {norm}", expected="a direction of positive norm")
     return vector / norm
 
 
@@ -463,10 +471,10 @@ def _check_sample_axis(gradients: PyTree) -> None:
     leaves = jax.tree.leaves(gradients)
     leading_axes = {jnp.shape(leaf)[:1] for leaf in leaves}
     if len(leading_axes) != 1 or () in leading_axes:
-        got = [trees.describe(leaf) for leaf in leaves]
-        raise InputError("gradients", got, "arrays with one leading axis of samples")
+        got = [trees.describe_array(leaf) for leaf in leaves]
+        raise InputError("gradients", got, expected="arrays with one leading axis of samples")
     if not len(leaves[0]):
-        raise InputError("gradients", trees.describe(leaves[0]), "at least one sample")
+        raise InputError("gradients", got=trees.describe_array(leaves[0]), expected="at least one sample")
 
 
 def _check_memory(
@@ -481,7 +489,7 @@ def _check_memory(
     if total_bytes > _MAX_STATE_BYTES:
         largest_size = max(vector.size for vector in leaves)
         got = f'{largest_size:,} variables in one block of blocks="{blocks}", {total_bytes / 2**30:.3g} GiB of matrices'
-        raise InputError(argument, got, f"at most {_MAX_STATE_BYTES / 2**30:g} GiB: {remedy}")
+        raise InputError(argument, got, expected=f"at most {_MAX_STATE_BYTES / 2**30:g} GiB: {remedy}")
 
 
 def _check_step_sizes(
@@ -501,4 +509,4 @@ def _check_step_sizes(
     if big is None or callable(small) or callable(big) or is_traced((small, big)):
         return
     if float(np.asarray(big)) <= float(np.asarray(small)):
-        warn(f"{big_name}: got {big}; expected more than {small_name} = {small} to leave saddles")
+        warn_user(f"{big_name}: got {big}; expected more than {small_name} = {small} to leave saddles")

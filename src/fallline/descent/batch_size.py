@@ -36,7 +36,7 @@ import optax
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core.algorithms.extra_arguments import require
+from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive, is_traced
 from ..parts._number_types import Count, Scalar
@@ -283,22 +283,22 @@ def grow_batch_size(candidate: Float[Array, ""], batch_size: Count, maximum: Cou
     return jnp.minimum(maximum, jnp.maximum(batch_size, requested))
 
 
-def check_sizes(batch_size: Count, maximum: Count | None, test_interval: Count) -> None:
+def check_batch_size_settings(batch_size: Count, maximum: Count | None, test_interval: Count) -> None:
     """Refuse a batch too small to have a variance, a maximum below the first batch size, and an interval below 1."""
     check_count("batch_size", batch_size, MIN_BATCH_SIZE)
     check_count("test_interval", test_interval, 1)
     if maximum is not None:
         check_count("max_batch_size", maximum, MIN_BATCH_SIZE)
         if not is_traced((batch_size, maximum)) and maximum < batch_size:
-            raise InputError("max_batch_size", maximum, f"at least batch_size, {batch_size}")
+            raise InputError("max_batch_size", got=maximum, expected=f"at least batch_size, {batch_size}")
 
 
-def resolve_test(test: BatchSizeTest | None) -> BatchSizeTest:
+def resolve_batch_size_test(test: BatchSizeTest | None) -> BatchSizeTest:
     """Check the user's test, and return it. The default is the norm test."""
     if test is None:
         return NormTest()
     if not isinstance(test, BatchSizeTest):
-        raise InputError("test", repr(test), "NormTest(…), InnerProductTest(…) or CoordinateTest(…)")
+        raise InputError("test", got=repr(test), expected="NormTest(…), InnerProductTest(…) or CoordinateTest(…)")
     return test
 
 
@@ -317,7 +317,7 @@ def by_samples(schedule: optax.Schedule) -> optax.GradientTransformationExtraArg
     **Raises:** `InputError` where the schedule is not callable; in `update`, without `batch_size`.
     """
     if not callable(schedule):
-        raise InputError("schedule", repr(schedule), "a schedule: samples -> learning rate")
+        raise InputError("schedule", got=repr(schedule), expected="a schedule: samples -> learning rate")
 
     def init(params: PyTree) -> SampleState:
         del params
@@ -333,7 +333,9 @@ def by_samples(schedule: optax.Schedule) -> optax.GradientTransformationExtraArg
     ) -> tuple[PyTree, SampleState]:
         del params, extra
         if batch_size is None:
-            raise InputError("batch_size", None, "the examples of this gradient; pass it as update(..., batch_size=b)")
+            raise InputError(
+                "batch_size", got=None, expected="the examples of this gradient; pass it as update(..., batch_size=b)"
+            )
 
         learning_rate = cast(Scalar, schedule(state.samples))
         steps = jax.tree.map(lambda g: (-learning_rate * g).astype(g.dtype), updates)
@@ -369,8 +371,8 @@ def adapt_batch_size(
     **Raises:** `InputError` for values out of range; in `update`, where the per-example gradients are missing, have no
     leading axis or are fewer than two.
     """
-    rule = resolve_test(test)
-    check_sizes(batch_size, max_batch_size, test_interval)
+    rule = resolve_batch_size_test(test)
+    check_batch_size_settings(batch_size, max_batch_size, test_interval)
 
     def init(params: PyTree) -> BatchSizeState:
         no_candidate = jnp.zeros((), trees.real_dtype(params))
@@ -386,7 +388,7 @@ def adapt_batch_size(
     ) -> tuple[PyTree, BatchSizeState]:
         """Pass the updates on, and if a test is due, grow the batch size to the `candidate` that the test asks for."""
         del params, extra
-        require(updates, per_example_gradients=per_example_gradients)
+        check_extra_arguments(updates, per_example_gradients=per_example_gradients)
         steps = jnp.asarray(optax.safe_increment(state.steps))
         if not jax.tree.leaves(updates):  # `optax.masked` has removed all parameters
             return updates, state._replace(steps=steps)
@@ -413,14 +415,14 @@ def _check_stacked(argument: str, stacked: PyTree, min_examples: int) -> None:
     leaves = jax.tree.leaves(stacked)
     leading_axes = {jnp.shape(leaf)[:1] for leaf in leaves}
     if len(leading_axes) != 1 or () in leading_axes:
-        distinct_types = dict.fromkeys(trees.describe(leaf) for leaf in leaves)
+        distinct_types = dict.fromkeys(trees.describe_array(leaf) for leaf in leaves)
         got = ", ".join(distinct_types) or "no arrays"
-        raise InputError(argument, got, "arrays that share one leading axis, of the examples")
+        raise InputError(argument, got, expected="arrays that share one leading axis, of the examples")
 
     count = _count_rows(stacked)
     if count < min_examples:
         expected = "at least one" if min_examples == 1 else "at least two, to compute a variance"
-        raise InputError(argument, f"{count} examples", expected)
+        raise InputError(argument, got=f"{count} examples", expected=expected)
 
 
 def _shapes(tree: PyTree) -> tuple[object, list[tuple[int, ...]]]:

@@ -51,9 +51,9 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, is_traced
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts._number_types import Count, Scalar
 from ..parts.curvature import Estimate, hessian, per_example_hvp, probe
 from ..parts.linalg import leading_eigenvector
@@ -119,7 +119,7 @@ def spike(eigenvalue: npt.ArrayLike, noise: npt.ArrayLike) -> Spike:
     return _spike(*jnp.broadcast_arrays(jnp.asarray(eigenvalue, dtype), jnp.asarray(noise, dtype)))
 
 
-@one_off
+@jit_run_once
 def _spike(eigenvalue: Array, noise: Array) -> Spike:
     """Move an eigenvalue λ to λ + s/λ where it stands out from noise of strength s, and else to the noise's edge."""
     is_outside = eigenvalue**2 > noise
@@ -263,14 +263,14 @@ def noise_variance(
     check_count("probes", probes, 1)
     check_count("steps", steps, 1)
     if not callable(loss):
-        raise InputError("loss", type(loss).__name__, "a callable loss(x, batch) -> per-example losses")
+        raise InputError("loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses")
 
     data = as_arrays(data)
     x = as_arrays(x)
     example_count = _count_examples(data)
     check_real_arrays("x", x)
     x = jax.tree.map(jnp.asarray, x)
-    prng_key = check_key(key, "noise_variance")
+    prng_key = as_random_key(key, "noise_variance")
     _check_loss(loss, x, data, example_count)
 
     parameter_count = trees.flat_size(x)
@@ -287,8 +287,8 @@ def _count_examples(data: PyTree) -> int:
     leaves = jax.tree.leaves(data)
     lengths = {jnp.shape(leaf)[0] if jnp.ndim(leaf) else 0 for leaf in leaves}
     if len(lengths) != 1 or 0 in lengths:
-        got = ", ".join(trees.describe(leaf) for leaf in leaves) or "nothing"
-        raise InputError("data", got, "arrays that share one leading axis of at least one example")
+        got = ", ".join(trees.describe_array(leaf) for leaf in leaves) or "nothing"
+        raise InputError("data", got, expected="arrays that share one leading axis of at least one example")
     return lengths.pop()
 
 
@@ -302,7 +302,7 @@ def _check_loss(loss: Loss, x: PyTree, data: PyTree, examples: int) -> None:
         raise InputError("loss", got, expected) from error
 
     if getattr(losses, "shape", None) != (examples,) or not trees.flat_size(x):
-        raise InputError("loss", f"{trees.describe(losses)} from {examples} rows", expected)
+        raise InputError("loss", got=f"{trees.describe_array(losses)} from {examples} rows", expected=expected)
 
 
 @eqx.filter_jit
@@ -378,7 +378,7 @@ def scale_learning_rate(
     if cap is not None:
         check_positive("cap", cap)
         if not is_traced(cap) and cap < 1:
-            raise InputError("cap", cap, "a batch size of at least 1")
+            raise InputError("cap", got=cap, expected="a batch size of at least 1")
 
         # Beyond the critical batch size B* = `cap`, a larger batch does not allow a larger learning rate.
         batch_size = jnp.minimum(batch_size, cap)
@@ -430,6 +430,6 @@ def _check_all(
     try:
         array = np.asarray(value, float)
     except (TypeError, ValueError, OverflowError):
-        raise InputError(argument, repr(value), expected) from None
+        raise InputError(argument, got=repr(value), expected=expected) from None
     if not np.all(is_valid(array)):
-        raise InputError(argument, value, expected)
+        raise InputError(argument, got=value, expected=expected)

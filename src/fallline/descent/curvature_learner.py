@@ -52,16 +52,16 @@ from ..parts._transformations import make_transformation
 from ..parts.curvature import Quadrature, lanczos_quadrature
 from ..parts.tuning.tuned import Default, are_defaults, plain
 from ..parts.tuning.variables import Suits, tunable
-from ._leaves import check_real_arrays, wide_dtype
+from ._leaves import at_least_float32_dtype, check_real_arrays
 
 __all__ = ["CurvatureLearnerState", "PolyakPair", "curvature_learner", "edge_and_bulk", "polyak_pair", "refresh"]
 
 Product = Callable[[PyTree], PyTree]
 
 _RULES = ("polyak", "smallest", "inverse")
-_MAJORITY = 0.5 + 1e-6  # of the quadrature's weight; an exact half must not exceed it by rounding
+_MAJORITY_WEIGHT = 0.5 + 1e-6  # of the quadrature's weight; an exact half must not exceed it by rounding
 _DEFAULT_LEARNING_RATE = Default(0.01)
-_SUITED_PROBLEM = Suits(distance=1.0, curvature=10.0)  # the default learning rate is then a tenth of Newton's
+_ASSUMED_SCALES = Suits(distance=1.0, curvature=10.0)  # the default learning rate is then a tenth of Newton's
 
 
 class PolyakPair(NamedTuple):
@@ -81,7 +81,7 @@ def polyak_pair(largest: Scalar, bulk: Scalar, safety: Scalar = 0.25) -> PolyakP
     check_positive("largest", largest)
     check_positive("bulk", bulk)
     if not is_traced((largest, bulk)) and bulk > largest:
-        raise InputError("bulk", bulk, f"at most largest, {largest}")
+        raise InputError("bulk", got=bulk, expected=f"at most largest, {largest}")
     _check_safety(safety)
     dtype = jnp.promote_types(jnp.float32, jnp.result_type(float, largest, bulk))
     return _compute_polyak_pair(jnp.asarray(largest, dtype), jnp.asarray(bulk, dtype), safety)
@@ -116,7 +116,7 @@ def edge_and_bulk(
     if smallest:
         # The paper takes a node with most of the weight to be the Hessian's null space, and skips it. The largest node
         # is never skipped.
-        is_curvature = (weights <= _MAJORITY) | (nodes == largest)
+        is_curvature = (weights <= _MAJORITY_WEIGHT) | (nodes == largest)
         is_candidate &= (weights > 0) & is_curvature
         scores = -nodes
     else:
@@ -171,7 +171,7 @@ def curvature_learner(
             momentum=jnp.asarray(momentum, dtype),
             largest=jnp.zeros((), dtype),
             bulk=jnp.zeros((), dtype),
-            trace=jax.tree.map(lambda leaf: jnp.zeros_like(leaf, wide_dtype(leaf)), params),
+            trace=jax.tree.map(lambda leaf: jnp.zeros_like(leaf, at_least_float32_dtype(leaf)), params),
         )
 
     def update(
@@ -185,7 +185,7 @@ def curvature_learner(
 
     # With the default learning rate, `tunable` lets `minimize` rescale the variables to suit it.
     transformation = make_transformation(init, update)
-    return tunable(transformation, _SUITED_PROBLEM) if are_defaults(learning_rate) else transformation
+    return tunable(transformation, _ASSUMED_SCALES) if are_defaults(learning_rate) else transformation
 
 
 def refresh(
@@ -251,7 +251,7 @@ def _find_learner(leaves: Sequence[object]) -> int:
     indices = [index for index, leaf in enumerate(leaves) if _is_learner(leaf)]
     if len(indices) != 1:
         got = f"a state with {len(indices)} learners"
-        raise InputError("state", got, "the state of one curvature_learner, or a chain's")
+        raise InputError("state", got, expected="the state of one curvature_learner, or a chain's")
     return indices[0]
 
 
@@ -262,10 +262,10 @@ def _is_learner(node: object) -> bool:
 def _check_safety(safety: Scalar) -> None:
     check_positive("safety", safety)
     if not is_traced(safety) and safety > 1:
-        raise InputError("safety", safety, "a number above 0 and at most 1")
+        raise InputError("safety", got=safety, expected="a number above 0 and at most 1")
 
 
 def _check_kappa_max(kappa_max: Scalar) -> None:
     check_positive("kappa_max", kappa_max)
     if not is_traced(kappa_max) and kappa_max < 1:
-        raise InputError("kappa_max", kappa_max, "a finite number of at least 1")
+        raise InputError("kappa_max", got=kappa_max, expected="a finite number of at least 1")

@@ -37,18 +37,18 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Int, PyTree
 
-from ..core.arrays.trees import cast_like, describe
-from ..core.errors import InputError, check_fraction, check_nonnegative, check_rate
+from ..core.arrays.trees import cast_like, describe_array
+from ..core.errors import InputError, check_fraction, check_nonnegative, check_rate_or_schedule
 from ..parts._transformations import make_transformation, may_be_positive
 from ..parts.tuning.tuned import Default, are_defaults, plain
 from ..parts.tuning.variables import Suits, tunable
-from ._leaves import check_real_arrays, wide_dtype
+from ._leaves import at_least_float32_dtype, check_real_arrays
 
 __all__ = ["diffgrad", "scale_by_diffgrad"]
 
 _DEFAULT_LEARNING_RATE = Default(1e-3)
 _DEFAULT_EPS = Default(1e-8)
-_SUITED_PROBLEM = Suits(distance=0.04, curvature=25.0)  # gradients of order 1, which the friction needs
+_ASSUMED_SCALES = Suits(distance=0.04, curvature=25.0)  # gradients of order 1, which the friction needs
 
 Friction = Callable[[Array, Array], Array]
 
@@ -88,14 +88,14 @@ def scale_by_diffgrad(
         check_real_arrays("params", params, "real floating arrays: |g_prev − g| compares coordinates")
 
         def zeros() -> PyTree:
-            return jax.tree.map(lambda leaf: jnp.zeros_like(leaf, wide_dtype(leaf)), params)
+            return jax.tree.map(lambda leaf: jnp.zeros_like(leaf, at_least_float32_dtype(leaf)), params)
 
         return DiffGradState(count=jnp.zeros((), jnp.int32), mu=zeros(), nu=zeros(), previous=zeros())
 
     def update(updates: PyTree, state: DiffGradState, params: PyTree | None = None) -> tuple[PyTree, DiffGradState]:
         """Update Adam's moments `mu` and `nu`, and multiply Adam's direction by the friction coefficient."""
         del params
-        gradient = jax.tree.map(lambda g: g.astype(wide_dtype(g)), updates)
+        gradient = jax.tree.map(lambda g: g.astype(at_least_float32_dtype(g)), updates)
         mu = optax.tree.update_moment(gradient, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(gradient, state.nu, b2, 2)
         count = jnp.asarray(optax.safe_increment(state.count))
@@ -117,16 +117,20 @@ def scale_by_diffgrad(
 def _check_friction(friction: Friction) -> None:
     """Require a function that maps two gradients to one coefficient, or to one for each coordinate."""
     if not callable(friction):
-        raise InputError("friction", repr(friction), "a function (previous gradient, gradient) -> coefficient, or None")
+        raise InputError(
+            "friction", got=repr(friction), expected="a function (previous gradient, gradient) -> coefficient, or None"
+        )
 
     expected = "a coefficient for each coordinate"
     gradient = jax.ShapeDtypeStruct((2,), jnp.float32)
     try:
         coefficient = jax.eval_shape(friction, gradient, gradient)
     except Exception as error:
-        raise InputError("friction", f"a function that fails with {type(error).__name__}", expected) from error
+        raise InputError(
+            "friction", got=f"a function that fails with {type(error).__name__}", expected=expected
+        ) from error
     if getattr(coefficient, "shape", None) not in ((), gradient.shape):
-        raise InputError("friction", f"a function that gives {describe(coefficient)}", expected)
+        raise InputError("friction", got=f"a function that gives {describe_array(coefficient)}", expected=expected)
 
 
 def diffgrad(
@@ -162,7 +166,7 @@ def diffgrad(
     [ 1. -2.]
     ```
     """
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
     # Without weight decay, `update` can be called without the parameters.
@@ -175,4 +179,4 @@ def diffgrad(
 
     # With the default settings, `tunable` lets `minimize` rescale the variables to suit them.
     has_only_defaults = are_defaults(learning_rate, eps) and not has_weight_decay and friction is None
-    return tunable(transformation, _SUITED_PROBLEM) if has_only_defaults else transformation
+    return tunable(transformation, _ASSUMED_SCALES) if has_only_defaults else transformation

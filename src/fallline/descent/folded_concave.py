@@ -30,7 +30,7 @@ from ..core.arrays import trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..parts._number_types import Scalar
 from ..parts.prox import Prox
-from ._leaves import widen
+from ._leaves import promote_to_float32
 
 __all__ = ["MCP", "SCAD"]
 
@@ -49,7 +49,7 @@ class _Folded(Prox):
         check_positive("gamma", gamma)
         check_positive("weight", weight)
         if not is_traced(gamma) and gamma <= self.least_gamma:
-            raise InputError("gamma", gamma, f"a number above {self.least_gamma:g}")
+            raise InputError("gamma", got=gamma, expected=f"a number above {self.least_gamma:g}")
         self.lam = lam
         self.gamma = gamma
         self.weight = weight
@@ -74,13 +74,13 @@ class _Folded(Prox):
     def value(self, x: PyTree) -> Float[Array, ""]:
         """Sum the penalty over all entries of all leaves."""
         _check_real(x)
-        leaf_sums = (jnp.sum(self.penalty(widen(leaf))) for leaf in jax.tree.leaves(x))
+        leaf_sums = (jnp.sum(self.penalty(promote_to_float32(leaf))) for leaf in jax.tree.leaves(x))
         return sum(leaf_sums, start=jnp.zeros((), trees.real_dtype(x)))
 
     def gradient(self, x: PyTree) -> PyTree:
         """Return the derivative of the penalty at all entries, in the dtypes of x; see `slope`."""
         _check_real(x)
-        return jax.tree.map(lambda leaf: self.slope(widen(leaf)).astype(jnp.result_type(leaf)), x)
+        return jax.tree.map(lambda leaf: self.slope(promote_to_float32(leaf)).astype(jnp.result_type(leaf)), x)
 
     def __call__(self, v: PyTree, step: ArrayLike) -> PyTree:
         """Apply the proximal map: minimize p(t) + (t − v)² / (2 step) in each entry, where p is the penalty.
@@ -97,11 +97,13 @@ class _Folded(Prox):
             check_positive("step", step)
             if np.any(relative_step >= 1):
                 max_step = float(np.min(1 / np.asarray(self.weak_convexity)))
-                raise InputError("step", step, f"below {max_step:g}, so that the subproblem is strongly convex")
+                raise InputError(
+                    "step", got=step, expected=f"below {max_step:g}, so that the subproblem is strongly convex"
+                )
         is_valid = (relative_step < 1) & (step > 0)
 
         def shrink(leaf: Array) -> Array:
-            minimizer = self.minimizer(widen(leaf), step * self.weight)
+            minimizer = self.minimizer(promote_to_float32(leaf), step * self.weight)
             return jnp.where(is_valid, minimizer, jnp.nan).astype(jnp.result_type(leaf))
 
         return jax.tree.map(shrink, v)
@@ -186,4 +188,4 @@ def _soft_threshold(v: Array, threshold: Scalar) -> Array:
 
 def _check_real(x: PyTree) -> None:
     if any(jnp.iscomplexobj(a) for a in jax.tree.leaves(x)):
-        raise InputError("x", "complex entries", "real ones")
+        raise InputError("x", got="complex entries", expected="real ones")

@@ -51,8 +51,15 @@ import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
 from .._deprecated import accepts_kind_first, renamed_hyperparameters, renamed_keywords
-from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, check_rate
-from ..parts._ignored import differs, warn_ignored
+from ..core.errors import (
+    InputError,
+    check_choice,
+    check_count,
+    check_nonnegative,
+    check_positive,
+    check_rate_or_schedule,
+)
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
 from ..parts._transformations import make_transformation
 from ..parts.mirror import Euclidean, Mirror, check_moment
@@ -123,11 +130,11 @@ def _check_step_scale(kind: Kind, learning_rate: float | None, strong_convexity:
     if kind.startswith("strong"):
         if learning_rate is not None:
             expected = f"None: the steps of '{kind}' follow from strong_convexity and smoothness"
-            raise InputError("learning_rate", learning_rate, expected)
+            raise InputError("learning_rate", got=learning_rate, expected=expected)
         check_positive("strong_convexity", strong_convexity)
     else:
         if strong_convexity is not None:
-            raise InputError("strong_convexity", strong_convexity, f"None for '{kind}', or kind='strong'")
+            raise InputError("strong_convexity", got=strong_convexity, expected=f"None for '{kind}', or kind='strong'")
         check_positive("learning_rate", learning_rate)
 
 
@@ -171,9 +178,9 @@ def last_iterate_schedule(
         check_count("steps", steps, 1)
 
     if strong_convexity is None:
-        warn_ignored(f"for {kind!r}", strong_part=strong_part != "f")
+        warn_of_ignored_options(f"for {kind!r}", strong_part=strong_part != "f")
     else:
-        warn_ignored(f"for {kind!r}", moment=differs(moment, 2.0))
+        warn_of_ignored_options(f"for {kind!r}", moment=differs_from_default(moment, 2.0))
 
     def schedule(count: ArrayLike) -> Float[Array, ""]:
         """Return η_t for t = count + 1. Without strong convexity it is at most 1/(2L), for the smoothness L."""
@@ -201,10 +208,10 @@ def prox_mirror(
     **Raises:** `InputError` where `mirror` has no closed step with `prox`, or a constant step size is negative; in
     `init`, for parameters that are not floating or where ψ has no gradient; in `update`, without parameters.
     """
-    check_rate("schedule", schedule)
+    check_rate_or_schedule("schedule", schedule)
     if not isinstance(mirror, Mirror | None):
         got = f"the class {mirror.__name__}" if isinstance(mirror, type) else type(mirror).__name__
-        raise InputError("mirror", got, "a mirror map such as Euclidean(), from fallline.parts.mirror")
+        raise InputError("mirror", got, expected="a mirror map such as Euclidean(), from fallline.parts.mirror")
     psi = Euclidean() if mirror is None else mirror
     h = Zero() if prox is None else prox
     psi.check(h)
@@ -217,7 +224,7 @@ def prox_mirror(
     def update(updates: PyTree, state: ProxMirrorState, params: PyTree | None = None) -> tuple[PyTree, ProxMirrorState]:
         """Step in the dual space, map the result back by (∇ψ)⁻¹, and return the change of the parameters."""
         if params is None:
-            raise InputError("params", None, "the parameters: update(updates, state, params)")
+            raise InputError("params", got=None, expected="the parameters: update(updates, state, params)")
 
         stores_dual = psi.dual
         step_size = schedule(state.count) if callable(schedule) else schedule

@@ -40,7 +40,7 @@ from jax.scipy.linalg import solve_triangular
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float
 
-from ..core.arrays.memory import check_allocation
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, check_count
 from ..parts._number_types import Scalar
 from .triangular import (
@@ -68,7 +68,9 @@ class Group(eqx.Module):
     def check(self, shape: tuple[int, ...], dtype: DTypeLike) -> None:
         """Raise `InputError` if the group does not act on this shape, or if Q does not fit in memory."""
         if len(shape) != 1:
-            raise InputError("group", type(self).__name__, f"one for arrays of shape {shape}: it acts on vectors")
+            raise InputError(
+                "group", got=type(self).__name__, expected=f"one for arrays of shape {shape}: it acts on vectors"
+            )
 
     def init(self, shape: tuple[int, ...], scale: Scalar, dtype: DTypeLike, key: Array) -> Fit:
         """Return the arrays of Q = `scale` · I."""
@@ -151,7 +153,7 @@ class Dense(Group):
     def check(self, shape: tuple[int, ...], dtype: DTypeLike) -> None:
         super().check(shape, dtype)
         nbytes = shape[0] ** 2 * jnp.dtype(dtype).itemsize
-        check_allocation("group", f"Dense() on {shape[0]} numbers", nbytes, "LowRank")
+        check_fits_in_memory("group", f"Dense() on {shape[0]} numbers", nbytes, "LowRank")
 
     def init(self, shape: tuple[int, ...], scale: Scalar, dtype: DTypeLike, key: Array) -> Fit:
         return (scale * jnp.eye(shape[0], dtype=dtype),)
@@ -222,7 +224,7 @@ class _Ranked(Group):
     def check(self, shape: tuple[int, ...], dtype: DTypeLike) -> None:
         super().check(shape, dtype)
         if self.rank > shape[0]:
-            raise InputError("rank", self.rank, f"at most the {shape[0]} numbers that the group acts on")
+            raise InputError("rank", got=self.rank, expected=f"at most the {shape[0]} numbers that the group acts on")
 
 
 class LowRank(_Ranked):
@@ -449,13 +451,15 @@ class Kronecker(Group):
 
     def check(self, shape: tuple[int, ...], dtype: DTypeLike) -> None:
         if len(shape) != 2:
-            raise InputError("group", "Kronecker", f"one for arrays of shape {shape}: it acts on matrices")
+            raise InputError("group", got="Kronecker", expected=f"one for arrays of shape {shape}: it acts on matrices")
         for side, length in zip((self.left, self.right), shape, strict=True):
             if side == "normalize" and length < 2:
-                raise InputError("group", f"a normalizing side of length {length}", "at least 2, with the ones last")
+                raise InputError(
+                    "group", got=f"a normalizing side of length {length}", expected="at least 2, with the ones last"
+                )
             if side == "dense":
                 nbytes = length**2 * jnp.dtype(dtype).itemsize
-                check_allocation("group", f"a dense side of length {length}", nbytes, 'a "diagonal" side')
+                check_fits_in_memory("group", f"a dense side of length {length}", nbytes, 'a "diagonal" side')
 
     def init(self, shape: tuple[int, ...], scale: Scalar, dtype: DTypeLike, key: Array) -> Fit:
         root = jnp.sqrt(jnp.asarray(scale, dtype))

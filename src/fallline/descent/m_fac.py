@@ -48,7 +48,7 @@ import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core.arrays import trees
-from ..core.arrays.memory import check_allocation
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import (
     InputError,
     check_count,
@@ -56,7 +56,7 @@ from ..core.errors import (
     check_fraction,
     check_nonnegative,
     check_positive,
-    check_rate,
+    check_rate_or_schedule,
     is_traced,
 )
 from ..parts._number_types import Scalar
@@ -69,7 +69,7 @@ from .gram import GramWindow, inverse_of_newest, start_window, write
 __all__ = ["m_fac", "scale_by_m_fac"]
 
 _DEFAULT_LEARNING_RATE = Default(1e-3)
-_SUITED_PROBLEM = Suits(distance=1.0, curvature=0.05)  # η/λ is then a fifth of Newton's step
+_ASSUMED_SCALES = Suits(distance=1.0, curvature=0.05)  # η/λ is then a fifth of Newton's step
 _MAX_DEFAULT_WINDOW = 1024  # the paper's window
 _MAX_DEFAULT_WINDOW_BYTES = 2**30  # the default must fit beside the model on an ordinary machine
 
@@ -132,7 +132,7 @@ def _make_scaling(
         d = trees.flat_size(params)
         dtype = trees.real_dtype(params)
         return MFacState(
-            window=start_window(window_size(m, d, dtype.itemsize), d, dtype),
+            window=start_window(resolve_window_size(m, d, dtype.itemsize), d, dtype),
             average=jnp.zeros(d, dtype) if averaged else None,
             alive=flatten_or_empty(params) != 0 if sparse else None,
             lam=jnp.zeros((), dtype) if lam is None else None,
@@ -186,7 +186,7 @@ def m_fac(
     230 -> 0.00
     ```
     """
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
     # Without weight decay, `update` can be called without the parameters.
@@ -199,20 +199,22 @@ def m_fac(
 
     # With the default settings, `tunable` lets `minimize` rescale the variables to suit them.
     has_only_defaults = are_defaults(learning_rate) and lam is None and not has_weight_decay and not sparse
-    return tunable(transformation, _SUITED_PROBLEM) if has_only_defaults else transformation
+    return tunable(transformation, _ASSUMED_SCALES) if has_only_defaults else transformation
 
 
-def window_size(m: int | None, d: int, width: int) -> int:
-    """Check the number m of gradients in the window, or choose it for d parameters of `width` bytes each."""
+def resolve_window_size(m: int | None, d: int, bytes_per_entry: int) -> int:
+    """Check the number m of gradients in the window, or choose it for d parameters of `bytes_per_entry` bytes each."""
     if m is None:
         # At this size the Cholesky factorization takes as many operations as the passes over the window.
         balanced_size = math.isqrt(12 * d)
-        affordable_size = _MAX_DEFAULT_WINDOW_BYTES // (width * max(d, 1))
+        affordable_size = _MAX_DEFAULT_WINDOW_BYTES // (bytes_per_entry * max(d, 1))
         return max(1, min(_MAX_DEFAULT_WINDOW, d, balanced_size, affordable_size))
 
     if d and m > d:  # with `optax.masked` there may be no parameters at all
-        raise InputError("m", m, f"at most the number of parameters, {d}: a larger window costs more than F itself")
-    check_allocation("m", m, m * (d + m) * width, "a smaller m")
+        raise InputError(
+            "m", got=m, expected=f"at most the number of parameters, {d}: a larger window costs more than F itself"
+        )
+    check_fits_in_memory("m", m, m * (d + m) * bytes_per_entry, "a smaller m")
     return int(m)
 
 
@@ -236,7 +238,9 @@ def _record_gradient(state: MFacState, gradient: PyTree, learning_rate: Scalar |
     parameter_count = state.window.rows.shape[1]
     if trees.flat_size(gradient) != parameter_count:
         raise InputError(
-            "state", f"a window of {parameter_count} parameters", f"one of the gradient's {trees.flat_size(gradient)}"
+            "state",
+            got=f"a window of {parameter_count} parameters",
+            expected=f"one of the gradient's {trees.flat_size(gradient)}",
         )
 
     flat_gradient = flatten_or_empty(gradient).astype(state.window.rows.dtype)

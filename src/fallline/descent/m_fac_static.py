@@ -50,28 +50,28 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays, as_floats
-from ..core.arrays.memory import check_allocation
-from ..core.compilation.compiling import SizedProgram
+from ..core.arrays.memory import check_fits_in_memory
+from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import (
     InputError,
     check_count,
     check_flag,
     check_fraction,
     check_positive,
-    in_one_line,
+    is_inside_jax_transform,
     is_traced,
-    is_transformed,
+    summarize_error,
 )
 from ..core.models import is_torch_module, split
-from ..core.models.torch_model import TorchModel, copy_with, parameters_of
-from ..core.results.status import OWN_TEST, Ending, Status
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, stopped_by
+from ..core.models.torch_model import TorchModel, copy_with_parameters, trainable_parameters
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
 from ..parts._number_types import Count, Scalar
-from ._host_surgeon import host_surgeon
-from ._layerwise_surgeon import LayerwiseSurgeon, Module, iterate_losses, measure_sparsity
-from ._leaves import wide_dtype
+from ._host_surgeon import prune_step_on_host
+from ._layerwise_surgeon import LayerwisePruner, Module, iterate_losses, measure_sparsity
+from ._leaves import at_least_float32_dtype
 from .gram import damped_cholesky
 
 __all__ = ["InverseFisher", "Pruned", "inverse_fisher", "m_fac_prune", "pruning_densities"]
@@ -106,7 +106,7 @@ class InverseFisher(eqx.Module):
     def times(self, x: Float[Array, " d"]) -> Float[Array, " d"]:
         """Compute F⁻¹ x, in O(dm)."""
         if jnp.shape(x) != (self.d,):
-            raise InputError("x", trees.describe(x), f"a vector of {self.d} entries")
+            raise InputError("x", got=trees.describe_array(x), expected=f"a vector of {self.d} entries")
 
         multiply_blocks = jax.vmap(functools.partial(jnp.matmul, precision=_FULL_PRECISION))
         blocks = jnp.pad(x, (0, self.least.size - self.d)).reshape(self.least.shape)
@@ -120,7 +120,7 @@ class InverseFisher(eqx.Module):
         for name, index in (("k", k), ("l", l)):
             check_count(name, index, 0)
             if not is_traced(index) and index >= self.d:
-                raise InputError(name, index, f"below the number of variables, {self.d}")
+                raise InputError(name, got=index, expected=f"below the number of variables, {self.d}")
 
         # `least` has the shape (blocks, block size). If `dense`, `factors` holds the inverses of the blocks themselves.
         block_size = self.least.shape[1]
@@ -174,7 +174,7 @@ def _invert_fisher(gradients: Array, lam: Scalar, block_size: int) -> InverseFis
     field `least` gets 1 / F_pp, which is a lower bound of the diagonal of F⁻¹.
     """
     m, d = gradients.shape
-    gradients = gradients.astype(wide_dtype(gradients))
+    gradients = gradients.astype(at_least_float32_dtype(gradients))
     lam = jnp.asarray(lam, gradients.dtype)
 
     # Pad the last block with zeros, and arrange the axes as (block, gradient, variable).
@@ -217,7 +217,7 @@ class Pruned(_PrunedFields):
     `status`, which is no part of the tuple, says whether the run was stopped before it reached its sparsity.
     """
 
-    status = Status(Ending.CONVERGED, 0, OWN_TEST, solver="m_fac_prune")
+    status = Status(Ending.CONVERGED, 0, SOLVER_TEST_INDEX, solver="m_fac_prune")
 
     @property
     def x(self) -> PyTree:
@@ -231,11 +231,11 @@ class Pruned(_PrunedFields):
 
 
 def _attach_status(pruned: Pruned, steps: int) -> Pruned:
-    pruned.status = Status(stopped_by() or Ending.CONVERGED, steps, OWN_TEST, solver="m_fac_prune")
+    pruned.status = Status(current_stop_reason() or Ending.CONVERGED, steps, SOLVER_TEST_INDEX, solver="m_fac_prune")
     return pruned
 
 
-@driver
+@accepts_run_options
 def m_fac_prune(
     params: PyTree,
     gradients: GradientFunction,
@@ -283,13 +283,13 @@ def m_fac_prune(
     if lam is not None:
         check_positive("lam", lam)
     if not callable(gradients):
-        raise InputError("gradients", type(gradients).__name__, "a function (params, j) -> gradients")
+        raise InputError("gradients", got=type(gradients).__name__, expected="a function (params, j) -> gradients")
 
     # A layerwise pruner gives each layer the same sparsity, in bounded memory. Otherwise all weights compete.
     if layerwise:
         if block is not None:
             check_count("block", block, 1)
-        pruner = LayerwiseSurgeon(params, gradients, float(sparsity), recomputations, lam, block, prunable)
+        pruner = LayerwisePruner(params, gradients, float(sparsity), recomputations, lam, block, prunable)
         return _prune_layerwise(params, pruner, mask)
 
     model = _PrunableModel(params, gradients, prunable)
@@ -300,7 +300,7 @@ def m_fac_prune(
 def _is_large_module(params: PyTree) -> bool:
     if not is_torch_module(params):
         return False
-    parameter_count = sum(parameter.numel() for parameter in parameters_of(params, "params").values())
+    parameter_count = sum(parameter.numel() for parameter in trainable_parameters(params, "params").values())
     return parameter_count > _MIN_LAYERWISE_PARAMETERS
 
 
@@ -314,7 +314,7 @@ class _PrunableModel:
         if is_torch_module(params):
             self.torch_model = TorchModel(params, gradients, argument="params")
             _, self._rebuild_module = split(params, "params")
-            params = self.torch_model.named(self.torch_model.x)
+            params = self.torch_model.split_by_name(self.torch_model.x)
 
         self.params = _as_real_arrays(params)
         self.is_prunable = _mark_prunable(self.params, prunable)
@@ -352,11 +352,11 @@ class _PrunableModel:
 
         rows: list[np.ndarray] = []
 
-        # `at` loads the parameters into the module, `slope` differentiates a loss, and `named` splits the flat gradient
+        # `using_parameters` loads the parameters into the module, `flat_gradient_of` differentiates a loss, and `split_by_name` splits the flat gradient
         # by parameter. The graph is retained, since the losses may share it.
-        with model.at(model.point(flat_params), j):
+        with model.using_parameters(model.point(flat_params), j):
             for loss in iterate_losses(self.gradients(model.module, j)):
-                gradient = model.named(model.slope(loss, retain=True))
+                gradient = model.split_by_name(model.flat_gradient_of(loss, retain=True))
                 prunable_leaves = jax.tree.leaves(eqx.filter(gradient, self.is_prunable))
                 rows.append(np.concatenate([leaf.ravel() for leaf in prunable_leaves]))
                 _check_memory(len(rows), rows[0].size, block_size, rows[0].dtype)
@@ -383,7 +383,7 @@ def _prune_globally(
 
     # Inside `jit` or `vmap` the steps must form one traced loop. Otherwise the host loop reports progress between them.
     weights = trees.flatten(model.weights)
-    if is_jax_model and (is_transformed() or is_traced((weights, lam))):
+    if is_jax_model and (is_inside_jax_transform() or is_traced((weights, lam))):
         weights, final_mask = _run_traced(model, weights, initial_mask, kept_counts, lam, block)
         steps = len(kept_counts)
     else:
@@ -401,7 +401,7 @@ def _run_traced(
     def step(state: tuple[Array, Array], plan: tuple[Array, Array]) -> tuple[tuple[Array, Array], None]:
         weights, mask = state
         j, keep = plan
-        return surgeon(weights, mask, model.jax_gradients(weights, j), keep, lam, block), None
+        return optimal_brain_surgeon_step(weights, mask, model.jax_gradients(weights, j), keep, lam, block), None
 
     @jax.jit
     def run(weights: Array, mask: Array) -> tuple[Array, Array]:
@@ -418,7 +418,7 @@ def _run_host_loop(
 
     Return the flat weights, their mask, and the number of steps that were completed.
     """
-    compiled_gradients = SizedProgram(model.jax_gradients)
+    compiled_gradients = AdaptiveEffortJit(model.jax_gradients)
     block_size = _resolve_block_size(block, mask.size)
 
     def step(state: tuple[Array, Array], number: int) -> tuple[Array, Array]:
@@ -429,48 +429,52 @@ def _run_host_loop(
             gradients = compiled_gradients(weights, np.int32(j))
         else:
             gradients = model.torch_gradients(weights, j, block_size)
-        return _run_surgeon(weights, mask, gradients, kept_counts[j], lam, block)
+        return _run_pruning_step(weights, mask, gradients, kept_counts[j], lam, block)
 
     # The loop's state is (weights, mask). `point` converts it to the parameters that the user's callbacks see.
     start = (jnp.where(mask, weights, 0), jnp.asarray(mask))
-    loop = iterate("m_fac_prune", start, step, len(kept_counts), point=lambda state: model.unflatten(state[0]))
+    loop = run_host_loop(
+        "m_fac_prune", start, step, len(kept_counts), get_point=lambda state: model.unflatten(state[0])
+    )
     weights, final_mask = loop.state
     return weights, final_mask, loop.step
 
 
-def _run_surgeon(
-    weights: Array, mask: Array, gradients: Array | np.ndarray, keep: int, lam: float, block: int | None
+def _run_pruning_step(
+    weights: Array, mask: Array, gradients: Array | np.ndarray, num_kept: int, lam: float, block: int | None
 ) -> tuple[Array, Array]:
     """Take one pruning step with BLAS where that applies, since it is faster, and otherwise with compiled code."""
     is_one_block_on_cpu = block is None and jax.default_backend() == "cpu"
     has_blas_dtype = gradients.itemsize >= 4  # BLAS has no half precision
-    if is_one_block_on_cpu and has_blas_dtype and len(gradients) < keep:
-        result = host_surgeon(np.asarray(weights), np.asarray(mask), np.asarray(gradients), keep, float(lam))
+    if is_one_block_on_cpu and has_blas_dtype and len(gradients) < num_kept:
+        result = prune_step_on_host(np.asarray(weights), np.asarray(mask), np.asarray(gradients), num_kept, float(lam))
         if result is not None:
             return jax.device_put(result)
-    return _compiled_surgeon(weights, mask, gradients, keep, lam, block)
+    return _compiled_pruning_step(weights, mask, gradients, num_kept, lam, block)
 
 
-def _prune_layerwise(module: Module, pruner: LayerwiseSurgeon, mask: PyTree | None) -> Pruned:
+def _prune_layerwise(module: Module, pruner: LayerwisePruner, mask: PyTree | None) -> Pruned:
     """Run a layerwise pruner in the host loop, and return a pruned copy of the module."""
-    loop = iterate("m_fac_prune", pruner.init(mask), pruner.step, pruner.steps, point=lambda state: state.weights)
+    loop = run_host_loop(
+        "m_fac_prune", pruner.init(mask), pruner.step, pruner.num_steps, get_point=lambda state: state.weights
+    )
     weights, masks = loop.state
 
-    parameters = parameters_of(module)
+    parameters = trainable_parameters(module)
     unpruned_masks = {name: np.ones(parameters[name].shape, bool) for name in parameters if name not in masks}
-    pruned = Pruned(copy_with(module, weights), unpruned_masks | masks, measure_sparsity(masks))
+    pruned = Pruned(copy_with_parameters(module, weights), unpruned_masks | masks, measure_sparsity(masks))
     return _attach_status(pruned, loop.step)
 
 
-def surgeon(
+def optimal_brain_surgeon_step(
     weights: Float[Array, " d"],
     mask: Bool[Array, " d"],
     gradients: Float[Array, "m d"],
-    keep: Count,
+    num_kept: Count,
     lam: Scalar,
     block: int | None,
 ) -> tuple[Float[Array, " d"], Bool[Array, " d"]]:
-    """Take one step of the optimal brain surgeon: keep the `keep` most salient weights, and adjust them.
+    """Take one step of the optimal brain surgeon: keep the `num_kept` most salient weights, and adjust them.
 
     The curvature is the Fisher matrix F of `gradients` with the damping `lam`, in blocks of size `block`. `mask` is
     True for the weights that are not pruned yet. Return the new weights and their mask.
@@ -491,7 +495,7 @@ def surgeon(
     saliency = weights**2 / (2 * inverse_diagonal)
     saliency = jnp.where(jnp.isnan(saliency), jnp.inf, saliency)  # removing a weight with NaN would hide the NaN
     ranks = jnp.argsort(jnp.argsort(-jnp.where(mask, saliency, -1), stable=True))
-    is_kept = mask & (ranks < keep)
+    is_kept = mask & (ranks < num_kept)
 
     # The kept weights move by F⁻¹ t, where t_p = −w_p / [F⁻¹]_pp for each weight w_p that is removed now.
     t = jnp.where(mask & ~is_kept, -weights / inverse_diagonal, 0)
@@ -504,7 +508,7 @@ def surgeon(
     return weights, is_kept
 
 
-_compiled_surgeon = jax.jit(surgeon, static_argnames="block")
+_compiled_pruning_step = jax.jit(optimal_brain_surgeon_step, static_argnames="block")
 
 
 def pruning_densities(start: float, end: float, recomputations: int) -> Float[np.ndarray, " n"]:
@@ -520,7 +524,9 @@ def _plan_kept_counts(initial_count: int, total: int, sparsity: float, recomputa
     # The small term keeps a product such as 100 · 0.29 from being rounded down to 28.
     final_count = total - math.floor(total * sparsity + 1e-9 * total)
     if final_count > initial_count:
-        raise InputError("sparsity", sparsity, f"at least that of the mask, {1 - initial_count / total:.6g}")
+        raise InputError(
+            "sparsity", got=sparsity, expected=f"at least that of the mask, {1 - initial_count / total:.6g}"
+        )
 
     densities = pruning_densities(initial_count / total, final_count / total, recomputations)
     counts = np.round(total * densities).astype(np.int32)
@@ -542,7 +548,7 @@ def _check_memory(m: int, d: int, block_size: int, dtype: DTypeLike) -> None:
     """Check that memory suffices for m gradients of d entries (twice), their factors, and a Gram matrix per block."""
     rank = min(m, block_size)
     entries = d * (2 * m + rank) + math.ceil(d / block_size) * rank**2
-    check_allocation("gradients", f"[{m},{d}]", entries * jnp.dtype(dtype).itemsize, "fewer gradients")
+    check_fits_in_memory("gradients", f"[{m},{d}]", entries * jnp.dtype(dtype).itemsize, "fewer gradients")
 
 
 def _as_real_arrays(params: PyTree) -> PyTree:
@@ -550,7 +556,7 @@ def _as_real_arrays(params: PyTree) -> PyTree:
     params = as_arrays(params)
     for leaf in jax.tree.leaves(params):
         if not trees.is_floating(leaf) or jnp.iscomplexobj(leaf) or not jnp.size(leaf):
-            raise InputError("params", trees.describe(leaf), "real floating arrays")
+            raise InputError("params", got=trees.describe_array(leaf), expected="real floating arrays")
     return jax.tree.map(jnp.asarray, params)
 
 
@@ -563,7 +569,9 @@ def _mark_prunable(params: PyTree, prunable: PyTree | None) -> PyTree:
     are_booleans = all(isinstance(flag, bool | np.bool_) for flag in flags)
     matches_params = jax.tree.structure(prunable) == jax.tree.structure(params)
     if not (are_booleans and matches_params and any(flags)):
-        raise InputError("prunable", prunable, "True or False for each leaf of params, and True for one of them")
+        raise InputError(
+            "prunable", got=prunable, expected="True or False for each leaf of params, and True for one of them"
+        )
     return jax.tree.map(bool, prunable)
 
 
@@ -572,12 +580,16 @@ def _flatten_mask(params: PyTree, is_prunable: PyTree, mask: PyTree | None) -> B
     if mask is None:
         return np.ones(trees.flat_size(eqx.filter(params, is_prunable)), bool)
     if is_traced(mask) or jax.tree.map(jnp.shape, mask) != jax.tree.map(jnp.shape, params):
-        raise InputError("mask", jax.tree.map(trees.describe, mask), "booleans in the shapes of params, not traced")
+        raise InputError(
+            "mask",
+            got=jax.tree.map(trees.describe_array, mask),
+            expected="booleans in the shapes of params, not traced",
+        )
 
     leaves = jax.tree.leaves(eqx.filter(mask, is_prunable))
     flat_mask = np.concatenate([np.ravel(np.asarray(leaf, bool)) for leaf in leaves])
     if not flat_mask.any():
-        raise InputError("mask", "no weight that is left", "at least one")
+        raise InputError("mask", got="no weight that is left", expected="at least one")
     return flat_mask
 
 
@@ -590,7 +602,9 @@ def _count_gradients(gradients: GradientFunction, params: PyTree) -> int:
     try:
         stacked = jax.eval_shape(gradients, params, jnp.int32(0))
     except Exception as error:
-        raise InputError("gradients", f"a function that fails with {in_one_line(error)}", expected) from error
+        raise InputError(
+            "gradients", got=f"a function that fails with {summarize_error(error)}", expected=expected
+        ) from error
 
     leaves = jax.tree.leaves(stacked)
     gradient_count = next((leaf.shape[0] for leaf in leaves if leaf.shape), 0)
@@ -598,5 +612,5 @@ def _count_gradients(gradients: GradientFunction, params: PyTree) -> int:
     has_structure = jax.tree.structure(stacked) == jax.tree.structure(params)
     has_shapes = [leaf.shape for leaf in leaves] == expected_shapes
     if not (has_structure and has_shapes and gradient_count):
-        raise InputError("gradients", [trees.describe(leaf) for leaf in leaves], expected)
+        raise InputError("gradients", got=[trees.describe_array(leaf) for leaf in leaves], expected=expected)
     return gradient_count

@@ -11,7 +11,7 @@ from jaxtyping import Array, Int, PyTree
 
 from ..core.arrays import trees
 from ..core.objectives.problem import EmpiricalRisk
-from ..core.tracing._outer_products import FactoredGradient, Factors
+from ..core.tracing._outer_products import FactoredGradient, OuterProductFactors
 from .batch_size import Moments, merge, moments
 
 __all__ = ["Batch"]
@@ -40,7 +40,7 @@ class Batch(NamedTuple):
         return self.problem.batch_size
 
     @property
-    def passes(self) -> Int[Array, ""]:
+    def num_micro_batches(self) -> Int[Array, ""]:
         """The number of micro-batches, ⌈size / m⌉."""
         return -(-self.size // self._micro_batch_size)
 
@@ -57,14 +57,14 @@ class Batch(NamedTuple):
         indices = jnp.where(is_example, indices, indices[0])
         return jax.tree.map(lambda leaf: jnp.take(leaf, indices, axis=0), self.problem.data), is_example
 
-    def nothing(self, x: PyTree, by_coordinate: bool) -> Moments:
+    def empty_moments(self, x: PyTree, by_coordinate: bool) -> Moments:
         """Return the moments of no examples, for gradients like x."""
         zero = jnp.zeros((), trees.real_dtype(x))
         mean = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, jnp.promote_types(leaf.dtype, zero.dtype)), x)
         squares = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, zero.dtype), x) if by_coordinate else zero
         return Moments(count=zero, mean=mean, squares=squares)
 
-    def add_mean(self, j: Array, x: PyTree, value: Array, gradient: PyTree) -> tuple[Array, PyTree]:
+    def accumulate_mean(self, j: Array, x: PyTree, value: Array, gradient: PyTree) -> tuple[Array, PyTree]:
         """Add the terms of micro-batch j to the running sums for the batch's mean loss and mean gradient."""
         rows, is_example = self.micro_batch(j)
 
@@ -78,10 +78,10 @@ class Batch(NamedTuple):
         gradient = jax.tree.map(lambda total, g: total + jnp.conj(g).astype(total.dtype), gradient, partial_gradient)
         return value + partial_value, gradient
 
-    def add_examples(
-        self, j: Array, x: PyTree, value: Array, found: Moments, *, by_coordinate: bool
+    def accumulate_moments(
+        self, j: Array, x: PyTree, value: Array, running_moments: Moments, *, by_coordinate: bool
     ) -> tuple[Array, Moments]:
-        """Add micro-batch j to the running sum `value` for the mean loss, and its gradients to the moments `found`.
+        """Add micro-batch j to the running sum `value` for the mean loss, and its gradients to the moments `running_moments`.
 
         Return the new sum and moments. The moments are the count, the mean and the squared deviations of the
         per-example gradients, which are kept for each coordinate if `by_coordinate`, and else summed. The examples are
@@ -109,13 +109,13 @@ class Batch(NamedTuple):
             total_moments = trees.cast_like(merge(total_moments, chunk_moments), total_moments)
             return (value, total_moments), None
 
-        sums, _ = jax.lax.scan(add_chunk, (value, found), chunks)
+        sums, _ = jax.lax.scan(add_chunk, (value, running_moments), chunks)
         return sums
 
-    def slopes(self, j: Array, x: PyTree, unit: PyTree) -> Moments:
-        """Return the moments of the examples' derivatives in the direction `unit`, by forward differentiation."""
+    def directional_moments(self, j: Array, x: PyTree, unit_direction: PyTree) -> Moments:
+        """Return the moments of the examples' derivatives in the direction `unit_direction`, by forward differentiation."""
         rows, is_example = self.micro_batch(j)
-        _, derivatives = jax.jvp(lambda x: self.problem.losses(x, rows), (x,), (unit,))
+        _, derivatives = jax.jvp(lambda x: self.problem.losses(x, rows), (x,), (unit_direction,))
         return moments(derivatives, is_example)
 
 
@@ -155,7 +155,7 @@ def _compute_factored_moments(
     """Compute the losses of the rows and the moments of their gradients, without forming the outer products.
 
     `factored(x, row)` returns one example's loss, followed by the leaves of its gradient. Each leaf is either an array,
-    or the two `Factors` of an outer product. The moments are the count, the mean and the total of the squared
+    or the two `OuterProductFactors` of an outer product. The moments are the count, the mean and the total of the squared
     deviations, over the rows that `is_example` marks as not being padding.
     """
     losses, *leaves = jax.vmap(factored, (None, 0))(x, rows)
@@ -165,7 +165,7 @@ def _compute_factored_moments(
     means = []
     squares = jnp.zeros((), weights.dtype)
     for output_index, leaf in enumerate(leaves, start=1):  # output 0 is the loss
-        if isinstance(leaf, Factors):
+        if isinstance(leaf, OuterProductFactors):
             mean, leaf_squares = _compute_outer_product_moments(leaf, weights, count)
             means.append(factored.as_leaf(output_index, mean))  # in the layout of the parameter
         else:
@@ -178,7 +178,7 @@ def _compute_factored_moments(
     return jnp.asarray(losses), Moments(count, mean_gradient, squares)
 
 
-def _compute_outer_product_moments(factors: Factors, weights: Array, count: Array) -> tuple[Array, Array]:
+def _compute_outer_product_moments(factors: OuterProductFactors, weights: Array, count: Array) -> tuple[Array, Array]:
     """Return the mean of the outer products g_i of the examples' factors, and their sum of squared deviations."""
     left, right = (factor[:, 0].astype(weights.dtype) for factor in factors)
     mean = jnp.matmul(left.T * weights, right, precision="highest") / jnp.maximum(count, 1)

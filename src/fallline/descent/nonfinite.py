@@ -45,7 +45,7 @@ def on_nonfinite(inner: optax.GradientTransformation, action: str) -> optax.Grad
     """
     check_choice("action", action, _ACTIONS)
     if not is_transformation(inner):
-        raise InputError("inner", type(inner).__name__, "an Optax transformation")
+        raise InputError("inner", got=type(inner).__name__, expected="an Optax transformation")
     wrapped = optax.with_extra_args_support(inner)
 
     def init(params: PyTree) -> NonfiniteState:

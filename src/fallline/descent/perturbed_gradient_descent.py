@@ -41,7 +41,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core.algorithms.solver import GRADIENT, Solver, State, evaluate
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive
 from ..core.objectives.problem import Problem
@@ -85,7 +85,7 @@ class PerturbedGradientDescent(Solver):
         evaluation = evaluate(problem, x)
         return PerturbedState(
             **evaluation,
-            calls=GRADIENT,
+            calls=ONE_GRADIENT_CALL,
             before=trees.copy_tree(x),
             value_before=evaluation["value"],
             gradient_norm_before=evaluation["gradient_norm"],
@@ -111,7 +111,9 @@ class PerturbedGradientDescent(Solver):
         """Take one step of gradient descent."""
         x = jax.tree.map(lambda leaf, g: (leaf - self.step_size * g).astype(leaf.dtype), state.x, state.gradient)
         evaluation = evaluate(problem, x)
-        return dataclasses.replace(state, **evaluation, calls=state.calls + GRADIENT, since_noise=state.since_noise + 1)
+        return dataclasses.replace(
+            state, **evaluation, calls=state.calls + ONE_GRADIENT_CALL, since_noise=state.since_noise + 1
+        )
 
     def _perturb(self, problem: Problem, state: PerturbedState, key: Array) -> PerturbedState:
         """Remember the current point, and move to a random one in the ball of `radius` around it."""
@@ -119,7 +121,7 @@ class PerturbedGradientDescent(Solver):
         return dataclasses.replace(
             state,
             **evaluate(problem, x),
-            calls=state.calls + GRADIENT,
+            calls=state.calls + ONE_GRADIENT_CALL,
             before=state.x,
             value_before=state.value,
             gradient_norm_before=state.gradient_norm,
@@ -211,9 +213,9 @@ def theory_parameters(
     check_count("dimension", dimension, 1)
     max_epsilon = smoothness**2 / hessian_lipschitz
     if epsilon > max_epsilon:
-        raise InputError("epsilon", epsilon, f"at most smoothness² / hessian_lipschitz = {max_epsilon:g}")
+        raise InputError("epsilon", got=epsilon, expected=f"at most smoothness² / hessian_lipschitz = {max_epsilon:g}")
     if failure_probability >= 1:
-        raise InputError("failure_probability", failure_probability, "a number below 1")
+        raise InputError("failure_probability", got=failure_probability, expected="a number below 1")
 
     # χ is the logarithmic factor of the theorem.
     logarithm = math.log(dimension * smoothness * gap / (c * epsilon**2 * failure_probability))

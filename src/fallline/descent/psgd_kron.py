@@ -49,11 +49,11 @@ from ..core.errors import (
     check_flag,
     check_fraction,
     check_positive,
-    check_rate,
+    check_rate_or_schedule,
 )
 from ..parts._transformations import make_transformation
 from ._leaves import check_real_arrays
-from ._whitening import Factors, bounded, dense_sides, fitted, is_fit_due, whiten_matrices
+from ._whitening import Factors, choose_dense_sides, clip_update, is_fit_due, update_factors, whiten_matrices
 
 __all__ = ["psgd_kron"]
 
@@ -111,7 +111,7 @@ def psgd_kron(
      [1. 1.]]
     ```
     """
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     check_fraction("momentum", momentum)
     check_flag("nesterov", nesterov)
     check_choice("whiten", whiten, ("momentum", "gradient"))
@@ -142,10 +142,10 @@ def psgd_kron(
 
         def fit_factors() -> Factors:
             sample = whitened if whiten == "momentum" else whiten_matrices(jnp, factors, gradient, eps)
-            return trees.cast_like(fitted(jnp, factors, sample, fit_step, fit_damping), factors)
+            return trees.cast_like(update_factors(jnp, factors, sample, fit_step, fit_damping), factors)
 
         new_factors = jax.lax.cond(is_fit_due(count, fit_interval), fit_factors, lambda: factors)
-        return bounded(jnp, whitened, max_rms), average, new_factors
+        return clip_update(jnp, whitened, max_rms), average, new_factors
 
     def update(updates: PyTree, state: KronState, params: PyTree | None = None) -> tuple[PyTree, KronState]:
         """Precondition each leaf of the gradient as a matrix of its own."""
@@ -179,7 +179,7 @@ def _identity_factors(matrix: Array, max_dense: int) -> Factors:
     can donate the buffers of the state.
     """
     rows, columns = matrix.shape
-    is_left_dense, is_right_dense = dense_sides(rows, columns, max_dense)
+    is_left_dense, is_right_dense = choose_dense_sides(rows, columns, max_dense)
 
     def identity(size: int, is_dense: bool) -> Array:
         return jnp.eye(size, dtype=matrix.dtype) if is_dense else jnp.ones((size, 1), matrix.dtype)

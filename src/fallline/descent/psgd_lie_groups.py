@@ -47,7 +47,7 @@ import optax
 from jaxtyping import Array, Int, PyTree
 
 from .._deprecated import renamed_hyperparameters
-from ..core.algorithms.extra_arguments import require
+from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.errors import (
     InputError,
@@ -56,12 +56,12 @@ from ..core.errors import (
     check_fraction,
     check_nonnegative,
     check_positive,
-    check_rate,
+    check_rate_or_schedule,
     is_traced,
 )
 from ..parts._transformations import make_extra_args_transformation
 from ..parts.sampling import key_of
-from ._leaves import check_real_arrays, wide_dtype
+from ._leaves import at_least_float32_dtype, check_real_arrays
 from .lie_groups import NORMALIZERS, Diagonal, Fit, Group, Kronecker, Normalizer
 
 __all__ = ["psgd_lie_groups", "scale_by_psgd"]
@@ -121,7 +121,7 @@ def scale_by_psgd(
     check_nonnegative("damping", damping)
     check_positive("probability", probability)
     if not is_traced(probability) and float(probability) > 1:
-        raise InputError("probability", probability, "a number above 0 and at most 1")
+        raise InputError("probability", got=probability, expected="a number above 0 and at most 1")
     if scale is not None:
         check_positive("scale", scale)
     if clip is not None:
@@ -137,7 +137,7 @@ def scale_by_psgd(
         leaves = jax.tree.leaves(tree)
         if whole:
             return [trees.flatten(tree)] if leaves else []
-        return [_as_block(leaf.astype(wide_dtype(leaf))) for leaf in leaves]
+        return [_as_block(leaf.astype(at_least_float32_dtype(leaf))) for leaf in leaves]
 
     def init(params: PyTree) -> PSGDState:
         """Start the factor Q of each block as a multiple of the identity."""
@@ -196,7 +196,7 @@ def scale_by_psgd(
         **extra_args: object,
     ) -> tuple[PyTree, PSGDState]:
         del params, extra_args
-        require(updates, vector=vector, hvp=hvp)
+        check_extra_arguments(updates, vector=vector, hvp=hvp)
         return apply(updates, state, vector, hvp)
 
     def fisher(
@@ -243,7 +243,7 @@ def psgd_lie_groups(
     [1. 1. 1.]
     ```
     """
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     preconditioning = scale_by_psgd(
         curvature,
         group,
@@ -262,9 +262,11 @@ def psgd_lie_groups(
 def _check_group(group: GroupChoice, whole: bool) -> None:
     """Require a group, or a function that chooses one for each leaf. With `whole`, only a group will do."""
     if group is not None and not isinstance(group, Group) and not callable(group):
-        raise InputError("group", type(group).__name__, "a group such as Kronecker(), or a function of a leaf")
+        raise InputError(
+            "group", got=type(group).__name__, expected="a group such as Kronecker(), or a function of a leaf"
+        )
     if whole and not isinstance(group, Group):
-        raise InputError("group", group, "a group of vectors such as LowRank(10), with whole=True")
+        raise InputError("group", got=group, expected="a group of vectors such as LowRank(10), with whole=True")
 
 
 def _as_block(leaf: Array) -> Array:
@@ -339,12 +341,12 @@ def _clip_by_norm(blocks: list[Array], max_norm: float) -> list[Array]:
     return [factor.astype(block.dtype) * block for block in blocks]
 
 
-def _join_blocks(blocks: list[Array], like: PyTree, whole: bool) -> PyTree:
-    """Arrange the blocks as a pytree again, with the shapes and dtypes of `like`."""
-    leaves, structure = jax.tree.flatten(like)
+def _join_blocks(blocks: list[Array], template: PyTree, whole: bool) -> PyTree:
+    """Arrange the blocks as a pytree again, with the shapes and dtypes of `template`."""
+    leaves, structure = jax.tree.flatten(template)
     if not leaves:
-        return like
+        return template
     if whole:
-        return trees.unflatten(blocks[0], like)
+        return trees.unflatten(blocks[0], template)
     new_leaves = [block.reshape(jnp.shape(leaf)).astype(leaf.dtype) for block, leaf in zip(blocks, leaves, strict=True)]
     return jax.tree.unflatten(structure, new_leaves)

@@ -45,12 +45,20 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.arrays import trees
-from ..core.errors import InputError, is_traced, warn
+from ..core.errors import InputError, is_traced, warn_user
 from ..core.objectives.problem import Objective, Problem
-from ..core.results.calls import COST, Calls
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..parts._number_types import Count, Scalar
 from ..parts.prox import Prox
-from .rapgrad import POWER_ITERATIONS, Center, Coefficients, Moduli, estimate_moduli, extreme_curvatures, require_moduli
+from .rapgrad import (
+    POWER_ITERATIONS,
+    Center,
+    Coefficients,
+    Moduli,
+    estimate_extreme_curvatures,
+    estimate_moduli,
+    require_moduli,
+)
 
 __all__ = ["Blocks", "MultiBlock", "RaDual"]
 
@@ -105,9 +113,9 @@ class MultiBlock(Problem):
     ):
         """Check the arguments, and bring the constraint to the form Σ_i A_i x_i + x_m = b."""
         if not isinstance(block, Prox):
-            raise InputError("block", type(block).__name__, "a Prox, such as SCAD(0.1)")
+            raise InputError("block", got=type(block).__name__, expected="a Prox, such as SCAD(0.1)")
         if not isinstance(last, Problem) and not callable(last):
-            raise InputError("last", type(last).__name__, "a callable fn(x_m) -> scalar, or an Objective")
+            raise InputError("last", got=type(last).__name__, expected="a callable fn(x_m) -> scalar, or an Objective")
         _check_constraint(A, b)
 
         # With a matrix in front of the last block, multiply the whole constraint by its inverse.
@@ -131,7 +139,7 @@ class MultiBlock(Problem):
     @property
     def prices(self) -> Mapping[str, float]:
         """The usual cost weights, and 0 for `block`, the prox of one block, which needs no gradient."""
-        return {**COST, "block": 0.0}
+        return {**DEFAULT_ORACLE_COSTS, "block": 0.0}
 
     @property
     def size(self) -> int:
@@ -168,8 +176,10 @@ class MultiBlock(Problem):
         shapes = tuple(np.shape(a) for a in jax.tree.leaves(x))
         K, n, p = np.shape(self.matrices)
         if not isinstance(x, Blocks) or shapes != ((K, p), (n,)):
-            got = ", ".join(trees.describe(a) for a in jax.tree.leaves(x))
-            raise InputError("x0", got, f"Blocks of shapes ({K}, {p}) and ({n},), as problem.start() gives them")
+            got = ", ".join(trees.describe_array(a) for a in jax.tree.leaves(x))
+            raise InputError(
+                "x0", got, expected=f"Blocks of shapes ({K}, {p}) and ({n},), as problem.start() gives them"
+            )
         return self.blocks_value(x.blocks) + self.last.value(x.last)
 
     def infeasibility(self, x: Blocks) -> Float[Array, ""]:
@@ -191,7 +201,9 @@ def _zero(x: PyTree) -> Array:
 
 def _check_finite(argument: str, array: _Matrices) -> None:
     if not is_traced(array) and not np.all(np.isfinite(np.asarray(array))):
-        raise InputError(argument, f"{trees.describe(array)} with entries that are not finite", "finite numbers")
+        raise InputError(
+            argument, got=f"{trees.describe_array(array)} with entries that are not finite", expected="finite numbers"
+        )
 
 
 def _check_constraint(A: _Matrices, b: _Matrices) -> None:
@@ -199,7 +211,7 @@ def _check_constraint(A: _Matrices, b: _Matrices) -> None:
     shape = np.shape(A)
     if len(shape) != 3 or 0 in shape or np.shape(b) != (shape[1],):
         got = f"shapes {shape} and {np.shape(b)}"
-        raise InputError("A and b", got, "K matrices of shape (n, p), stacked, and n numbers")
+        raise InputError("A and b", got, expected="K matrices of shape (n, p), stacked, and n numbers")
     _check_finite("A", A)
     _check_finite("b", b)
 
@@ -208,17 +220,19 @@ def _eliminate_last_matrix(A: _Matrices, b: _Matrices, A_last: _Matrices) -> tup
     """Multiply the constraint Σ A_i x_i + A_last x_m = b by the inverse of A_last, and return the new A and b."""
     n = np.shape(b)[0]
     if np.shape(A_last) != (n, n):
-        raise InputError("A_last", f"shape {np.shape(A_last)}", f"an invertible matrix of shape ({n}, {n})")
+        raise InputError(
+            "A_last", got=f"shape {np.shape(A_last)}", expected=f"an invertible matrix of shape ({n}, {n})"
+        )
     _check_finite("A_last", A_last)
 
     matrix = np.asarray(A_last)
     if np.linalg.cond(matrix) * np.finfo(matrix.dtype).eps > _MAX_INVERSION_ERROR:
-        raise InputError("A_last", "a singular matrix", "an invertible one")
+        raise InputError("A_last", got="a singular matrix", expected="an invertible one")
     inverse = np.linalg.inv(matrix)
     return np.einsum("mn,knp->kmp", inverse, np.asarray(A)), inverse @ np.asarray(b)
 
 
-def coefficients(K: int, mu: Scalar, smoothness: Scalar, norm: Scalar) -> Coefficients:
+def compute_coefficients(K: int, mu: Scalar, smoothness: Scalar, norm: Scalar) -> Coefficients:
     """Compute the paper's parameters for K blocks whose matrices have at most this norm.
 
     1 − α is computed directly, since α is close to 1.
@@ -258,24 +272,24 @@ class RaDual(eqx.Module):
         weak_convexity = getattr(problem.block, "weak_convexity", 0.0)
         if self.mu is not None and float(weak_convexity) > float(self.mu) * (1 + _ROUNDING_SLACK):
             expected = f"at least {float(weak_convexity):g}, the weak convexity of the blocks"
-            raise InputError("mu", float(self.mu), expected)
+            raise InputError("mu", got=float(self.mu), expected=expected)
 
-        block_count = self.count(problem)
+        block_count = self.count_blocks(problem)
         if self.inner_steps is not None and self.inner_steps < block_count:
             expected = f"at least the {block_count} blocks: with fewer, some blocks are never updated"
-            raise InputError("inner_steps", int(self.inner_steps), expected)
+            raise InputError("inner_steps", got=int(self.inner_steps), expected=expected)
 
         # The default number of steps depends on μ and L, which may not be measured yet.
         if self.mu is None or self.smoothness is None:
             return
-        steps = self.steps(problem)
+        steps = self.count_inner_steps(problem)
         default_steps = self.default_inner_steps(problem)
         if steps < default_steps // 4:
-            warn(
+            warn_user(
                 f"inner_steps: {int(steps)} may stall or diverge; {default_steps} = 4 / (1 − α) reduce the error to e⁻⁴"
             )
 
-    def count(self, problem: MultiBlock) -> int:
+    def count_blocks(self, problem: MultiBlock) -> int:
         """Return the number K of blocks among which a step chooses, which is 1 if they are merged."""
         return 1 if self.merged else problem.size
 
@@ -283,31 +297,31 @@ class RaDual(eqx.Module):
         """Compute the paper's parameters for this problem."""
         mu, smoothness = require_moduli(self.mu, self.smoothness)
         norm = problem.norm if self.merged else problem.block_norm
-        return coefficients(self.count(problem), mu, smoothness, norm)
+        return compute_coefficients(self.count_blocks(problem), mu, smoothness, norm)
 
     def default_inner_steps(self, problem: MultiBlock) -> Count:
         """Return s = ⌈4 / (1 − α)⌉, which reduces the error by e⁻⁴. This is our choice."""
         steps = 4 / self.coefficients(problem).one_minus_alpha
         return jnp.ceil(steps) if is_traced(steps) else math.ceil(steps)
 
-    def steps(self, problem: MultiBlock) -> Count:
+    def count_inner_steps(self, problem: MultiBlock) -> Count:
         """Return the number s of inner steps for this problem."""
         return self.default_inner_steps(problem) if self.inner_steps is None else self.inner_steps
 
-    def measure(self, problem: MultiBlock, x: Blocks, key: Array) -> tuple[Moduli, int]:
+    def estimate_curvature_moduli(self, problem: MultiBlock, x: Blocks, key: Array) -> tuple[Moduli, int]:
         """Estimate μ and L, unless given, from the blocks and the last block's Hessian. Also count its products."""
 
         def hessian_product(v: Array) -> Array:
             return jax.jvp(lambda last: problem.last_gradient(last)[1], (x.last,), (v,))[1]
 
-        largest, smallest = extreme_curvatures(hessian_product, trees.normal_like(key, x.last))
+        largest, smallest = estimate_extreme_curvatures(hessian_product, trees.normal_like(key, x.last))
         moduli = estimate_moduli(largest, smallest, problem.size + 1, self.mu, self.smoothness)
         if self.mu is None:
             mu = jnp.maximum(moduli.mu, getattr(problem.block, "weak_convexity", 0.0))
             moduli = Moduli(mu, jnp.maximum(moduli.smoothness, mu))
         return moduli, 2 * POWER_ITERATIONS
 
-    def begin(self, problem: MultiBlock, x: Blocks) -> tuple[Center, Calls]:
+    def evaluate_first_center(self, problem: MultiBlock, x: Blocks) -> tuple[Center, Calls]:
         """Evaluate the first center, and count the calls for that."""
         return self.evaluate(problem, x), Calls(gradient=1, block=0)
 
@@ -337,9 +351,9 @@ class RaDual(eqx.Module):
         The method is primal–dual: α extrapolates the multiplier, and τ and η are the proximal weights of the K blocks
         and of the last block.
         """
-        K = self.count(problem)
+        K = self.count_blocks(problem)
         mu, _ = require_moduli(self.mu, self.smoothness)
-        steps = self.steps(problem)
+        steps = self.count_inner_steps(problem)
         one_minus_alpha, tau, eta = self.coefficients(problem)
         dtype = trees.real_dtype(center)
         center_blocks = center.blocks.astype(dtype)

@@ -43,13 +43,13 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.errors import InputError, check_count, check_positive, is_traced, warn
+from ..core.errors import InputError, check_count, check_positive, is_traced, warn_user
 from ..core.objectives.problem import EmpiricalRisk
 from ..core.results.calls import Calls
 from ..parts._number_types import Count, Scalar
 from ..parts._power_iteration import power_iteration
 from ..parts.prox import Prox
-from ._leaves import widen
+from ._leaves import promote_to_float32
 
 __all__ = ["Center", "Moduli", "RaGrad", "theory_inner_steps"]
 
@@ -82,7 +82,7 @@ class Coefficients(NamedTuple):
     eta: Scalar
 
 
-def coefficients(m: int, mu: Scalar, smoothness: Scalar) -> Coefficients:
+def compute_coefficients(m: int, mu: Scalar, smoothness: Scalar) -> Coefficients:
     """Compute the paper's parameters for m components. 1 − α is computed directly, since α is close to 1."""
     root = (1 + 16 * (2 + smoothness / mu) / m) ** 0.5
     one_minus_alpha = 2 / (m * (root + 1))
@@ -108,7 +108,7 @@ def theory_inner_steps(m: int, mu: float, smoothness: float) -> int:
     check_moduli(mu, smoothness)
     ratio = smoothness / mu
     reduction = 6 * (5 + 2 * ratio) * max(6 / 5, ratio**2)  # M, by which the inner loop must reduce its error
-    log_alpha = math.log1p(-coefficients(m, mu, smoothness).one_minus_alpha)
+    log_alpha = math.log1p(-compute_coefficients(m, mu, smoothness).one_minus_alpha)
     return math.ceil(math.log(reduction) / -log_alpha)
 
 
@@ -118,10 +118,10 @@ def check_moduli(mu: Scalar | None, smoothness: Scalar | None) -> None:
         if number is not None:
             check_positive(name, number)
     if mu is not None and smoothness is not None and not is_traced((mu, smoothness)) and smoothness < mu:
-        raise InputError("smoothness", smoothness, f"at least mu = {float(mu):g}")
+        raise InputError("smoothness", got=smoothness, expected=f"at least mu = {float(mu):g}")
 
 
-def extreme_curvatures(product: Callable[[PyTree], PyTree], start: PyTree) -> tuple[Array, Array]:
+def estimate_extreme_curvatures(product: Callable[[PyTree], PyTree], start: PyTree) -> tuple[Array, Array]:
     """Estimate the largest |λ| and the smallest λ of a symmetric linear map, by power iterations from `start`.
 
     The second iteration subtracts the first result from the map. Then the smallest eigenvalue is largest in size.
@@ -138,9 +138,9 @@ def extreme_curvatures(product: Callable[[PyTree], PyTree], start: PyTree) -> tu
 
 
 def estimate_moduli(
-    largest: Array, smallest: Array, parts: int, mu: Scalar | None, smoothness: Scalar | None
+    largest: Array, smallest: Array, num_components: int, mu: Scalar | None, smoothness: Scalar | None
 ) -> Moduli:
-    """Fill in μ and L, where they are None, from the extreme curvatures of the `parts` of an objective.
+    """Fill in μ and L, where they are None, from the extreme curvatures of the `num_components` of an objective.
 
     μ is at least L/(16 parts), so that an outer step takes at most about 20 passes over the parts.
     """
@@ -151,7 +151,9 @@ def estimate_moduli(
         smoothness = jnp.asarray(smoothness, largest.dtype)
 
     if mu is None:
-        return Moduli(jnp.clip(-_CURVATURE_MARGIN * smallest, smoothness / (16 * parts), smoothness), smoothness)
+        return Moduli(
+            jnp.clip(-_CURVATURE_MARGIN * smallest, smoothness / (16 * num_components), smoothness), smoothness
+        )
     return Moduli(jnp.asarray(mu, smoothness.dtype), jnp.maximum(smoothness, mu))
 
 
@@ -216,23 +218,25 @@ class RaGrad(eqx.Module):
         steps = self.inner_steps
         if steps is not None and steps < component_count:
             expected = f"at least the {component_count} components: with fewer the outer loop diverges"
-            raise InputError("inner_steps", int(steps), expected)
+            raise InputError("inner_steps", got=int(steps), expected=expected)
 
         if steps is not None and self.mu is not None and self.smoothness is not None:
             default_steps = default_inner_steps(component_count, float(self.mu), float(self.smoothness))
             if steps <= default_steps // 2:
-                warn(f"inner_steps: {int(steps)} may be slow or diverge; take 4 ⌈m + √(m (2 + L/μ))⌉ = {default_steps}")
+                warn_user(
+                    f"inner_steps: {int(steps)} may be slow or diverge; take 4 ⌈m + √(m (2 + L/μ))⌉ = {default_steps}"
+                )
 
         if self.prox is not None and not np.isfinite(float(self.prox.value(x))):
-            raise InputError("x0", "a point outside of the set of `prox`", "a point of the set")
+            raise InputError("x0", got="a point outside of the set of `prox`", expected="a point of the set")
 
-    def steps(self, problem: EmpiricalRisk) -> Count:
+    def count_inner_steps(self, problem: EmpiricalRisk) -> Count:
         """Return the number s of inner steps for this problem."""
         if self.inner_steps is not None:
             return self.inner_steps
         return default_inner_steps(problem.size, *require_moduli(self.mu, self.smoothness))
 
-    def measure(self, problem: EmpiricalRisk, x: PyTree, key: Array) -> tuple[Moduli, int]:
+    def estimate_curvature_moduli(self, problem: EmpiricalRisk, x: PyTree, key: Array) -> tuple[Moduli, int]:
         """Estimate the weak convexity μ and the smoothness L, unless given, from the components' Hessians at x.
 
         Return them, and the number of Hessian–vector products that each component took.
@@ -248,17 +252,17 @@ class RaGrad(eqx.Module):
             def hessian_product(v: PyTree) -> PyTree:
                 return jax.jvp(gradient, (x,), (v,))[1]
 
-            return extreme_curvatures(hessian_product, trees.normal_like(key, x))
+            return estimate_extreme_curvatures(hessian_product, trees.normal_like(key, x))
 
         largest, smallest = jax.lax.map(measure_component, problem.data, batch_size=_COMPONENTS_AT_ONCE)
         moduli = estimate_moduli(jnp.max(largest), jnp.min(smallest), problem.size, self.mu, self.smoothness)
         return moduli, 2 * POWER_ITERATIONS
 
-    def begin(self, problem: EmpiricalRisk, x: PyTree) -> tuple[Center, Calls]:
+    def evaluate_first_center(self, problem: EmpiricalRisk, x: PyTree) -> tuple[Center, Calls]:
         """Compute the gradients of all components at the first center, and count the calls for them."""
         center = self.evaluate(problem, x)
         if self.warm_start:
-            points = _repeat_rows(problem.size, widen(x))
+            points = _repeat_rows(problem.size, promote_to_float32(x))
             center = Center(value=None, gradient_norm=None, memory=(points, center.memory))
         return center, Calls(component=problem.size)
 
@@ -267,15 +271,15 @@ class RaGrad(eqx.Module):
 
         With a `prox` the gradient norm is that of the gradient mapping, L ‖x − prox(x − ∇f(x)/L)‖.
         """
-        gradients = widen(problem.per_example_gradients(x, problem.data))
+        gradients = promote_to_float32(problem.per_example_gradients(x, problem.data))
         value = problem.value(x).astype(trees.real_dtype(x))
         mean_gradient = _average_rows(gradients)
         if self.prox is None:
             return Center(value, trees.norm(mean_gradient), memory=gradients)
 
         _, L = require_moduli(self.mu, self.smoothness)
-        gradient_step = jax.tree.map(lambda leaf, g: leaf - g / L, widen(x), mean_gradient)
-        displacement = jax.tree.map(jnp.subtract, widen(x), self.prox(gradient_step, 1 / L))
+        gradient_step = jax.tree.map(lambda leaf, g: leaf - g / L, promote_to_float32(x), mean_gradient)
+        displacement = jax.tree.map(jnp.subtract, promote_to_float32(x), self.prox(gradient_step, 1 / L))
         return Center(value + self.prox.value(x), L * trees.norm(displacement), memory=gradients)
 
     def solve(
@@ -288,12 +292,12 @@ class RaGrad(eqx.Module):
         and the new center is not evaluated.
         """
         mu, smoothness = require_moduli(self.mu, self.smoothness)
-        steps = self.steps(problem)
-        parameters = coefficients(problem.size, mu, smoothness)
+        steps = self.count_inner_steps(problem)
+        parameters = compute_coefficients(problem.size, mu, smoothness)
 
         # Points are offsets from the center, since adding a short inner step to x would round it away. But the result
         # of a prox must stay in its set to the last bit, so then they are offsets from zero.
-        wide_center = widen(center)
+        wide_center = promote_to_float32(center)
         origin = wide_center if self.prox is None else jax.tree.map(jnp.zeros_like, wide_center)
         subproblem = _Subproblem(problem, center, origin, center_offset=jax.tree.map(jnp.subtract, wide_center, origin))
 

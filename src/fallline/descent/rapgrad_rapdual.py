@@ -59,7 +59,7 @@ from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag
 from ..core.objectives.problem import EmpiricalRisk, Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule, gradient_norm
 from ..parts.prox import Prox
 from ..parts.tuning.variables import Suits, in_suitable_variables
@@ -90,9 +90,9 @@ class _InnerLoop(Protocol):
 
     def check(self, problem: Problem, x: PyTree) -> None: ...
 
-    def measure(self, problem: Problem, x: PyTree, key: Array) -> tuple[Moduli, int]: ...
+    def estimate_curvature_moduli(self, problem: Problem, x: PyTree, key: Array) -> tuple[Moduli, int]: ...
 
-    def begin(self, problem: Problem, x: PyTree) -> tuple[Center, Calls]: ...
+    def evaluate_first_center(self, problem: Problem, x: PyTree) -> tuple[Center, Calls]: ...
 
     def solve(
         self, problem: Problem, center: PyTree, memory: PyTree, *, key: Array
@@ -144,12 +144,12 @@ class ProximalPoint(Solver):
         hessian_products = 0
         if self.inner.mu is None or self.inner.smoothness is None:
             assert key is not None
-            moduli, hessian_products = self._inner_loop(None).measure(problem, x, key)
+            moduli, hessian_products = self._inner_loop(None).estimate_curvature_moduli(problem, x, key)
 
-        evaluation, calls = self._inner_loop(moduli).begin(problem, x)
+        evaluation, calls = self._inner_loop(moduli).evaluate_first_center(problem, x)
         return ProximalState(
             x=x,
-            calls=strong(calls + Calls(hvp=hessian_products)),
+            calls=counts_as_int32(calls + Calls(hvp=hessian_products)),
             memory=evaluation.memory,
             sampled=trees.copy_tree(x),
             steps=jnp.int32(0),
@@ -244,15 +244,15 @@ def rapgrad_rapdual(
     # The kind of problem selects the inner loop: RaGrad for a finite sum, which is the default, and RaDual for blocks.
     if problem is None or isinstance(problem, EmpiricalRisk):
         if merged:
-            raise InputError("merged", merged, "False for a FiniteSum: it has no blocks")
+            raise InputError("merged", got=merged, expected="False for a FiniteSum: it has no blocks")
         if prox is not None and not isinstance(prox, Prox):
-            raise InputError("prox", type(prox).__name__, "a Prox, such as a projection")
+            raise InputError("prox", got=type(prox).__name__, expected="a Prox, such as a projection")
         return ProximalPoint(RaGrad(mu, smoothness, inner_steps, prox, bool(warm_start)))
 
     if isinstance(problem, MultiBlock):
         if prox is not None or warm_start:
             expected = "neither for a MultiBlock: its blocks have their own"
-            raise InputError("prox and warm_start", "one of them", expected)
+            raise InputError("prox and warm_start", got="one of them", expected=expected)
         return ProximalPoint(RaDual(mu, smoothness, inner_steps, bool(merged)))
     label = problem.label if isinstance(problem, Problem) else type(problem).__name__
-    raise InputError("problem", label, "a FiniteSum, or a MultiBlock")
+    raise InputError("problem", got=label, expected="a FiniteSum, or a MultiBlock")

@@ -58,11 +58,11 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from .._deprecated import renamed_attributes, renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import Optimizer, optimizer
-from ..core.algorithms.solver import GRADIENT, MINIBATCH, Solver, State
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_nonnegative, check_positive
 from ..core.objectives.problem import FiniteSum, Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..parts._number_types import Count, Scalar
 from ..parts.control import in_place
 
@@ -73,7 +73,7 @@ _MIRRORS = ("euclidean", "probabilities", "logits")
 _EXPANSION_PER_EPOCH = 1.8  # the authors' factor by which the line search may increase its step in an epoch
 _MAX_LINE_SEARCH_TRIALS = 100  # as in the authors' code
 _PROBABILITY_TOLERANCE = 1e-2  # for the sum of a row; loose enough for half precision
-_TARGET_GRADIENT = Calls(target_gradient=1)
+_TARGET_GRADIENT_CALL = Calls(target_gradient=1)
 
 
 class TargetLoss(FiniteSum):
@@ -106,11 +106,13 @@ class TargetLoss(FiniteSum):
         lower_bound: float | None = None,
     ):
         if not callable(model):
-            raise InputError("model", type(model).__name__, "a callable model(x, inputs) -> targets")
+            raise InputError("model", got=type(model).__name__, expected="a callable model(x, inputs) -> targets")
         if not callable(loss):
-            raise InputError("loss", type(loss).__name__, "a callable loss(targets, labels) -> per-example losses")
+            raise InputError(
+                "loss", got=type(loss).__name__, expected="a callable loss(targets, labels) -> per-example losses"
+            )
         if not (isinstance(data, tuple) and len(data) == 2):
-            raise InputError("data", type(data).__name__, "a pair (inputs, labels)")
+            raise InputError("data", got=type(data).__name__, expected="a pair (inputs, labels)")
         super().__init__(loss, data, batch_size, lower_bound=lower_bound)
         self.model = model
 
@@ -125,7 +127,9 @@ class TargetLoss(FiniteSum):
         rows = _count_rows(inputs)
         if not trees.is_floating(targets) or jnp.iscomplexobj(targets) or jnp.shape(targets)[:1] != (rows,):
             raise InputError(
-                "model", f"{_describe_leaves(targets)} from {rows} rows", "one real array with a row for each"
+                "model",
+                got=f"{_describe_leaves(targets)} from {rows} rows",
+                expected="one real array with a row for each",
             )
         return targets
 
@@ -135,7 +139,9 @@ class TargetLoss(FiniteSum):
         rows = len(targets)
         if not trees.is_floating(losses) or jnp.shape(losses) != (rows,):
             raise InputError(
-                "loss", f"{_describe_leaves(losses)} from {rows} rows", f"one real loss for each: float[{rows}]"
+                "loss",
+                got=f"{_describe_leaves(losses)} from {rows} rows",
+                expected=f"one real loss for each: float[{rows}]",
             )
         return losses
 
@@ -160,7 +166,7 @@ def _count_rows(batch: PyTree) -> int:
 
 
 def _describe_leaves(tree: PyTree) -> str:
-    return ", ".join(map(trees.describe, jax.tree.leaves(tree))) or "nothing"
+    return ", ".join(map(trees.describe_array, jax.tree.leaves(tree))) or "nothing"
 
 
 class Pass(NamedTuple):
@@ -197,10 +203,12 @@ class Surrogate(Problem):
         old_targets = self.seen.targets.astype(dtype)
         change = self.problem.targets(x, self.inputs).astype(dtype) - old_targets
         linear_term = jnp.sum(self.seen.target_gradient.astype(dtype) * change)
-        return (linear_term + divergence(self.mirror, old_targets, change) / self.eta) / len(change)
+        return (linear_term + mirror_divergence(self.mirror, old_targets, change) / self.eta) / len(change)
 
 
-def divergence(mirror: str, targets: Float[Array, "rows ..."], change: Float[Array, "rows ..."]) -> Float[Array, ""]:
+def mirror_divergence(
+    mirror: str, targets: Float[Array, "rows ..."], change: Float[Array, "rows ..."]
+) -> Float[Array, ""]:
     """Measure how far `targets + change` is from `targets`: by ‖change‖²/2, or by Kullback–Leibler on the last axis.
 
     For probabilities it is KL(new ‖ old), and for logits KL(old ‖ new).
@@ -272,7 +280,7 @@ class TargetSurrogate(Solver):
         if not (has_positive_rows and np.abs(targets.sum(axis=-1) - 1).max() < _PROBABILITY_TOLERANCE):
             value_range = f"from {targets.min():.3g} to {targets.max():.3g}"
             got = f"'probabilities' with targets {_describe_leaves(targets)} {value_range}"
-            raise InputError("mirror", got, "rows of numbers above 0 that sum to 1, or mirror='logits'")
+            raise InputError("mirror", got, expected="rows of numbers above 0 that sum to 1, or mirror='logits'")
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> TargetState:
         """Evaluate the loss and its gradient on all examples, unless each step draws a minibatch."""
@@ -280,10 +288,10 @@ class TargetSurrogate(Solver):
         steps = jnp.int32(0)
         if problem.random:
             no_value = jnp.zeros((), trees.real_dtype(x))
-            return TargetState(x, strong(Calls(target_gradient=0)), steps, seen=None, batch_value=no_value)
+            return TargetState(x, counts_as_int32(Calls(target_gradient=0)), steps, seen=None, batch_value=no_value)
 
         value, evaluation = evaluate_targets(problem, x, problem.data)
-        calls = strong(GRADIENT + _TARGET_GRADIENT)
+        calls = counts_as_int32(ONE_GRADIENT_CALL + _TARGET_GRADIENT_CALL)
         return TargetState(x, calls, steps, seen=evaluation, value=value, gradient_norm=trees.norm(evaluation.gradient))
 
     def step(self, problem: Problem, state: TargetState, *, key: Array | None) -> TargetState:
@@ -294,21 +302,21 @@ class TargetSurrogate(Solver):
         """
         problem = cast(TargetLoss, problem)
         step_number = state.steps + 1
-        calls = state.calls + _TARGET_GRADIENT
+        calls = state.calls + _TARGET_GRADIENT_CALL
 
         if state.seen is None:
             assert key is not None
             inputs, labels = problem.sample(key)
             value, evaluation = evaluate_targets(problem, state.x, (inputs, labels))
             x, inner_calls = self._minimize_surrogate(problem, inputs, evaluation, state.x, step_number)
-            calls += MINIBATCH + Calls(minibatch=inner_calls.gradient + inner_calls.value)
+            calls += ONE_MINIBATCH_CALL + Calls(minibatch=inner_calls.gradient + inner_calls.value)
             return TargetState(x, calls, steps=step_number, seen=None, batch_value=value)
 
         # On all examples, the evaluation of the new point also defines the next surrogate.
         inputs, _ = problem.data
         x, inner_calls = self._minimize_surrogate(problem, inputs, state.seen, state.x, step_number)
         value, evaluation = evaluate_targets(problem, x, problem.data)
-        calls += inner_calls + GRADIENT
+        calls += inner_calls + ONE_GRADIENT_CALL
         return TargetState(
             x, calls, steps=step_number, seen=evaluation, value=value, gradient_norm=trees.norm(evaluation.gradient)
         )
@@ -331,15 +339,15 @@ class TargetSurrogate(Solver):
 
         def descend(state: _InnerState, value: Array, gradient: PyTree) -> _InnerState:
             """Take one step of the inner optimizer, and count the evaluations of its line search."""
-            x, optimizer_state, search_calls = inner.move(
+            x, optimizer_state, search_calls = inner.apply_update(
                 surrogate.value, state.x, value, gradient, state.optimizer_state
             )
-            return trees.cast_like(_InnerState(x, optimizer_state, strong(state.calls + search_calls)), state)
+            return trees.cast_like(_InnerState(x, optimizer_state, counts_as_int32(state.calls + search_calls)), state)
 
         def inner_step(carry: tuple[Array, _InnerState]) -> tuple[Array, _InnerState]:
             count, state = carry
             value, gradient = surrogate.value_and_gradient(state.x)
-            state = state._replace(calls=strong(state.calls + GRADIENT))
+            state = state._replace(calls=counts_as_int32(state.calls + ONE_GRADIENT_CALL))
 
             # At a small gradient the step is skipped, and the count jumps to its limit to end the loop.
             should_continue = trees.norm(gradient) > self.tolerance
@@ -347,7 +355,7 @@ class TargetSurrogate(Solver):
             return jnp.where(should_continue, count + 1, self.inner_steps), state
 
         # The first step needs no evaluation: at x the surrogate is zero, and its gradient is that of the loss.
-        state = _InnerState(x, trees.strongly_typed(inner.begin(x)), strong(Calls()))
+        state = _InnerState(x, trees.drop_weak_types(inner.init_optax_state(x)), counts_as_int32(Calls()))
         state = descend(state, jnp.zeros((), dtype), evaluation.gradient)
         _, state = jax.lax.while_loop(lambda carry: carry[0] < self.inner_steps, inner_step, (jnp.int32(1), state))
         return state.x, state.calls
@@ -394,7 +402,7 @@ def armijo(
         check_fraction(name, number)
     check_positive("expand", expand)
     if expand <= 1:
-        raise InputError("expand", expand, "a number above 1")
+        raise InputError("expand", got=expand, expected="a number above 1")
     return optimizer(backtracking_descent, step_size=step_size, c=c, decrease=decrease, expand=expand)
 
 
@@ -444,14 +452,14 @@ def target_surrogate(
     check_nonnegative("tolerance", tolerance)
     check_choice("schedule", schedule, _SCHEDULES)
     if inner is not None and not isinstance(inner, Optimizer):
-        raise InputError("inner", type(inner).__name__, "optimizer(…) of an Optax factory, or armijo(…)")
+        raise InputError("inner", got=type(inner).__name__, expected="optimizer(…) of an Optax factory, or armijo(…)")
 
     if schedule == "exponential":
         if horizon is None:
-            raise InputError("horizon", None, "the number of steps T, for the exponential schedule")
+            raise InputError("horizon", got=None, expected="the number of steps T, for the exponential schedule")
         check_count("horizon", horizon, 1)
     elif horizon is not None:
-        raise InputError("horizon", horizon, f"None with the schedule '{schedule}', which does not use it")
+        raise InputError("horizon", got=horizon, expected=f"None with the schedule '{schedule}', which does not use it")
 
     return TargetSurrogate(
         step_size=step_size,

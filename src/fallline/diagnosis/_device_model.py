@@ -9,7 +9,7 @@ from jaxtyping import PyTree
 
 from ..core.errors import InputError
 from ..core.models.model import Vector
-from ..core.models.tensors import arrays_in, as_array, as_tensor, is_tensor, map_arrays
+from ..core.models.tensors import arrays_by_path, as_array, as_tensor, is_tensor, map_arrays
 from ..core.models.torch_model import TorchModel
 
 __all__ = ["DeviceModel"]
@@ -25,7 +25,7 @@ class DeviceModel(TorchModel):
         try:
             super().check(batch, name)
         except InputError:
-            if all(is_tensor(a) and a.device == self._home() for a in arrays_in(batch).values()):
+            if all(is_tensor(a) and a.device == self._home() for a in arrays_by_path(batch).values()):
                 raise
             self._moves_batches = True
             self.loss(self.x, batch, 0)
@@ -39,7 +39,7 @@ class DeviceModel(TorchModel):
     def _home(self) -> Any:
         return next(iter(self.parameters.values())).device
 
-    def _vector(self, tensor: Any) -> Vector:
+    def _as_vector(self, tensor: Any) -> Vector:
         return tensor
 
     def flat(self, x: Vector) -> np.ndarray:

@@ -11,23 +11,23 @@ import numpy as np
 from ..core.errors import InputError
 from ..core.models.torch_model import TorchModel
 from . import evidence, trials
-from ._inspection.confirmation import CONFIRMED, confirm
+from ._inspection.confirmation import CONFIRMED, run_remedy_trials
 from ._inspection.inspection import Inspection
-from ._inspection.signs import Sign
+from ._inspection.signs import FaultSign
 from .examination import Examination
-from .measurements import NotFinite
+from .measurements import NonFiniteBatchError
 from .result import Diagnosis, Finding, Trial
-from .rules import causes, findings, suspicions
-from .step_rules import room_to_speed_up
-from .torch_steps import TorchSteps
-from .training import Stopped, Training
+from .rules import derive_findings, derive_suspicions, find_confirmed_causes
+from .step_rules import suggest_higher_rate
+from .torch_steps import TorchOptimizerAdapter
+from .training import DiagnosisInterrupted, Training
 
 _MAX_TRIED_REMEDIES = 2  # the first fault distorts the trials of later ones
 _MAX_ACCUMULATION = 64  # batches: a larger estimate more likely comes from clipping
 _MIN_ACCUMULATION = 2.5  # a smaller estimate means nothing, since the noise itself is known to a factor of 2
 
 
-def investigate(
+def run_diagnosis_stages(
     training: Training,
     steps: int,
     eigenvalues: int,
@@ -45,7 +45,7 @@ def investigate(
     `layer_curvature` are as in `diagnose`.
     """
 
-    def log_if_certain(sign: Sign) -> None:
+    def log_if_certain(sign: FaultSign) -> None:
         if sign.is_certain:
             log(sign.finding)
 
@@ -53,30 +53,32 @@ def investigate(
     remedy_trials: dict[str, Trial] = {}
     diagnosis = Diagnosis.unmeasured(batch_size=training.batch_size, steps=steps, frozen=training.model.frozen)
 
-    # `Stopped` means Ctrl-C or the time limit. What is known by then is returned.
-    with contextlib.suppress(Stopped):
+    # `DiagnosisInterrupted` means Ctrl-C or the time limit. What is known by then is returned.
+    with contextlib.suppress(DiagnosisInterrupted):
         inspection.run()
         if steps and training.optimizer is not None and inspection.is_finite:
             _try_remedies(inspection, steps, remedy_trials)
 
             # Parameters whose `stop_gradient` proved harmless count as frozen on purpose from here on.
             uncertain_signs = [sign for sign in inspection.signs if not sign.is_certain]
-            training.stopped = frozenset(name for uncertain_sign in uncertain_signs for name in uncertain_sign.frozen)
+            training.stop_gradient_names = frozenset(
+                name for uncertain_sign in uncertain_signs for name in uncertain_sign.frozen
+            )
 
         if not inspection.is_finite or (inspection.has_certain_sign and not thorough):
             diagnosis = dataclasses.replace(diagnosis, complete=True)
         elif is_preflight:
             diagnosis = dataclasses.replace(diagnosis, complete=True, is_preflight=True)
         else:
-            diagnosis = _examine(inspection, diagnosis, eigenvalues, layer_curvature)
+            diagnosis = _run_measurements_and_trials(inspection, diagnosis, eigenvalues, layer_curvature)
             _inspect_after_trials(inspection, diagnosis, steps)
 
     diagnosis = dataclasses.replace(
         diagnosis,
         remedies=remedy_trials,
-        not_measured=inspection.unmeasured,
+        not_measured=inspection.unmeasured_properties,
         is_pytorch=isinstance(training.model, TorchModel),
-        example=inspection.example,
+        example=inspection.example_text,
     )
     return _merge_signs(diagnosis, inspection)
 
@@ -86,23 +88,23 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
 
     The unchanged trial continues the training for `steps` steps as it is. Without it nothing is done.
     """
-    unchanged_trial = diagnosis.trials.get(evidence.UNCHANGED)
+    unchanged_trial = diagnosis.trials.get(evidence.UNCHANGED_TRIAL)
     if unchanged_trial is None:
         return
     training = inspection.training
-    scale = evidence.scale_of(diagnosis)
+    scale = evidence.compute_loss_magnitude(diagnosis)
     has_labels = diagnosis.dependence is not None  # measured only if there are labels to shuffle
 
     if not np.isfinite(unchanged_trial.loss.value):
-        trained_on, _ = trials.split(len(training.batches))
-        inspection.add(inspection.explain_nonfinite_trial(steps, trained_on))
+        trained_on, _ = trials.split_train_and_held_out(len(training.batches))
+        inspection.record_signs(inspection.explain_nonfinite_trial(steps, trained_on))
     if inspection.is_finite:
-        inspection.check_causes(steps, scale, has_labels=has_labels)
+        inspection.check_hidden_causes(steps, scale, has_labels=has_labels)
 
     # The general properties are checked only for a model that has been trained, and seems free of faults so far.
     has_fault = bool(diagnosis.findings) or inspection.has_certain_sign
     if not has_fault and not training.is_fresh:
-        inspection.check_properties(steps, scale, has_labels=has_labels)
+        inspection.check_health_properties(steps, scale, has_labels=has_labels)
 
 
 def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, Trial]) -> None:
@@ -112,14 +114,14 @@ def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, T
     The trials of certain signs are added to `remedy_trials` in place, so that an interruption does not lose them.
     """
     signs = inspection.signs
-    trained_on, held_out = trials.split(len(inspection.training.batches))
+    trained_on, held_out = trials.split_train_and_held_out(len(inspection.training.batches))
     indices_with_remedy = [i for i, sign in enumerate(signs) if sign.remedy]
     indices_with_remedy.sort(key=lambda i: not signs[i].is_certain)
 
     for i in indices_with_remedy[:_MAX_TRIED_REMEDIES]:
         try:
-            outcome = confirm(inspection.passes, signs[i], steps, trained_on, held_out)
-        except Stopped:
+            outcome = run_remedy_trials(inspection.pass_recorder, signs[i], steps, trained_on, held_out)
+        except DiagnosisInterrupted:
             raise
         except Exception:  # the remedy breaks the user's code, so the sign stays untested
             continue
@@ -128,61 +130,63 @@ def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, T
 
         # A remedy that changes the model itself, and not the loss, may help without there being a bug.
         may_be_design = outcome.sign.remedy is not None and outcome.sign.remedy.is_internal
-        is_certain = signs[i].is_certain or (outcome.helps and not may_be_design)
+        is_certain = signs[i].is_certain or (outcome.does_remedy_help and not may_be_design)
         signs[i] = outcome.sign._replace(is_certain=is_certain)
         if is_certain:
             remedy_trials.update(outcome.trials)
 
 
-def _examine(inspection: Inspection, unmeasured: Diagnosis, eigenvalues: int, layer_curvature: bool) -> Diagnosis:
+def _run_measurements_and_trials(
+    inspection: Inspection, empty_diagnosis: Diagnosis, eigenvalues: int, layer_curvature: bool
+) -> Diagnosis:
     """Measure noise and curvature, try other hyperparameters, and return the diagnosis with the findings of the rules.
 
-    `unmeasured` is the empty diagnosis, which is returned if measuring is impossible; the reason is then recorded among
+    `empty_diagnosis` is the empty diagnosis, which is returned if measuring is impossible; the reason is then recorded among
     the signs of `inspection`.
     """
     training = inspection.training
     try:
-        examination = Examination(training, unmeasured.steps)
-    except NotFinite as error:
-        inspection.add(inspection.explain_nonfinite_batch(error.batch))
-        return dataclasses.replace(unmeasured, complete=True)
+        examination = Examination(training, empty_diagnosis.steps)
+    except NonFiniteBatchError as error:
+        inspection.record_signs(inspection.explain_nonfinite_batch(error.batch_index))
+        return dataclasses.replace(empty_diagnosis, complete=True)
 
     try:
-        with contextlib.suppress(Stopped):
+        with contextlib.suppress(DiagnosisInterrupted):
             examination.run(eigenvalues, layer_curvature)
     except InputError:
         # The gradient is the same for all batches. If the inspection has a sign, take it as the cause.
         if not inspection.signs:
             raise
         inspection.signs[0] = inspection.signs[0]._replace(is_certain=True)
-        return dataclasses.replace(unmeasured, complete=True)
+        return dataclasses.replace(empty_diagnosis, complete=True)
 
-    diagnosis = examination.found
+    diagnosis = examination.diagnosis
     if not diagnosis.layers:  # it was interrupted before the rules had anything to judge
         return diagnosis
-    diagnosis = dataclasses.replace(diagnosis, findings=tuple(findings(diagnosis, training)))
+    diagnosis = dataclasses.replace(diagnosis, findings=tuple(derive_findings(diagnosis, training)))
 
     # If the user's loop seems to accumulate gradients, the trials made other steps than it does. Start over with that.
-    accumulation = _estimate_accumulation(diagnosis, training)
+    accumulation = _estimate_batches_per_step(diagnosis, training)
     if accumulation > 1:
-        training.accumulation = accumulation
-        return _examine(inspection, unmeasured, eigenvalues, layer_curvature)
-    return dataclasses.replace(diagnosis, suspicions=tuple(suspicions(diagnosis, training)))
+        training.batches_per_step = accumulation
+        return _run_measurements_and_trials(inspection, empty_diagnosis, eigenvalues, layer_curvature)
+    return dataclasses.replace(diagnosis, suspicions=tuple(derive_suspicions(diagnosis, training)))
 
 
-def _estimate_accumulation(diagnosis: Diagnosis, training: Training) -> int:
+def _estimate_batches_per_step(diagnosis: Diagnosis, training: Training) -> int:
     """Estimate how many batches a step of the user's loop averages, if steps on single batches raise the loss.
 
     Averaging n batches divides the noise of the gradient by n, which shows in Adam's mean of its squares.
     """
     blames_noise = any(finding.name in ("batch too small", "learning rate too high") for finding in diagnosis.findings)
-    if not blames_noise or training.accumulation > 1 or not isinstance(training.optimizer, TorchSteps):
+    if not blames_noise or training.batches_per_step > 1 or not isinstance(training.optimizer, TorchOptimizerAdapter):
         return 1
-    squared_gradient = training.optimizer.squared_gradient()
+    squared_gradient = training.optimizer.estimate_squared_gradient_norm()
     if squared_gradient is None:
         return 1
     rise_in_trial = diagnosis.trials["now"].gain
-    if not evidence.exceeds(diagnosis, rise_in_trial, evidence.RELEVANT_GAIN, errors=1):
+    if not evidence.is_significant_change(diagnosis, rise_in_trial, evidence.MIN_RELEVANT_GAIN, num_standard_errors=1):
         return 1
     count = diagnosis.noise.value / squared_gradient
     return min(round(count), _MAX_ACCUMULATION) if count > _MIN_ACCUMULATION else 1
@@ -197,12 +201,12 @@ def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
     signs = inspection.signs
     faults = [sign.finding for sign in signs if sign.is_certain]
     notes = [sign.finding for sign in signs if not sign.is_certain]
-    speed_notes = [] if diagnosis.findings else room_to_speed_up(diagnosis)
+    speed_notes = [] if diagnosis.findings else suggest_higher_rate(diagnosis)
 
     # If the training stalls or is slow, promote a note whose remedy has helped, or any that can explain the stall when
     # no other cause is known.
     if (diagnosis.findings or speed_notes) and not faults:
-        lacks_cause = bool(diagnosis.findings) and not causes(diagnosis, inspection.training)
+        lacks_cause = bool(diagnosis.findings) and not find_confirmed_causes(diagnosis, inspection.training)
         explanations = [sign.finding for sign in signs if sign.can_explain_stall and lacks_cause]
         faults = [note for note in notes if note in explanations or note.trial.startswith(CONFIRMED)]
 
@@ -211,7 +215,7 @@ def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
     if not faults:
         notes += speed_notes
 
-    checked = list(inspection.checked)
+    checked = list(inspection.completed_checks)
     doubts: list[Finding] = []
     if diagnosis.trials:
         checked.append("learning rate, batch size, weight decay and new weights")

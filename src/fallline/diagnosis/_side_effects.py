@@ -15,21 +15,21 @@ from typing import Any
 
 import numpy as np
 
-from ..core.models.tensors import is_torch_module, pytorch
+from ..core.models.tensors import import_torch, is_torch_module
 from ._inspection.graph import is_user_file
-from ._inspection.torch_trace import intercept_calls, tensors_in
+from ._inspection.torch_trace import intercept_calls, iterate_tensors
 
-_MAX_OBJECTS = 50_000  # that are searched for state, nearest first: a data set may be within reach
+_MAX_SEARCHED_OBJECTS = 50_000  # that are searched for state, nearest first: a data set may be within reach
 _MAX_SEARCHED_ITEMS = 1000  # at each end of a container
 _MAX_COPIED_ITEMS = 1_000_000  # of a container: a longer one is data
 _MAX_COPIED_ENTRIES = 4096  # of a NumPy array: running statistics are small, and data are not
-_MAPPINGS = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
-_ASSIGNMENTS = frozenset(
+_MAPPING_TYPES = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
+_IN_PLACE_OPERATORS = frozenset(
     f"__{name}__" for name in ("setitem", "iadd", "isub", "imul", "itruediv", "idiv", "ipow", "imod", "iand", "ior")
 )
 
 
-class SideEffects(contextlib.ExitStack):
+class SideEffectRestorer(contextlib.ExitStack):
     """A context that restores, at its end, the state within reach of some modules, functions and other `roots`.
 
     That is containers, generators, small arrays, and the attributes, closures and global variables of the user's own
@@ -48,7 +48,7 @@ class SideEffects(contextlib.ExitStack):
         # The search is breadth first, and the queue grows while it is read.
         queue = list(roots)
         visited_ids = set(map(id, roots))
-        for item in itertools.islice(queue, _MAX_OBJECTS):
+        for item in itertools.islice(queue, _MAX_SEARCHED_OBJECTS):
             self._save_state(item)
             for referent in _list_referents(item):
                 if id(referent) not in visited_ids:
@@ -63,7 +63,7 @@ class SideEffects(contextlib.ExitStack):
         """
         kind: Any = type(item)
         if _is_copied_container(item):
-            self.callback(_refill, item, _list_entries(item))
+            self.callback(_restore_container, item, _list_entries(item))
         elif kind is np.random.Generator:
             self.callback(setattr, item.bit_generator, "state", item.bit_generator.state)
         elif kind is np.random.RandomState:
@@ -82,7 +82,7 @@ class SideEffects(contextlib.ExitStack):
         """Return a context in which a generator is saved before its first use, and a tensor before its first change."""
         return intercept_calls(self._save_and_call)
 
-    def recorded(self, function: Callable[..., object]) -> Callable[..., object]:
+    def wrap_with_recording(self, function: Callable[..., object]) -> Callable[..., object]:
         """Return a function that calls this one inside `recording`."""
 
         @functools.wraps(function, updated=())
@@ -100,7 +100,7 @@ class SideEffects(contextlib.ExitStack):
         """
         arguments = (*args, *kwargs.values())
         for argument in arguments:
-            if isinstance(argument, pytorch().Generator) and id(argument) not in self._saved_generator_ids:
+            if isinstance(argument, import_torch().Generator) and id(argument) not in self._saved_generator_ids:
                 self._saved_generator_ids.add(id(argument))
                 self.callback(argument.set_state, argument.get_state())
 
@@ -119,7 +119,7 @@ class SideEffects(contextlib.ExitStack):
 
 
 def _is_copied_container(item: Any) -> bool:
-    return type(item) in (*_MAPPINGS, list, set, collections.deque) and len(item) <= _MAX_COPIED_ITEMS
+    return type(item) in (*_MAPPING_TYPES, list, set, collections.deque) and len(item) <= _MAX_COPIED_ITEMS
 
 
 def _list_referents(item: Any) -> Iterable[object]:
@@ -169,7 +169,7 @@ def _list_entries(container: Any) -> list[object]:
     return [*container, *container.values()] if isinstance(container, dict) else list(container)
 
 
-def _refill(container: Any, old_entries: list[object]) -> None:
+def _restore_container(container: Any, old_entries: list[object]) -> None:
     """Restore the contents of a dictionary, set, list or deque in place, unless they are unchanged.
 
     `old_entries` comes from `_list_entries`: for a dictionary it has all keys, followed by all values.
@@ -195,7 +195,7 @@ def _list_written_arguments(
     """Return the arguments that a function of PyTorch changes in place, by the conventions of its names."""
     name = getattr(function, "__name__", "")
     has_trailing_underscore = name.endswith("_") and not name.endswith("__")
-    if name in _ASSIGNMENTS or has_trailing_underscore or kwargs.get("inplace"):
+    if name in _IN_PLACE_OPERATORS or has_trailing_underscore or kwargs.get("inplace"):
         return arguments[:1]
     if kwargs.get("max_norm") is not None:  # an embedding then rescales its weights, the second argument
         return arguments[:2]
@@ -205,7 +205,7 @@ def _list_written_arguments(
 def _find_storages(items: Iterable[object]) -> dict[int, Any]:
     """Return the memory of the dense tensors among some objects, by its address."""
     storages: dict[int, Any] = {}
-    for tensor in tensors_in(items):
+    for tensor in iterate_tensors(items):
         with contextlib.suppress(RuntimeError):  # sparse and wrapped tensors have none of their own
             storage = tensor.untyped_storage()
             storages[storage.data_ptr()] = storage

@@ -6,41 +6,41 @@ import gc
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ..core.models.tensors import pytorch
+from ..core.models.tensors import import_torch
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
     from torch.optim.lr_scheduler import LRScheduler  # pyright: ignore[reportMissingImports]
 
-ENDED = 1e-3  # of its peak: a schedule with a smaller rate has ended, or has not begun
-_COUNTED_STATES = 8  # whose step counts are read: each reading may wait for the device
+NEGLIGIBLE_RATE_FRACTION = 1e-3  # of its peak: a schedule with a smaller rate has ended, or has not begun
+_MAX_STEP_COUNTS_READ = 8  # whose step counts are read: each reading may wait for the device
 
 
-def unwrapped(optimizer: Any) -> Any:
+def unwrap_optimizer(optimizer: Any) -> Any:
     """Return the optimizer inside the wrappers of Accelerate and Lightning; any other object as it is."""
     while type(optimizer).__name__ == "AcceleratedOptimizer" or "_optimizer" in getattr(optimizer, "__dict__", ()):
         optimizer = vars(optimizer).get("_optimizer") or optimizer.optimizer
     return optimizer
 
 
-def held_by(optimizer: Optimizer | None) -> list[Tensor]:
+def list_optimized_parameters(optimizer: Optimizer | None) -> list[Tensor]:
     """Return the parameters of an optimizer, and none for None."""
     return [p for group in getattr(optimizer, "param_groups", ()) for p in group["params"]]
 
 
-def steps_of(optimizer: Optimizer) -> int | None:
+def count_optimizer_steps(optimizer: Optimizer) -> int | None:
     """Return how many steps an optimizer has made; None if it does not count them."""
-    states = list(optimizer.state.values())[:_COUNTED_STATES]
+    states = list(optimizer.state.values())[:_MAX_STEP_COUNTS_READ]
     return max((int(state["step"]) for state in states if "step" in state), default=None)
 
 
-def peak_of(group: Mapping[str, Any]) -> float:
+def get_peak_rate(group: Mapping[str, Any]) -> float:
     """Return the largest rate of a parameter group's schedule, as PyTorch's schedulers note it; 0 without one."""
     return float(group.get("max_lr", group.get("initial_lr")) or 0)
 
 
-def schedulers_of(optimizer: Optimizer) -> list[LRScheduler]:
+def find_schedulers(optimizer: Optimizer) -> list[LRScheduler]:
     """Find the schedulers of an optimizer among all live objects, since it has no reference to them.
 
     Schedulers that are parts of a chain are left out.
@@ -48,9 +48,11 @@ def schedulers_of(optimizer: Optimizer) -> list[LRScheduler]:
     has_scheduler = any("initial_lr" in group for group in optimizer.param_groups)
     if not has_scheduler:
         return []
-    base_class = pytorch().optim.lr_scheduler.LRScheduler
+    base_class = import_torch().optim.lr_scheduler.LRScheduler
     all_schedulers = [candidate for candidate in gc.get_objects() if issubclass(type(candidate), base_class)]
-    schedulers = [scheduler for scheduler in all_schedulers if unwrapped(vars(scheduler).get("optimizer")) is optimizer]
+    schedulers = [
+        scheduler for scheduler in all_schedulers if unwrap_optimizer(vars(scheduler).get("optimizer")) is optimizer
+    ]
 
     chained_ids = {id(part) for scheduler in schedulers for part in getattr(scheduler, "_schedulers", ())}
     return [

@@ -13,48 +13,51 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError
 from ..core.models import Model, as_array, as_tensor, is_tensor
-from ..core.models.tensors import Tensor, arrays_in, map_arrays
+from ..core.models.tensors import Tensor, arrays_by_path, map_arrays
 
 __all__ = [
-    "centered",
-    "host",
-    "label_paths",
-    "like",
-    "mismatched",
+    "batch_array_to_numpy",
+    "convert_to_match",
+    "count_batch_examples",
+    "find_label_paths",
+    "measure_input_scale_ratio",
     "read_batches",
-    "reshuffled",
-    "rows_of",
-    "standardized",
-    "unevenness",
+    "reshuffle_examples",
+    "shuffle_labels",
+    "standardize_arrays_at",
+    "standardize_uneven_inputs",
 ]
 
-UNEVEN = 30.0  # ratio of the sizes of inputs (LeCun et al., Efficient BackProp, 1998, 4.3: they should be equal)
+MAX_INPUT_SCALE_RATIO = (
+    30.0  # ratio of the sizes of inputs (LeCun et al., Efficient BackProp, 1998, 4.3: they should be equal)
+)
 
 # At least so many batches and so many examples are read: the loss of fewer is too noisy to compare trials by.
 _MIN_BATCHES = 64
 _MIN_EXAMPLES = 2048
 _MAX_BYTES = 2**30  # of all batches that are read, since they stay in memory
-_SAMPLED_ENTRIES = 10**5  # of a large input in each batch, which give its size
+_NUM_SAMPLED_ENTRIES = 10**5  # of a large input in each batch, which give its size
 
 _LABEL_PATTERN = re.compile(r"label|target|(start|end)_positions|[.'](y|class(es)?)\b", re.IGNORECASE)
-_EXPECTED = "a sequence of batches, or a loader"
+_EXPECTED_BATCHES = "a sequence of batches, or a loader"
 
 
 def read_batches(
-    batches: object, model: Model, most: int = 512, is_late: Callable[[], bool] = lambda: False
+    batches: object, model: Model, max_batches: int = 512, is_out_of_time: Callable[[], bool] = lambda: False
 ) -> list[PyTree]:
     """Copy the first batches from a loader or a sequence, and check that the loss works on each.
 
-    Reading ends once there are 64 batches and 2,048 examples, or `most` batches. From three batches on, it also ends at
-    1 GB, or when `is_late()` reports the time limit. A last batch that is smaller than all others is dropped.
+    Reading ends once there are 64 batches and 2,048 examples, or `max_batches` batches. From three batches on, it also ends at
+    1 GB, or when `is_out_of_time()` reports the time limit. A last batch that is smaller than all others is dropped.
 
     **Raises:** `InputError` for what is no iterable of batches, and for a batch on which the loss fails.
     """
     if isinstance(batches, str | Mapping) or not isinstance(batches, Iterable) or getattr(batches, "ndim", 1) == 0:
-        raise InputError("batches", trees.describe(batches), _EXPECTED)
+        raise InputError("batches", got=trees.describe_array(batches), expected=_EXPECTED_BATCHES)
 
     copies: list[PyTree] = []
     byte_count = 0
@@ -62,36 +65,36 @@ def read_batches(
 
     # Iterating over a shuffling loader would advance the user's random generators, so their state is restored.
     with model.random_state_kept(batches):
-        for i, original in enumerate(itertools.islice(iter(batches), most)):
+        for i, original in enumerate(itertools.islice(iter(batches), max_batches)):
             batch = model.kept(original, f"batches[{i}]")
             copies.append(batch)
-            byte_count += sum(array.nbytes for array in _dense_arrays(batch).values())
-            example_count += rows_of(batch)
+            byte_count += sum(array.nbytes for array in _dense_arrays_by_path(batch).values())
+            example_count += count_batch_examples(batch)
 
             has_enough = len(copies) >= _MIN_BATCHES and example_count >= _MIN_EXAMPLES
-            if has_enough or (len(copies) >= 3 and (byte_count > _MAX_BYTES or is_late())):
+            if has_enough or (len(copies) >= 3 and (byte_count > _MAX_BYTES or is_out_of_time())):
                 break
     if not copies:
-        raise InputError("batches", "no batch", _EXPECTED)
+        raise InputError("batches", got="no batch", expected=_EXPECTED_BATCHES)
 
-    if len(copies) > 3 and rows_of(copies[-1]) < min(map(rows_of, copies[:-1])):
+    if len(copies) > 3 and count_batch_examples(copies[-1]) < min(map(count_batch_examples, copies[:-1])):
         copies.pop()
     for i, batch in enumerate(copies):
         model.check(batch, f"batches[{i}]")
     return copies
 
 
-def rows_of(batch: PyTree) -> int:
+def count_batch_examples(batch: PyTree) -> int:
     """Return the number of examples in a batch: the length of its first array, or of a list of other things."""
-    for array in arrays_in(batch).values():
+    for array in arrays_by_path(batch).values():
         if array.ndim:
             return len(array)
     return len(batch) if isinstance(batch, list) else 1
 
 
-def _dense_arrays(batch: PyTree) -> dict[str, Tensor]:
+def _dense_arrays_by_path(batch: PyTree) -> dict[str, Tensor]:
     """Return the arrays of a batch by their paths, without scalars and sparse tensors."""
-    arrays = arrays_in(batch).items()
+    arrays = arrays_by_path(batch).items()
     return {path: array for path, array in arrays if array.ndim and not getattr(array, "is_sparse", False)}
 
 
@@ -99,40 +102,42 @@ def _is_floating(array: Tensor) -> bool:
     return array.is_floating_point() if is_tensor(array) else trees.is_floating(array)
 
 
-def host(array: Tensor) -> np.ndarray:
+def batch_array_to_numpy(array: Tensor) -> np.ndarray:
     """Convert an array of a batch, of any library, to NumPy."""
     return as_array(array) if is_tensor(array) else np.asarray(array)
 
 
-def like(values: np.ndarray, original: Tensor) -> Tensor:
+def convert_to_match(values: np.ndarray, template: Tensor) -> Tensor:
     """Convert values to the library, the device and the dtype of an array of a batch."""
-    if is_tensor(original):
-        return as_tensor(values).to(original.device, original.dtype)
-    return values.astype(original.dtype)
+    if is_tensor(template):
+        return as_tensor(values).to(template.device, template.dtype)
+    return values.astype(template.dtype)
 
 
 def _replace_arrays(batch: PyTree, new_values: Mapping[str, np.ndarray]) -> PyTree:
     """Return a batch with new values in the arrays at some paths."""
-    return map_arrays(lambda path, array: like(new_values[path], array) if path in new_values else array, batch)
+    return map_arrays(
+        lambda path, array: convert_to_match(new_values[path], array) if path in new_values else array, batch
+    )
 
 
-def label_paths(batch: PyTree) -> list[str]:
+def find_label_paths(batch: PyTree) -> list[str]:
     """Return the paths of the arrays that are named as labels, or else of all after the first entry of a sequence."""
-    paths = list(_dense_arrays(batch))
+    paths = list(_dense_arrays_by_path(batch))
     named = [path for path in paths if _LABEL_PATTERN.search(path)]
     if named or not isinstance(batch, list | tuple):
         return named
     return [path for path in paths if not path.startswith("[0]")]
 
 
-def mismatched(batch: PyTree, seed: int) -> PyTree | None:
+def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
     """Return the batch with its labels shuffled against its inputs; None if that changes nothing or is impossible.
 
     The labels are found by their names or their position. A batch without any may be a matrix of tokens that are their
     own labels; then each column is shuffled separately.
     """
-    arrays = _dense_arrays(batch)
-    paths_of_labels = label_paths(batch)
+    arrays = _dense_arrays_by_path(batch)
+    paths_of_labels = find_label_paths(batch)
     if not paths_of_labels and len(arrays) == 2:  # of two arrays with unknown names, take the second
         paths_of_labels = list(arrays)[1:]
     generator = np.random.default_rng(seed)
@@ -144,35 +149,35 @@ def mismatched(batch: PyTree, seed: int) -> PyTree | None:
         # Arrange the rows in a random cycle and give each the label of its predecessor, so that none keeps its own.
         cycle = generator.permutation(len(arrays[paths_of_labels[0]]))
         order = np.roll(cycle, 1)[np.argsort(cycle)]
-        shuffled = {path: host(arrays[path])[order] for path in paths_of_labels}
+        shuffled = {path: batch_array_to_numpy(arrays[path])[order] for path in paths_of_labels}
     else:
         path, tokens = next(iter(arrays.items()), ("", None))
         if tokens is None or tokens.ndim != 2 or _is_floating(tokens):
             return None
-        shuffled = {path: generator.permuted(host(tokens), axis=0)}
+        shuffled = {path: generator.permuted(batch_array_to_numpy(tokens), axis=0)}
 
-    if all(np.array_equal(values, host(arrays[path])) for path, values in shuffled.items()):
+    if all(np.array_equal(values, batch_array_to_numpy(arrays[path])) for path, values in shuffled.items()):
         return None
     return _replace_arrays(batch, shuffled)
 
 
-def _join_inputs(batches: Sequence[PyTree]) -> dict[str, np.ndarray]:
+def _concatenate_inputs(batches: Sequence[PyTree]) -> dict[str, np.ndarray]:
     """Concatenate each floating-point input over all batches, and return the results by their paths in a batch.
 
     A table of shape (examples, columns) keeps its columns. Any other array becomes a vector with a sample of its
     entries. Labels are left out, and so are inputs that are complex, not finite, or only 0 and 1, which have no unit.
     """
-    arrays_by_batch = [_dense_arrays(batch) for batch in batches]
-    labels = label_paths(batches[0])
+    arrays_by_batch = [_dense_arrays_by_path(batch) for batch in batches]
+    labels = find_label_paths(batches[0])
     inputs: dict[str, np.ndarray] = {}
     for path, first_array in arrays_by_batch[0].items():
         if path in labels or not _is_floating(first_array):
             continue
-        parts = [host(arrays[path]) for arrays in arrays_by_batch if path in arrays]
+        parts = [batch_array_to_numpy(arrays[path]) for arrays in arrays_by_batch if path in arrays]
         is_table = first_array.ndim == 2 and len({part.shape[1:] for part in parts}) == 1
         if not is_table:
             # The stride is odd, so that the sample does not stay in one column.
-            parts = [part.ravel()[:: (part.size // _SAMPLED_ENTRIES) | 1] for part in parts]
+            parts = [part.ravel()[:: (part.size // _NUM_SAMPLED_ENTRIES) | 1] for part in parts]
 
         values = np.concatenate(parts)
         if np.isrealobj(values) and np.isfinite(values).all() and np.any((values != 0) & (values != 1)):
@@ -180,13 +185,13 @@ def _join_inputs(batches: Sequence[PyTree]) -> dict[str, np.ndarray]:
     return inputs
 
 
-def unevenness(batches: Sequence[PyTree]) -> tuple[float, str]:
+def measure_input_scale_ratio(batches: Sequence[PyTree]) -> tuple[float, str]:
     """Return the largest ratio between the sizes of the inputs, or between their size and 1, and a sentence on it."""
-    ratios = (_measure_unevenness(f"batch{path}", values) for path, values in _join_inputs(batches).items())
+    ratios = (_measure_scale_ratio(f"batch{path}", values) for path, values in _concatenate_inputs(batches).items())
     return max(ratios, default=(1.0, ""))  # tokens have no size
 
 
-def _measure_unevenness(name: str, values: np.ndarray) -> tuple[float, str]:
+def _measure_scale_ratio(name: str, values: np.ndarray) -> tuple[float, str]:
     """Return how many times a table's largest column exceeds most others, if by far; else how far the size is from 1.
 
     Sizes are root mean squares. The ratio comes with a sentence that states it.
@@ -196,53 +201,55 @@ def _measure_unevenness(name: str, values: np.ndarray) -> tuple[float, str]:
         column_sizes = np.where(column_sizes > 0, column_sizes, np.nan)
         largest = int(np.nanargmax(column_sizes))
         ratio = float(column_sizes[largest] / np.nanmedian(column_sizes))
-        if ratio >= UNEVEN:
+        if ratio >= MAX_INPUT_SCALE_RATIO:
             return ratio, f"{name}[:, {largest}] is {ratio:.3g} times as large as most columns"
 
     size = float(np.sqrt(np.mean(np.square(values))))
     return max(size, 1 / size), f"{name} has the size {size:.3g} (root mean square)"
 
 
-def _standardize(batches: Sequence[PyTree], moments: Mapping[str, tuple[npt.ArrayLike, npt.ArrayLike]]) -> list[PyTree]:
+def _shift_and_scale(
+    batches: Sequence[PyTree], moments: Mapping[str, tuple[npt.ArrayLike, npt.ArrayLike]]
+) -> list[PyTree]:
     """Shift and scale some arrays of each batch. `moments` has the mean and the standard deviation for their paths."""
 
     def standardize(path: str, array: Tensor) -> Tensor:
         if path not in moments:
             return array
         mean, deviation = moments[path]
-        return like(np.divide(np.subtract(host(array), mean), deviation), array)
+        return convert_to_match(np.divide(np.subtract(batch_array_to_numpy(array), mean), deviation), array)
 
     return [map_arrays(standardize, batch) for batch in batches]
 
 
-def standardized(batches: Sequence[PyTree]) -> list[PyTree]:
+def standardize_uneven_inputs(batches: Sequence[PyTree]) -> list[PyTree]:
     """Return the batches with mean 0 and standard deviation 1 in each input whose size is uneven, column by column."""
     moments: dict[str, tuple[npt.ArrayLike, npt.ArrayLike]] = {}
-    for path, values in _join_inputs(batches).items():
-        ratio, _ = _measure_unevenness(path, values)
-        if ratio >= UNEVEN:
+    for path, values in _concatenate_inputs(batches).items():
+        ratio, _ = _measure_scale_ratio(path, values)
+        if ratio >= MAX_INPUT_SCALE_RATIO:
             deviations = values.std(axis=0)
             moments[path] = values.mean(axis=0), np.where(deviations > 0, deviations, 1)
-    return _standardize(batches, moments)
+    return _shift_and_scale(batches, moments)
 
 
-def centered(batches: Sequence[PyTree], paths: Collection[str]) -> list[PyTree]:
+def standardize_arrays_at(batches: Sequence[PyTree], paths: Collection[str]) -> list[PyTree]:
     """Return the batches with mean 0 and standard deviation 1 over all entries of the arrays at some paths."""
     moments: dict[str, tuple[npt.ArrayLike, npt.ArrayLike]] = {}
     for path in paths:
-        values = np.concatenate([host(arrays_in(batch)[path]).ravel() for batch in batches])
+        values = np.concatenate([batch_array_to_numpy(arrays_by_path(batch)[path]).ravel() for batch in batches])
         moments[path] = values.mean(dtype=float), values.std(dtype=float) or 1.0
-    return _standardize(batches, moments)
+    return _shift_and_scale(batches, moments)
 
 
-def reshuffled(batches: Sequence[PyTree]) -> list[PyTree]:
+def reshuffle_examples(batches: Sequence[PyTree]) -> list[PyTree]:
     """Return batches of the same sizes, with the examples shuffled across all of them.
 
     If the batches cannot be concatenated, only their order is shuffled.
     """
     generator = np.random.default_rng(0)
-    arrays_by_batch = [_dense_arrays(batch) for batch in batches]
-    sizes = [rows_of(batch) for batch in batches]
+    arrays_by_batch = [_dense_arrays_by_path(batch) for batch in batches]
+    sizes = [count_batch_examples(batch) for batch in batches]
     paths = list(arrays_by_batch[0])
 
     # Concatenating needs one row for each example in every array, and the same shape of a row in all batches.
@@ -252,9 +259,14 @@ def reshuffled(batches: Sequence[PyTree]) -> list[PyTree]:
     if not has_row_per_example or any(len(shapes) > 1 for shapes in row_shapes):
         return [batches[i] for i in generator.permutation(len(batches))]
 
-    examples = {path: np.concatenate([host(arrays[path]) for arrays in arrays_by_batch]) for path in paths}
+    examples = {
+        path: np.concatenate([batch_array_to_numpy(arrays[path]) for arrays in arrays_by_batch]) for path in paths
+    }
     rows_by_batch = np.split(generator.permutation(sum(sizes)), np.cumsum(sizes)[:-1])
     return [
         _replace_arrays(batch, {path: values[rows] for path, values in examples.items()})
         for batch, rows in zip(batches, rows_by_batch, strict=True)
     ]
+
+
+serve_old_names(__name__)

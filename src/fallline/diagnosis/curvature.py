@@ -6,29 +6,38 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.models import Layer
 from ..core.models.model import Vector
 from ..core.models.torch_model import TorchModel
 from ..parts.lanczos_in_place import add_multiple
 from .extreme_eigenvalues import Extremes, extreme_eigenvalues
-from .measurements import Estimate, estimate, losses
+from .measurements import Estimate, compute_batch_losses, estimate_mean
 from .training import Training
 
-__all__ = ["curvature", "kinks", "layer_ends", "layer_traces", "lower_along", "preconditioned", "top_of"]
+__all__ = [
+    "compute_hessian_extremes",
+    "count_units_on_kinks",
+    "estimate_curvature_decrease",
+    "estimate_hessian_traces",
+    "estimate_layer_curvature_range",
+    "estimate_preconditioned_sharpness",
+    "measure_extreme_curvatures",
+]
 
-LAYER_STEPS = 12  # of Lanczos' method, for each layer
+LAYER_LANCZOS_STEPS = 12  # of Lanczos' method, for each layer
 
 
-def _choose_start_vector(training: Training, batch: int, root: Vector | None) -> Vector:
+def _choose_start_vector(training: Training, batch: int, sqrt_rates: Vector | None) -> Vector:
     """Return a random vector plus a gradient of half its length, which lies near the top eigenspace and saves steps.
 
-    With `root`, the vector is for the matrix diag(root) H diag(root), and is 0 where `root` is.
+    With `sqrt_rates`, the vector is for the matrix diag(root) H diag(root), and is 0 where `sqrt_rates` is.
     """
     start = training.random(0)
     gradient = training.own(training.gradient(training.x, batch)[1])
-    if root is not None:
-        gradient = gradient * root
-        start *= root > 0
+    if sqrt_rates is not None:
+        gradient = gradient * sqrt_rates
+        start *= sqrt_rates > 0
 
     with np.errstate(over="ignore"):
         gradient_norm = float(gradient @ gradient) ** 0.5
@@ -37,59 +46,65 @@ def _choose_start_vector(training: Training, batch: int, root: Vector | None) ->
     return start
 
 
-def top_of(
+def compute_hessian_extremes(
     training: Training,
     batches: Sequence[int],
-    root: Vector | None = None,
+    sqrt_rates: Vector | None = None,
     *,
-    largest: int = 1,
-    smallest: int = 0,
+    num_largest: int = 1,
+    num_smallest: int = 0,
     tolerance: float,
-    most: int,
-    vectors: bool = False,
+    max_steps: int,
+    with_vectors: bool = False,
 ) -> Extremes:
     """Compute extreme eigenvalues of the Hessian H of the mean loss on the given batch indices, by Lanczos' method.
 
-    With `root`, the square roots of an optimizer's per-coordinate rates, the matrix is diag(root) H diag(root).
-    `largest` and `smallest` count the eigenvalues at each end, `tolerance` is their relative accuracy, `most` limits
-    the Hessian products, and `vectors` asks for the two extreme eigenvectors.
+    With `sqrt_rates`, the square roots of an optimizer's per-coordinate rates, the matrix is diag(root) H diag(root).
+    `num_largest` and `num_smallest` count the eigenvalues at each end, `tolerance` is their relative accuracy, `max_steps` limits
+    the Hessian products, and `with_vectors` asks for the two extreme eigenvectors.
     """
     # The start vector is as large as the model. Popping it from a list leaves no reference here, so it can be freed.
-    start_holder = [_choose_start_vector(training, batches[0], root)]
+    start_holder = [_choose_start_vector(training, batches[0], sqrt_rates)]
     with training.hessian(batches) as product:
 
         def preconditioned_product(v: Vector) -> Vector:
             """Multiply by diag(root) H diag(root). `own` converts a vector to the model's array type."""
-            image = product(training.own(v) * root)
-            image *= root
+            image = product(training.own(v) * sqrt_rates)
+            image *= sqrt_rates
             return image
 
         return extreme_eigenvalues(
-            product if root is None else preconditioned_product,
+            product if sqrt_rates is None else preconditioned_product,
             start_holder.pop(),
-            largest=largest,
-            smallest=smallest,
+            largest=num_largest,
+            smallest=num_smallest,
             tolerance=tolerance,
-            most=most,
-            vectors=vectors,
+            most=max_steps,
+            vectors=with_vectors,
             in_place=isinstance(training.model, TorchModel),
         )
 
 
-def curvature(
-    training: Training, batches: Sequence[int], held_out: Sequence[int], count: int
+def measure_extreme_curvatures(
+    training: Training, batches: Sequence[int], held_out_batches: Sequence[int], num_eigenvalues: int
 ) -> tuple[Extremes, Estimate, Estimate]:
     """Return the ends of the Hessian's spectrum on `batches`, and estimates of the largest and smallest curvature.
 
-    The spectrum has the `count` largest eigenvalues and the smallest one. For a small model (`effort.directions`), the
-    two curvatures are measured along the extreme eigenvectors on the `held_out` batches, which avoids selection bias.
+    The spectrum has the `num_eigenvalues` largest eigenvalues and the smallest one. For a small model (`budget.computes_eigenvectors`), the
+    two curvatures are measured along the extreme eigenvectors on the `held_out_batches` batches, which avoids selection bias.
     For a large model they are the eigenvalues themselves, with their error bounds.
     """
-    wants_eigenvectors = training.effort.directions
+    wants_eigenvectors = training.budget.computes_eigenvectors
     tolerance = 0.02 if wants_eigenvectors else 0.05
-    max_products = 60 if wants_eigenvectors else 15 + 5 * count
-    spectrum = top_of(
-        training, batches, largest=count, smallest=1, tolerance=tolerance, most=max_products, vectors=wants_eigenvectors
+    max_products = 60 if wants_eigenvectors else 15 + 5 * num_eigenvalues
+    spectrum = compute_hessian_extremes(
+        training,
+        batches,
+        num_largest=num_eigenvalues,
+        num_smallest=1,
+        tolerance=tolerance,
+        max_steps=max_products,
+        with_vectors=wants_eigenvectors,
     )
 
     if spectrum.vectors is None:
@@ -97,23 +112,23 @@ def curvature(
         smallest = Estimate(float(spectrum.smallest[0]), float(spectrum.smallest_errors[0]))
     else:
         # `vectors` is the pair (eigenvector of the largest eigenvalue, that of the smallest).
-        largest = _measure_along(training, spectrum.vectors[0], held_out)
-        smallest = _measure_along(training, spectrum.vectors[1], held_out)
+        largest = _measure_curvature_along(training, spectrum.vectors[0], held_out_batches)
+        smallest = _measure_curvature_along(training, spectrum.vectors[1], held_out_batches)
     return spectrum, largest, smallest
 
 
-def _measure_along(training: Training, v: Vector, batches: Sequence[int]) -> Estimate:
+def _measure_curvature_along(training: Training, v: Vector, batches: Sequence[int]) -> Estimate:
     """Estimate the curvature ⟨v, Hv⟩ from the Hessians H of some batches."""
-    return estimate([float(training.own(v) @ training.own(training.product(training.x, v, i))) for i in batches])
+    return estimate_mean([float(training.own(v) @ training.own(training.product(training.x, v, i))) for i in batches])
 
 
-def layer_ends(
-    training: Training, layer: Layer, batches: Sequence[int], held_out: Sequence[int]
+def estimate_layer_curvature_range(
+    training: Training, layer: Layer, batches: Sequence[int], held_out_batches: Sequence[int]
 ) -> tuple[Estimate, Estimate]:
     """Estimate the largest and the smallest curvature of the loss within one layer's block of the Hessian.
 
     A few Lanczos steps on `batches` give the two extreme directions, and the curvature along them is measured on the
-    `held_out` batches. `layer.place` is the layer's slice of the flat parameter vector.
+    `held_out_batches` batches. `layer.place` is the layer's slice of the flat parameter vector.
     """
 
     def pad_with_zeros(layer_vector: Vector) -> Vector:
@@ -131,49 +146,61 @@ def layer_ends(
             return 1 * training.own(product(pad_with_zeros(layer_vector)))[layer.place]
 
         spectrum = extreme_eigenvalues(
-            block_product, start, smallest=1, most=LAYER_STEPS, vectors=True, in_place=in_place
+            block_product, start, smallest=1, most=LAYER_LANCZOS_STEPS, vectors=True, in_place=in_place
         )
 
     assert spectrum.vectors is not None
-    largest = _measure_along(training, pad_with_zeros(spectrum.vectors[0]), held_out)
-    smallest = _measure_along(training, pad_with_zeros(spectrum.vectors[1]), held_out)
+    largest = _measure_curvature_along(training, pad_with_zeros(spectrum.vectors[0]), held_out_batches)
+    smallest = _measure_curvature_along(training, pad_with_zeros(spectrum.vectors[1]), held_out_batches)
     return largest, smallest
 
 
-def layer_traces(training: Training, batches: Sequence[int], probes: int) -> tuple[Estimate, list[Estimate]]:
+def estimate_hessian_traces(
+    training: Training, batches: Sequence[int], num_probes: int
+) -> tuple[Estimate, list[Estimate]]:
     """Estimate the trace of the Hessian H and of each layer's block, as the mean of ⟨v, Hv⟩ over random signs v.
 
-    That is Hutchinson's estimate, with `probes` vectors.
+    That is Hutchinson's estimate, with `num_probes` vectors.
     """
-    samples = np.zeros((probes, len(training.layers)))
+    samples = np.zeros((num_probes, len(training.layers)))
     with training.hessian(batches) as product:
-        for k in range(probes):
+        for k in range(num_probes):
             v = training.random(k, signs=True)
             image = training.own(product(v))
             samples[k] = [float(v[layer.place] @ image[layer.place]) for layer in training.layers]
-    return estimate(samples.sum(axis=1)), [estimate(column) for column in samples.T]
+    return estimate_mean(samples.sum(axis=1)), [estimate_mean(column) for column in samples.T]
 
 
-def preconditioned(training: Training, root: Vector, batches: Sequence[int], held_out: Sequence[int]) -> Estimate:
+def estimate_preconditioned_sharpness(
+    training: Training, sqrt_rates: Vector, batches: Sequence[int], held_out_batches: Sequence[int]
+) -> Estimate:
     """Return the top eigenvalue of R^½ H R^½ on some batches, where R = diag(root²) has the optimizer's rates.
 
     For a small model, its error comes from how the curvature along its eigenvector differs between held-out batches.
     For a large one it is the bound of Lanczos' method.
     """
-    if not root.any():
+    if not sqrt_rates.any():
         return Estimate(0.0, 0.0)
-    has_directions = training.effort.directions
+    has_directions = training.budget.computes_eigenvectors
     max_products = 40 if has_directions else 20
-    spectrum = top_of(training, batches, root, tolerance=0.05, most=max_products, vectors=has_directions)
+    spectrum = compute_hessian_extremes(
+        training, batches, sqrt_rates, tolerance=0.05, max_steps=max_products, with_vectors=has_directions
+    )
     eigenvalue = float(spectrum.largest[0])
     if spectrum.vectors is None:
         return Estimate(eigenvalue, float(spectrum.largest_errors[0]))
 
-    held_out_error = _measure_along(training, root * training.own(spectrum.vectors[0]), held_out).error
-    return Estimate(eigenvalue, held_out_error * (len(held_out) / len(batches)) ** 0.5)  # for a mean over `batches`
+    held_out_error = _measure_curvature_along(
+        training, sqrt_rates * training.own(spectrum.vectors[0]), held_out_batches
+    ).error
+    return Estimate(
+        eigenvalue, held_out_error * (len(held_out_batches) / len(batches)) ** 0.5
+    )  # for a mean over `batches`
 
 
-def lower_along(training: Training, direction: Vector, batches: Sequence[int], held_out: Sequence[int]) -> Estimate:
+def estimate_curvature_decrease(
+    training: Training, direction: Vector, batches: Sequence[int], held_out_batches: Sequence[int]
+) -> Estimate:
     """Estimate how far the loss falls along a unit direction because of its curvature.
 
     The losses on both sides are averaged, so that the gradient's part cancels. The length of the step is chosen on
@@ -183,17 +210,19 @@ def lower_along(training: Training, direction: Vector, batches: Sequence[int], h
     def average_both_sides(length: float, batches: Sequence[int]) -> np.ndarray:
         points = (training.moved(training.x, step * training.own(direction)) for step in (length, -length))
         with np.errstate(invalid="ignore"):
-            mean_losses = np.mean([losses(training, x, batches) for x in points], axis=0)
+            mean_losses = np.mean([compute_batch_losses(training, x, batches) for x in points], axis=0)
             return np.nan_to_num(mean_losses, nan=np.inf, posinf=np.inf)
 
     # The longest step changes each parameter by about 1, and each further one by a quarter of that.
     lengths = [training.size**0.5 * 2.0**-k for k in range(0, 16, 2)]
     best_length = min(lengths, key=lambda length: average_both_sides(length, batches).mean())
-    decrease = estimate(losses(training, training.x, held_out) - average_both_sides(best_length, held_out))
+    decrease = estimate_mean(
+        compute_batch_losses(training, training.x, held_out_batches) - average_both_sides(best_length, held_out_batches)
+    )
     return decrease if np.isfinite(decrease.value) else Estimate(0.0, 0.0)
 
 
-def kinks(training: Training, batches: Sequence[int]) -> int | None:
+def count_units_on_kinks(training: Training, batches: Sequence[int]) -> int | None:
     """Count the units that sit on their kink, once for each example; None where that cannot be known."""
     total = 0
     for i in batches:
@@ -202,3 +231,6 @@ def kinks(training: Training, batches: Sequence[int]) -> int | None:
             return None
         total += count
     return total
+
+
+serve_old_names(__name__)

@@ -22,17 +22,18 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_count, check_flag, check_positive
 from ..core.models import _lightning, is_tensor
 from ..core.models.torch_model import TorchModel
-from ..core.running.progress import Bar, check_progress, interruptible
-from ._inspection.inspection import Inspection, weights_signs
-from ._investigation import investigate
-from .curvature import LAYER_STEPS
+from ..core.running.progress import ProgressBar, check_progress_option, deferring_interrupts
+from ._inspection.inspection import Inspection, check_weights_finite
+from ._investigation import run_diagnosis_stages
+from .curvature import LAYER_LANCZOS_STEPS
 from .result import Diagnosis, Finding, LayerReport, Trial
-from .training import Stopped, Training
+from .training import DiagnosisInterrupted, Training
 
-__all__ = ["Diagnosis", "LayerReport", "Trial", "diagnose", "examine", "inspect"]
+__all__ = ["Diagnosis", "LayerReport", "Trial", "diagnose", "diagnose_training", "inspect"]
 
 
 def diagnose(
@@ -108,13 +109,13 @@ def diagnose(
     if accumulation is not None:
         check_count("accumulation", accumulation, 1)
     if log is not None and not callable(log):
-        raise InputError("log", repr(log), "a function")
+        raise InputError("log", got=repr(log), expected="a function")
 
     # Nothing can be measured with weights that are not finite.
-    signs = weights_signs(model)
+    signs = check_weights_finite(model)
     if signs:
         finding = signs[0].finding
-        report = log or _make_printer(progress)
+        report = log or _make_finding_printer(progress)
         report(finding)
         return Diagnosis.unmeasured(findings=(finding,), complete=True, seconds=time.perf_counter() - start_time)
 
@@ -133,8 +134,8 @@ def diagnose(
         is_late=is_late,
         restarts=True,
     )
-    training.accumulation = int(accumulation or _read_accumulation(model, optimizer))
-    return examine(
+    training.batches_per_step = int(accumulation or _read_batches_per_step(model, optimizer))
+    return diagnose_training(
         training,
         steps,
         eigenvalues,
@@ -147,9 +148,9 @@ def diagnose(
     )
 
 
-def _read_accumulation(model: PyTree, optimizer: object) -> int:
+def _read_batches_per_step(model: PyTree, optimizer: object) -> int:
     """Return the number of batches in a step, as Lightning or Accelerate record it; 1 without these."""
-    if _lightning.is_lightning(model):
+    if _lightning.is_lightning_module(model):
         return getattr(vars(model).get("_trainer"), "accumulate_grad_batches", 1)
     return getattr(getattr(optimizer, "gradient_state", None), "num_steps", 1)
 
@@ -160,10 +161,10 @@ def _check_options(steps: int | None, eigenvalues: int, seconds: float | None, p
     check_count("eigenvalues", eigenvalues, 1)
     if seconds is not None:
         check_positive("seconds", seconds)
-    check_progress(progress)
+    check_progress_option(progress)
 
 
-def examine(
+def diagnose_training(
     training: Training,
     steps: int | None,
     eigenvalues: int,
@@ -182,31 +183,34 @@ def examine(
     start_time = time.perf_counter() if clock is None else clock
     _check_options(steps, eigenvalues, seconds, progress)
     if any(not is_tensor(leaf) and jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(training.x)):
-        raise InputError("model", "complex parameters", "real ones")
+        raise InputError("model", got="complex parameters", expected="real ones")
     if len(training.batches) < 3:
         expected = "at least 3, and better 20: the noise is measured between them"
-        raise InputError("batches", f"only {len(training.batches)}", expected)
+        raise InputError("batches", got=f"only {len(training.batches)}", expected=expected)
 
     # Asking for curvature, or for no trials, implies the full measurements. A model that is about to be fine-tuned gets
     # only the inspection (a preflight check), unless the user asks for more.
     thorough = thorough or steps == 0 or layer_curvature or eigenvalues > 1
     is_preflight = steps is None and not thorough and _awaits_fine_tuning(training)
-    steps = training.effort.steps if steps is None else int(steps)
-    log = log or _make_printer(progress)
+    steps = training.budget.trial_steps if steps is None else int(steps)
+    log = log or _make_finding_printer(progress)
 
     pass_numbers = itertools.count(1)
     expected_passes = _estimate_passes(training, steps, layer_curvature)
-    with interruptible() as interrupted, contextlib.closing(Bar("diagnose", expected_passes, progress)) as bar:
+    with (
+        deferring_interrupts() as interrupted,
+        contextlib.closing(ProgressBar("diagnose", expected_passes, progress)) as bar,
+    ):
 
         def tick() -> None:
-            """Advance the progress bar, and raise `Stopped` after Ctrl-C or the time limit."""
+            """Advance the progress bar, and raise `DiagnosisInterrupted` after Ctrl-C or the time limit."""
             bar.update(min(next(pass_numbers), expected_passes), "passes")
             if interrupted() or (seconds is not None and time.perf_counter() - start_time > seconds):
-                raise Stopped
+                raise DiagnosisInterrupted
 
         # `training` calls this before each pass, product and step.
-        training.tick = tick
-        diagnosis = investigate(
+        training.before_each_pass = tick
+        diagnosis = run_diagnosis_stages(
             training, steps, int(eigenvalues), layer_curvature, thorough, log, is_preflight=is_preflight
         )
     return dataclasses.replace(diagnosis, seconds=time.perf_counter() - start_time)
@@ -214,9 +218,9 @@ def examine(
 
 def _estimate_passes(training: Training, steps: int, layer_curvature: bool) -> int:
     """Estimate the length of the progress bar: 4 passes over the batches, 7 trials, and 50 Hessian products a batch."""
-    passes = 4 * len(training.batches) + 7 * steps + 50 * training.effort.curvature
+    passes = 4 * len(training.batches) + 7 * steps + 50 * training.budget.num_curvature_batches
     if layer_curvature:
-        passes += LAYER_STEPS * len(training.layers)
+        passes += LAYER_LANCZOS_STEPS * len(training.layers)
     return passes
 
 
@@ -228,7 +232,7 @@ def _awaits_fine_tuning(training: Training) -> bool:
     return has_transformer and all(p.grad is None for p in training.model.parameters.values())
 
 
-def _make_printer(progress: bool | str) -> Callable[[Finding], None]:
+def _make_finding_printer(progress: bool | str) -> Callable[[Finding], None]:
     """Return a function that writes a finding to stderr, wherever the progress bar would be shown."""
     is_shown = sys.stderr is not None and (sys.stderr.isatty() if isinstance(progress, str) else progress)
 
@@ -265,7 +269,7 @@ def inspect(
     ['shapes broadcast']
     ```
     """
-    signs = weights_signs(model)
+    signs = check_weights_finite(model)
     if not signs:
         loss, optimizer = _fill_in_from_lightning(loss, model, optimizer)
         training = Training(loss, model, batches, optimizer, optimizer_state, key)
@@ -279,10 +283,13 @@ def _fill_in_from_lightning(
     loss: Callable[..., object] | None, model: PyTree, optimizer: object
 ) -> tuple[Callable[..., object] | None, object]:
     """Return the loss and the optimizer. Those that are not given are taken from a Lightning module."""
-    if not _lightning.is_lightning(model):
+    if not _lightning.is_lightning_module(model):
         return loss, optimizer
     if loss is None or loss in (model.training_step, type(model).training_step):
         loss = _lightning.training_loss
     if optimizer is None:
-        optimizer = _lightning.optimizer_of(model)
+        optimizer = _lightning.find_lightning_optimizer(model)
     return loss, optimizer
+
+
+serve_old_names(__name__)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from ..core.errors import InputError, check_count, check_positive
-from .curvature import top_of
+from .curvature import compute_hessian_extremes
 from .extreme_eigenvalues import Extremes
 from .training import Training
 
@@ -67,7 +67,7 @@ def top_eigenvalues(
     if response is not None:
         if not response.is_linear:
             expected = "one with a rate for each coordinate, such as SGD or Adam, after at least one step"
-            raise InputError("optimizer", type(optimizer).__name__, expected)
+            raise InputError("optimizer", got=type(optimizer).__name__, expected=expected)
         root_rates = training.own(response.rates) ** 0.5
         del response  # it is as large as the model
 
@@ -75,5 +75,9 @@ def top_eigenvalues(
     for i in indices:
         value = training.loss(training.x, i)
         if not np.isfinite(value):
-            raise InputError("loss", f"{value} for batches[{i}]", "a finite number; `diagnose` finds the cause")
-    return top_of(training, indices, root_rates, largest=int(count), tolerance=float(tolerance), most=int(max_hvp))
+            raise InputError(
+                "loss", got=f"{value} for batches[{i}]", expected="a finite number; `diagnose` finds the cause"
+            )
+    return compute_hessian_extremes(
+        training, indices, root_rates, num_largest=int(count), tolerance=float(tolerance), max_steps=int(max_hvp)
+    )

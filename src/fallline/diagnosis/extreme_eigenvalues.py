@@ -28,16 +28,18 @@ __all__ = ["Extremes", "extreme_eigenvalues"]
 
 _MAX_BASIS_BYTES = 2**28  # up to which all Lanczos vectors are stored
 _CHECK_INTERVAL = 3  # steps between two tests of convergence
-_COSTLY_SIZE = 10**5  # from so many entries on, a product costs far more than such a test, so each step has one
+_MIN_COSTLY_PRODUCT_SIZE = (
+    10**5
+)  # from so many entries on, a product costs far more than such a test, so each step has one
 _MIN_STEPS_FOR_SMALLEST = 12  # before it is trusted: at first the many zeros of a network's spectrum pose as it
 
 # A spurious copy of an eigenvalue is told by its distance, or by its small component in the first vector.
-_EQUAL_ROUNDINGS = 100  # rounding errors up to which two eigenvalues are one
+_EQUALITY_TOLERANCE_IN_EPS = 100  # rounding errors up to which two eigenvalues are one
 _NEW_COPY_COMPONENT = 1e-3  # relative to a usual component: that of a copy is below this at first
 _FORMING_COPY_RATIO = 0.03  # and later it is still below this fraction of its original's
 
-_follow = jax.jit(follow_lanczos)
-_follow_donating = jax.jit(follow_lanczos, donate_argnames="run")
+_lanczos_step = jax.jit(follow_lanczos)
+_lanczos_step_in_place = jax.jit(follow_lanczos, donate_argnames="run")
 
 
 class Extremes(NamedTuple):
@@ -80,7 +82,7 @@ def extreme_eigenvalues(
     """
     max_steps = min(most, len(start))
     min_steps = _MIN_STEPS_FOR_SMALLEST if smallest else _CHECK_INTERVAL
-    check_interval = 1 if len(start) >= _COSTLY_SIZE else _CHECK_INTERVAL
+    check_interval = 1 if len(start) >= _MIN_COSTLY_PRODUCT_SIZE else _CHECK_INTERVAL
     stores_basis = vectors and max_steps * len(start) * start.itemsize <= _MAX_BASIS_BYTES
     begin, follow = _choose_recurrence(in_place=in_place, stores_basis=stores_basis)
 
@@ -98,13 +100,13 @@ def extreme_eigenvalues(
         steps = int(run.steps)
         if not np.isfinite(np.asarray(run.diagonal)[steps - 1]):
             expected = "finite ones: look for square roots at 0"
-            raise InputError("loss", "one whose second derivatives are not finite", expected)
+            raise InputError("loss", got="one whose second derivatives are not finite", expected=expected)
 
-        # A run that is no longer `alive` has exhausted its Krylov space. `_distinct` returns the Ritz values,
+        # A run that is no longer `alive` has exhausted its Krylov space. `_compute_distinct_ritz_values` returns the Ritz values,
         # ascending, with their error bounds and their vectors as coefficients in the Lanczos basis.
         has_ended = steps == max_steps or not bool(run.alive)
         if has_ended or (steps >= min_steps and steps % check_interval == 0):
-            values, errors, coefficients = _distinct(run)
+            values, errors, coefficients = _compute_distinct_ritz_values(run)
             if has_ended or _has_converged(values, errors, largest, smallest, tolerance):
                 break
 
@@ -131,25 +133,27 @@ def _choose_recurrence(*, in_place: bool, stores_basis: bool) -> tuple[Callable[
     """Return the functions that begin a Lanczos run and that make a step. It reuses memory unless a basis is kept."""
     if in_place:
         return start_in_place, follow_in_place
-    return _begin, _follow if stores_basis else _follow_donating
+    return _init_lanczos, _lanczos_step if stores_basis else _lanczos_step_in_place
 
 
 @functools.partial(jax.jit, static_argnames="capacity")
-def _begin(start: Array, capacity: int) -> Lanczos:
+def _init_lanczos(start: Array, capacity: int) -> Lanczos:
     return start_lanczos(start / jnp.linalg.norm(start), capacity)
 
 
-def _has_converged(values: np.ndarray, errors: np.ndarray, largest: int, smallest: int, tolerance: float) -> bool:
-    """Return whether so many of the `largest` and of the `smallest` of ascending eigenvalues meet the tolerance."""
-    if len(values) < largest + smallest:
+def _has_converged(
+    values: np.ndarray, errors: np.ndarray, num_largest: int, num_smallest: int, tolerance: float
+) -> bool:
+    """Return whether so many of the `num_largest` and of the `num_smallest` of ascending eigenvalues meet the tolerance."""
+    if len(values) < num_largest + num_smallest:
         return False
-    top = slice(len(values) - largest, None)
+    top = slice(len(values) - num_largest, None)
     has_largest = all(errors[top] <= tolerance * np.abs(values[top]))
-    has_smallest = all(errors[:smallest] <= tolerance * np.max(np.abs(values)))
+    has_smallest = all(errors[:num_smallest] <= tolerance * np.max(np.abs(values)))
     return has_largest and has_smallest
 
 
-def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the Ritz values of a Lanczos run, ascending and without spurious copies, their error bounds, and vectors.
 
     Without reorthogonalization, converged eigenvalues reappear as copies. Each vector is a column of coefficients in
@@ -168,8 +172,8 @@ def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     # A copy has hardly any component along the start vector, whereas a true eigenvector has about 1/√n. Measure it in
     # that unit, capped at 1, so that a multiple eigenvalue does not make its neighbor look like a copy.
     start_components = np.minimum(np.abs(coefficients[0]) * np.sqrt(len(run.current)), 1)
-    resolution = _EQUAL_ROUNDINGS * float(jnp.finfo(run.diagonal.dtype).eps) * np.max(np.abs(all_values))
-    genuine_indices = _drop_copies(all_values, residuals, start_components, resolution)
+    resolution = _EQUALITY_TOLERANCE_IN_EPS * float(jnp.finfo(run.diagonal.dtype).eps) * np.max(np.abs(all_values))
+    genuine_indices = _drop_spurious_copies(all_values, residuals, start_components, resolution)
 
     # An eigenvalue lies within the residual of each Ritz value. The spectrum also reaches at least as far as any
     # dropped Ritz value, so widen the errors at both ends accordingly.
@@ -182,7 +186,9 @@ def _distinct(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     return values, errors, coefficients[:, genuine_indices]
 
 
-def _drop_copies(values: np.ndarray, residuals: np.ndarray, components: np.ndarray, resolution: float) -> list[int]:
+def _drop_spurious_copies(
+    values: np.ndarray, residuals: np.ndarray, components: np.ndarray, resolution: float
+) -> list[int]:
     """Return the indices of the ascending Ritz `values` that are not spurious copies.
 
     Of a value and its copy, the one with the smaller residual stays. `components` are the Ritz vectors' components
@@ -211,23 +217,23 @@ def _combine_basis(basis: list[Array], coefficients: np.ndarray, *, in_place: bo
     """Return the combination of the stored Lanczos vectors for each row of coefficients."""
     if in_place:
         return [sum(float(c) * q for c, q in zip(row, basis, strict=True)) for row in coefficients]
-    return _combine_compiled(basis, coefficients)
+    return _combine_basis_jitted(basis, coefficients)
 
 
 @jax.jit
-def _combine_compiled(basis: list[Array], coefficients: Float[Array, "2 k"]) -> tuple[Array, ...]:
+def _combine_basis_jitted(basis: list[Array], coefficients: Float[Array, "2 k"]) -> tuple[Array, ...]:
     zero = jnp.zeros_like(basis[0])
     return tuple(sum((c * q for c, q in zip(row, basis, strict=True)), start=zero) for row in coefficients)
 
 
 def _combine_by_second_run(
-    product: Callable[[Array], Array], run: Lanczos, follow: Callable[..., Lanczos], coefficients: np.ndarray
+    product: Callable[[Array], Array], run: Lanczos, lanczos_step: Callable[..., Lanczos], coefficients: np.ndarray
 ) -> list[Array]:
     """Return the combination of the Lanczos vectors for each of two rows of coefficients, by computing them again."""
     sums = [0 * run.current] * 2
     for column in coefficients.T:
         sums = [total + float(c) * run.current for total, c in zip(sums, column, strict=True)]
-        run = follow(run, product(run.current))
+        run = lanczos_step(run, product(run.current))
     return sums
 
 

@@ -8,43 +8,44 @@ from collections.abc import Sequence
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.models import Layer, is_weight
-from .measurements import Gradients, losses, reacting
+from .measurements import GradientStatistics, compute_batch_losses, mark_varying_gradient_entries
 from .result import LayerReport
 from .training import Training
 
 __all__ = [
-    "able",
-    "layer_reports",
-    "perturbed",
-    "renewed",
-    "rescaled",
-    "seen",
-    "size_of",
-    "with_blocked",
-    "with_movement",
+    "add_movement_to_reports",
+    "build_layer_reports",
+    "compute_relative_weight_size",
+    "flag_blocked_layers",
+    "mark_data_dependent_parameters",
+    "mark_revivable_parameters",
+    "perturb_weights",
+    "reinitialize_parameters",
+    "rescale_unusual_weights",
 ]
 
 _TEST_BATCHES = range(3)  # on which other weights are tried: three show whether a gradient varies
-_NEARBY_BATCHES = 8  # on which a nearby point is tried
+_NUM_NEARBY_POINT_BATCHES = 8  # on which a nearby point is tried
 _NEARBY_DISTANCE = 1e-3  # of that point, relative to the size of the weights
-_SAMPLED_WEIGHTS = 10**5  # which give their median size
+_NUM_SAMPLED_WEIGHTS = 10**5  # which give their median size
 
 # The standard deviation of new weights, times √fan-in.
 _DEFAULT_GAIN = 3**-0.5  # as in `torch.nn.Linear`
 _HE_GAIN = 2**0.5
 
-_SCALE_NAMES = ("weight", "scale", "gamma")  # of the factors of a normalization
-_USUAL_SIZES = (0.05, 2.0)  # of weights, relative to 1/√fan-in, which are not rescaled
-_USUAL_EMBEDDING_SIZES = (0.02, 0.5)  # root mean squares of an embedding that count as the size 1
+_NORM_SCALE_NAMES = ("weight", "scale", "gamma")  # of the factors of a normalization
+_USUAL_WEIGHT_SIZE_RANGE = (0.05, 2.0)  # of weights, relative to 1/√fan-in, which are not rescaled
+_USUAL_EMBEDDING_RMS_RANGE = (0.02, 0.5)  # root mean squares of an embedding that count as the size 1
 _MAX_USUAL_OFFSET = 0.9  # of biases from 0 and of scales from 1, so that scales of 0 are unusual
 _SADDLE_NOISE = 0.2  # relative to the size of the weights, to leave a saddle
 
 _MIN_TEST_NOISE = 0.1  # that is added to an array to see whether the loss depends on it, even if it is 0
 _MIN_LOSS_CHANGE = 1e-5  # relative, above rounding, which shows that it does
 _MIN_UPDATED_FRACTION = 0.1  # of an array's entries with a gradient must change, or else it is idle
-_COPY_TOLERANCE = 1e-3  # relative distance of rows that are copies
-_PROJECTIONS = 8  # random ones, which keep the distances of rows well enough to tell copies
+_DUPLICATE_ROW_TOLERANCE = 1e-3  # relative distance of rows that are copies
+_NUM_RANDOM_PROJECTIONS = 8  # random ones, which keep the distances of rows well enough to tell copies
 
 
 def _is_matrix(layer: Layer) -> bool:
@@ -60,30 +61,30 @@ def _rms(values: np.ndarray) -> float:
     return float(np.sqrt(np.einsum("i,i", values, values, dtype=np.float64) / values.size))
 
 
-def size_of(layer: Layer, values: np.ndarray) -> float | None:
+def compute_relative_weight_size(layer: Layer, values: np.ndarray) -> float | None:
     """Return the root mean square of weights relative to that of usual initial ones, 1/√fan-in; None for biases."""
     if not _is_matrix(layer):
         return None
     rms = _rms(values)
     if layer.role == "embedding":
-        return rms / float(np.clip(rms, *_USUAL_EMBEDDING_SIZES))
+        return rms / float(np.clip(rms, *_USUAL_EMBEDDING_RMS_RANGE))
     return rms * layer.fan_in**0.5
 
 
 # ---- other weights -----------------------------------------------------------------------------------
 
 
-def _draw_initial_values(layer: Layer, random: np.random.Generator, gain: float) -> np.ndarray | float:
+def _draw_initial_values(layer: Layer, rng: np.random.Generator, gain: float) -> np.ndarray | float:
     """Return normal weights with the standard deviation gain/√fan-in; or 1 for a scale, and 0 for a bias."""
     if not _is_matrix(layer):
-        return 1.0 if layer.name.endswith(_SCALE_NAMES) else 0.0
-    return gain / layer.fan_in**0.5 * random.standard_normal(layer.place.stop - layer.place.start, np.float32)
+        return 1.0 if layer.name.endswith(_NORM_SCALE_NAMES) else 0.0
+    return gain / layer.fan_in**0.5 * rng.standard_normal(layer.place.stop - layer.place.start, np.float32)
 
 
-def renewed(training: Training, which: np.ndarray | None = None) -> PyTree:
+def reinitialize_parameters(training: Training, coordinate_mask: np.ndarray | None = None) -> PyTree:
     """Return the parameters with new initial values: 0 for biases, 1 for scales, and random weights.
 
-    By default all are new, with the weights of `torch.nn.Linear`. With the mask `which`, only those coordinates are,
+    By default all are new, with the weights of `torch.nn.Linear`. With the mask `coordinate_mask`, only those coordinates are,
     and get He's larger weights, as ReLU units need.
 
     Source: K. He et al., *Delving Deep into Rectifiers*, ICCV 2015.
@@ -91,42 +92,44 @@ def renewed(training: Training, which: np.ndarray | None = None) -> PyTree:
     flat = training.model.flat(training.x).copy()
     random = np.random.default_rng(0)
     for layer in training.layers:
-        if which is None:
+        if coordinate_mask is None:
             np.copyto(flat[layer.place], _draw_initial_values(layer, random, _DEFAULT_GAIN))
         else:
-            np.copyto(flat[layer.place], _draw_initial_values(layer, random, _HE_GAIN), where=which[layer.place])
+            np.copyto(
+                flat[layer.place], _draw_initial_values(layer, random, _HE_GAIN), where=coordinate_mask[layer.place]
+            )
     return training.model.point(flat)
 
 
-def _rescale_flat(training: Training) -> np.ndarray:
+def _rescale_to_flat_vector(training: Training) -> np.ndarray:
     """Return a copy of the parameters as a flat vector, with each array of an unusual size reset to a usual one.
 
     Weights that are too large or too small are scaled to PyTorch's default size, and all-zero weights are drawn anew.
-    Biases far from 0 and normalization scales far from 1 are reset. `size_of` measures weights relative to 1/√fan-in.
+    Biases far from 0 and normalization scales far from 1 are reset. `compute_relative_weight_size` measures weights relative to 1/√fan-in.
     """
     parameters = training.model.flat(training.x).copy()
     generator = np.random.default_rng(0)
     for layer in training.layers:
         values = parameters[layer.place]  # a view
-        relative_size = size_of(layer, values)
+        relative_size = compute_relative_weight_size(layer, values)
         if relative_size is None:  # a bias or a scale
             initial_value = _draw_initial_values(layer, generator, gain=0)
             if _rms(values - initial_value) > _MAX_USUAL_OFFSET:
                 values[:] = initial_value
         elif relative_size == 0:  # zeros cannot be rescaled
             values[:] = _draw_initial_values(layer, generator, _DEFAULT_GAIN)
-        elif not _USUAL_SIZES[0] <= relative_size <= _USUAL_SIZES[1]:
+        elif not _USUAL_WEIGHT_SIZE_RANGE[0] <= relative_size <= _USUAL_WEIGHT_SIZE_RANGE[1]:
             default_rms = (3 * layer.fan_in) ** -0.5
             values *= default_rms / _rms(values)
     return parameters
 
 
-def rescaled(training: Training) -> PyTree:
+def rescale_unusual_weights(training: Training) -> PyTree:
     """Return the parameters with arrays of an unusual size scaled to the usual one, or new where that cannot help."""
-    return training.model.point(_rescale_flat(training))
+    return training.model.point(_rescale_to_flat_vector(training))
 
 
-def perturbed(training: Training, reports: Sequence[LayerReport]) -> PyTree:
+def perturb_weights(training: Training, reports: Sequence[LayerReport]) -> PyTree:
     """Return the parameters with noise on the weights: of a fifth of their size, or all of it if units are copies."""
     flat = training.model.flat(training.x).copy()
     random = np.random.default_rng(0)
@@ -142,89 +145,93 @@ def perturbed(training: Training, reports: Sequence[LayerReport]) -> PyTree:
 # ---- which coordinates learn -------------------------------------------------------------------------
 
 
-def seen(training: Training, gradients: Gradients) -> np.ndarray:
+def mark_data_dependent_parameters(training: Training, gradients: GradientStatistics) -> np.ndarray:
     """Return a mask of the parameters that react to the data: their gradient differs between batches.
 
-    `gradients.reacts` is that mask at the present point. If some array has no such entry, a random nearby point is
+    `gradients.data_dependent_mask` is that mask at the present point. If some array has no such entry, a random nearby point is
     tested too, because a zero-initialized layer lets no gradient through to the layers before it.
     """
-    if all(gradients.reacts[layer.place].any() for layer in training.layers):
-        return gradients.reacts
+    if all(gradients.data_dependent_mask[layer.place].any() for layer in training.layers):
+        return gradients.data_dependent_mask
 
     # Take the typical size of a weight from a sample. The median ignores the few huge ones that diverging steps leave.
-    stride = (training.size // _SAMPLED_WEIGHTS) | 1
+    stride = (training.size // _NUM_SAMPLED_WEIGHTS) | 1
     sizes = np.abs(training.model.flat(training.x)[::stride])
     typical_size = float(np.median(sizes[sizes > 0])) if sizes.any() else 0.0
 
     offset = training.random(seed=2)
     offset *= _NEARBY_DISTANCE * typical_size
-    batches = range(min(_NEARBY_BATCHES, len(training.batches)))
-    return gradients.reacts | reacting(training, training.moved(training.x, offset), batches)
+    batches = range(min(_NUM_NEARBY_POINT_BATCHES, len(training.batches)))
+    return gradients.data_dependent_mask | mark_varying_gradient_entries(
+        training, training.moved(training.x, offset), batches
+    )
 
 
-def able(training: Training, reacts: np.ndarray) -> np.ndarray:
-    """Mark the parameters whose gradient can depend on the data, at present (`reacts`) or with other weights.
+def mark_revivable_parameters(training: Training, data_dependent_mask: np.ndarray) -> np.ndarray:
+    """Mark the parameters whose gradient can depend on the data, at present (`data_dependent_mask`) or with other weights.
 
     The other weights have the usual size and random signs, and then the opposite signs, which revives a dead ReLU. The
     unmarked parameters belong to inputs that are always 0, to tokens that no batch has, or to unused parts.
     """
     # If all units react already, there is nothing to find. An embedding needs only some, since batches lack most
     # tokens.
-    living_units = zip(training.layers, _mark_units(training.layers, reacts), strict=True)
+    living_units = zip(training.layers, _mark_units(training.layers, data_dependent_mask), strict=True)
     if all(alive.any() if layer.role == "embedding" else alive.all() for layer, alive in living_units):
-        return reacts
+        return data_dependent_mask
 
-    test_parameters = _rescale_flat(training)
+    test_parameters = _rescale_to_flat_vector(training)
     is_flipped = np.random.default_rng(0).integers(0, 2, training.size, bool)
     np.negative(test_parameters, out=test_parameters, where=is_flipped)
-    can_react = reacts.copy()
+    can_react = data_dependent_mask.copy()
     for _ in range(2):
         test_parameters = -test_parameters
-        can_react |= reacting(training, training.model.point(test_parameters), _TEST_BATCHES)
+        can_react |= mark_varying_gradient_entries(training, training.model.point(test_parameters), _TEST_BATCHES)
     return can_react
 
 
-def layer_reports(
-    training: Training, mean_gradient: np.ndarray, can_react: np.ndarray, reacts: np.ndarray
+def build_layer_reports(
+    training: Training, mean_gradient: np.ndarray, revivable_mask: np.ndarray, data_dependent_mask: np.ndarray
 ) -> list[LayerReport]:
     """Return a report on each array of parameters: its size, and how many units are usable, dead or copies.
 
-    A unit is a neuron or a channel, that is, one row of `_by_unit`. The masks are flat, like `mean_gradient`: `reacts`
-    marks the parameters whose gradient depends on the batch, and `can_react` those for which it could with other
+    A unit is a neuron or a channel, that is, one row of `_reshape_to_unit_rows`. The masks are flat, like `mean_gradient`: `data_dependent_mask`
+    marks the parameters whose gradient depends on the batch, and `revivable_mask` those for which it could with other
     weights. A unit is dead if it could react but does not. The curvature is filled in later.
     """
     x = training.model.flat(training.x)
-    usable_units = _mark_units(training.layers, can_react)
-    living_units = _mark_units(training.layers, reacts)
+    usable_units = _mark_units(training.layers, revivable_mask)
+    living_units = _mark_units(training.layers, data_dependent_mask)
 
     reports: list[LayerReport] = []
     for layer, is_usable, is_alive in zip(training.layers, usable_units, living_units, strict=True):
-        weights = _by_unit(layer, x[layer.place])
-        gradients = _by_unit(layer, mean_gradient[layer.place])
+        weights = _reshape_to_unit_rows(layer, x[layer.place])
+        gradients = _reshape_to_unit_rows(layer, mean_gradient[layer.place])
         report = LayerReport(
             name=layer.name,
             shape=layer.shape,
             trace=None,
-            learns=bool(np.any(reacts[layer.place])),
+            learns=bool(np.any(data_dependent_mask[layer.place])),
             units=int(np.sum(is_usable)),
             dead=int(np.sum(is_usable & ~is_alive)),
-            copies=_count_copies(weights, gradients, np.flatnonzero(is_alive)),
-            size=size_of(layer, x[layer.place]),
+            copies=_count_duplicate_units(weights, gradients, np.flatnonzero(is_alive)),
+            size=compute_relative_weight_size(layer, x[layer.place]),
         )
         reports.append(report)
     return reports
 
 
-def with_blocked(training: Training, reports: Sequence[LayerReport], can_react: np.ndarray) -> list[LayerReport]:
+def flag_blocked_layers(
+    training: Training, reports: Sequence[LayerReport], revivable_mask: np.ndarray
+) -> list[LayerReport]:
     """Return the reports with `blocked` set for arrays that affect the loss, although they can never get a gradient.
 
-    `can_react` is the flat mask of the parameters whose gradient can depend on the data. Whether the other arrays
+    `revivable_mask` is the flat mask of the parameters whose gradient can depend on the data. Whether the other arrays
     affect the loss is tested by adding noise to them.
     """
-    without_gradient = [layer for layer in training.layers if not can_react[layer.place].any()]
+    without_gradient = [layer for layer in training.layers if not revivable_mask[layer.place].any()]
     if not without_gradient:
         return list(reports)
-    present_losses = losses(training, training.x, _TEST_BATCHES)
+    present_losses = compute_batch_losses(training, training.x, _TEST_BATCHES)
 
     def changes_loss(layers: Sequence[Layer]) -> bool:
         """Return whether noise on these arrays changes the losses of some batches by different amounts."""
@@ -233,7 +240,7 @@ def with_blocked(training: Training, reports: Sequence[LayerReport], can_react: 
         for layer in layers:
             values = noisy_parameters[layer.place]  # a view
             values += max(_rms(values), _MIN_TEST_NOISE) * generator.standard_normal(values.size, np.float32)
-        changes = losses(training, training.model.point(noisy_parameters), _TEST_BATCHES) - present_losses
+        changes = compute_batch_losses(training, training.model.point(noisy_parameters), _TEST_BATCHES) - present_losses
         if not np.isfinite(changes).all():
             return True
 
@@ -252,12 +259,12 @@ def with_blocked(training: Training, reports: Sequence[LayerReport], can_react: 
     return [dataclasses.replace(report, blocked=report.name in blocked) for report in reports]
 
 
-def with_movement(
-    training: Training, reports: Sequence[LayerReport], x: PyTree, reacts: np.ndarray
+def add_movement_to_reports(
+    training: Training, reports: Sequence[LayerReport], x: PyTree, data_dependent_mask: np.ndarray
 ) -> list[LayerReport]:
     """Return the reports with how far each array has moved from the present parameters to `x`, the end of a trial.
 
-    Only entries in the mask `reacts`, whose gradient depends on the data, count. `moved` is their root mean square
+    Only entries in the mask `data_dependent_mask`, whose gradient depends on the data, count. `moved` is their root mean square
     change, and `idle` says that hardly any of them changed.
     """
     start = training.model.flat(training.x)
@@ -265,7 +272,7 @@ def with_movement(
     updated_reports: list[LayerReport] = []
     for report, layer in zip(reports, training.layers, strict=True):
         with np.errstate(over="ignore", invalid="ignore"):
-            change = (end[layer.place] - start[layer.place])[reacts[layer.place]]
+            change = (end[layer.place] - start[layer.place])[data_dependent_mask[layer.place]]
         distance = _rms(change) if change.size else 0.0
         if not np.isfinite(distance):
             distance = np.inf
@@ -274,7 +281,7 @@ def with_movement(
     return updated_reports
 
 
-def _by_unit(layer: Layer, flat: np.ndarray) -> np.ndarray:
+def _reshape_to_unit_rows(layer: Layer, flat: np.ndarray) -> np.ndarray:
     """Reshape the flat entries of a layer to one row for each unit."""
     if not layer.shape:
         return flat.reshape(1, -1)
@@ -288,20 +295,22 @@ def _mark_units(layers: Sequence[Layer], coordinates: np.ndarray) -> list[np.nda
     marks: dict[tuple[str, int], np.ndarray] = {}
     keys: list[tuple[str, int]] = []
     for layer in layers:
-        is_marked = np.any(_by_unit(layer, coordinates[layer.place]), axis=1)
+        is_marked = np.any(_reshape_to_unit_rows(layer, coordinates[layer.place]), axis=1)
         key = (_module_name(layer), len(is_marked))
         marks[key] = marks.get(key, is_marked) | is_marked
         keys.append(key)
     return [marks[key] for key in keys]
 
 
-def _count_copies(weights: np.ndarray, gradients: np.ndarray, living_rows: np.ndarray) -> int:
+def _count_duplicate_units(weights: np.ndarray, gradients: np.ndarray, living_rows: np.ndarray) -> int:
     """Count the living units that are copies of others, with equal weights and equal gradients. Each unit is a row."""
     if min(len(living_rows), weights.shape[1]) < 2:
         return 0
 
     # Random projections keep distances, and sorting by one of them brings copies together.
-    directions = np.random.default_rng(0).standard_normal((weights.shape[1], _PROJECTIONS)).astype(weights.dtype)
+    directions = (
+        np.random.default_rng(0).standard_normal((weights.shape[1], _NUM_RANDOM_PROJECTIONS)).astype(weights.dtype)
+    )
     with np.errstate(over="ignore", invalid="ignore"):
         projected_weights = (weights @ directions)[living_rows].astype(np.float64)
         projected_gradients = (gradients @ directions)[living_rows].astype(np.float64)
@@ -311,4 +320,7 @@ def _count_copies(weights: np.ndarray, gradients: np.ndarray, living_rows: np.nd
 
 
 def _equals_previous_row(rows: np.ndarray) -> np.ndarray:
-    return np.linalg.norm(np.diff(rows, axis=0), axis=1) <= _COPY_TOLERANCE * np.linalg.norm(rows[1:], axis=1)
+    return np.linalg.norm(np.diff(rows, axis=0), axis=1) <= _DUPLICATE_ROW_TOLERANCE * np.linalg.norm(rows[1:], axis=1)
+
+
+serve_old_names(__name__)

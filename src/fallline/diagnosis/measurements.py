@@ -12,34 +12,38 @@ from jaxtyping import Bool, Float, PyTree
 from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models.model import Vector
-from .batches import mismatched
-from .training import Stopped, Training
+from .batches import shuffle_labels
+from .training import DiagnosisInterrupted, Training
 
 __all__ = [
     "Estimate",
-    "Gradients",
-    "NotFinite",
-    "dependence",
-    "estimate",
-    "gain",
-    "gradients",
-    "has_labels",
-    "losses",
-    "noise_ratio",
-    "reacting",
-    "uninformed",
+    "GradientStatistics",
+    "NonFiniteBatchError",
+    "compute_batch_losses",
+    "compute_gradient_statistics",
+    "compute_noise_ratio",
+    "compute_uninformed_loss",
+    "estimate_input_dependence",
+    "estimate_loss_gain",
+    "estimate_mean",
+    "is_loss_label_dependent",
+    "mark_varying_gradient_entries",
 ]
 
-_ERROR_FACTORS = {2: 24.7, 3: 3.85, 4: 2.27}  # errors from so few batches are widened by Student's t over z, at 99.5%
+_SMALL_SAMPLE_ERROR_FACTORS = {
+    2: 24.7,
+    3: 3.85,
+    4: 2.27,
+}  # errors from so few batches are widened by Student's t over z, at 99.5%
 _TINY_WEIGHT = 1e-3  # that a normalization can divide by, also in 16 bits
 _SKETCH_SIZE = 8191  # entries of the sketch of a gradient; a prime, so that the rows of no matrix line up
 
 
-class NotFinite(Exception):
-    """The loss or the gradient of one `batch` is not finite."""
+class NonFiniteBatchError(Exception):
+    """The loss or the gradient of one `batch_index` is not finite."""
 
     def __init__(self, batch: int):
-        self.batch = batch
+        self.batch_index = batch
 
 
 class Estimate(NamedTuple):
@@ -54,7 +58,7 @@ class Estimate(NamedTuple):
         return f"{self.value:.3g} ± {self.error:.1g}"
 
 
-def estimate(samples: npt.ArrayLike) -> Estimate:
+def estimate_mean(samples: npt.ArrayLike) -> Estimate:
     """Return the mean of samples with its standard error, which is 0 for a single one."""
     values = np.asarray(samples, np.float64)
     if not np.isfinite(values).all():
@@ -63,7 +67,7 @@ def estimate(samples: npt.ArrayLike) -> Estimate:
     return Estimate(float(values.mean()), float(deviation / np.sqrt(values.size)))
 
 
-def gain(samples: np.ndarray, others: np.ndarray) -> Estimate:
+def estimate_loss_gain(samples: np.ndarray, baseline_losses: np.ndarray) -> Estimate:
     """Estimate how much lower the first losses are than the others on the same batches.
 
     The error is the scatter about a common factor, since hard batches change more than easy ones. For losses below 0,
@@ -71,38 +75,38 @@ def gain(samples: np.ndarray, others: np.ndarray) -> Estimate:
     """
     if not np.isfinite(samples).all():
         return Estimate(0.0, 0.0)
-    if not np.isfinite(others).all():
+    if not np.isfinite(baseline_losses).all():
         return Estimate(np.inf, 0.0)
     mean = samples.mean()
-    other_mean = others.mean()
+    other_mean = baseline_losses.mean()
     factor = mean / other_mean if 0 < mean < other_mean else 1.0
-    return Estimate(float(other_mean - mean), estimate(samples - factor * others).error)
+    return Estimate(float(other_mean - mean), estimate_mean(samples - factor * baseline_losses).error)
 
 
-def noise_ratio(signal: Estimate, noise: Estimate) -> float:
+def compute_noise_ratio(signal: Estimate, noise: Estimate) -> float:
     """Return `noise` over `signal`; infinite where the signal is within three standard errors of 0."""
     return noise.value / signal.value if signal.value > 3 * signal.error else np.inf
 
 
-class Gradients(NamedTuple):
+class GradientStatistics(NamedTuple):
     """The statistics of the gradients of all batches."""
 
     loss: Estimate
     signal: Estimate  # the squared norm of the expected gradient
     noise: Estimate  # the mean squared distance of a step's gradient from it
-    mean: Float[np.ndarray, " n"]
-    reacts: Bool[np.ndarray, " n"]  # marks the coordinates whose gradient depends on the batch
-    losses: Float[np.ndarray, " batches"]
+    mean_gradient: Float[np.ndarray, " n"]
+    data_dependent_mask: Bool[np.ndarray, " n"]  # marks the coordinates whose gradient depends on the batch
+    batch_losses: Float[np.ndarray, " batches"]
 
 
-def gradients(training: Training) -> Gradients:
+def compute_gradient_statistics(training: Training) -> GradientStatistics:
     """Compute the gradient of each batch at the present point, and return their statistics.
 
     These are the mean gradient, the signal ‖∇L‖², the noise (the variance of a step's gradient), and a mask of the
     coordinates whose gradient differs between batches. To save memory, only a short random sketch of each gradient is
     kept, for the standard errors. If the diagnosis is stopped, the batches so far are used, but at least two.
 
-    **Raises:** `NotFinite` for a loss or a gradient that is not finite.
+    **Raises:** `NonFiniteBatchError` for a loss or a gradient that is not finite.
     """
     block_count = training.size // _SKETCH_SIZE
     sketch_signs = training.own(np.random.default_rng(0).choice(np.array([-1, 1], training.dtype), block_count))
@@ -118,7 +122,7 @@ def gradients(training: Training) -> Gradients:
     for i, batch in enumerate(training.batches):
         try:
             loss, gradient = training.gradient(training.x, i)
-        except Stopped:
+        except DiagnosisInterrupted:
             if i >= 2:
                 break
 
@@ -129,31 +133,31 @@ def gradients(training: Training) -> Gradients:
             batch_losses.append(float(loss))
             squared_norms.append(float(gradient @ gradient))
         if not np.isfinite(batch_losses[-1] + squared_norms[-1]):
-            raise NotFinite(i)
+            raise NonFiniteBatchError(i)
 
         if i == 0:
             first_gradient = gradient
         varies |= gradient != first_gradient
         gradient_sum += gradient
-        sketches.append(training.host(_sketch(gradient, sketch_signs)))
+        sketches.append(training.host(_compute_count_sketch(gradient, sketch_signs)))
 
     gradient_sum /= len(batch_losses)  # in place, which makes it the mean
-    signal, noise = _separate_noise(
+    signal, noise = _separate_signal_and_noise(
         float(gradient_sum @ gradient_sum), np.array(squared_norms), np.array(sketches, np.float64)
     )
 
     # A step that averages several batches has proportionally less noise.
-    return Gradients(
-        loss=estimate(batch_losses),
+    return GradientStatistics(
+        loss=estimate_mean(batch_losses),
         signal=signal,
-        noise=Estimate(noise.value / training.accumulation, noise.error / training.accumulation),
-        mean=training.host(gradient_sum),
-        reacts=training.host(varies),
-        losses=np.array(batch_losses),
+        noise=Estimate(noise.value / training.batches_per_step, noise.error / training.batches_per_step),
+        mean_gradient=training.host(gradient_sum),
+        data_dependent_mask=training.host(varies),
+        batch_losses=np.array(batch_losses),
     )
 
 
-def _sketch(vector: Vector, signs: Vector) -> Vector:
+def _compute_count_sketch(vector: Vector, signs: Vector) -> Vector:
     """Return a count sketch, which keeps inner products on average: the sum of a vector's blocks with random signs."""
     blocked_size = len(signs) * _SKETCH_SIZE
     sketch = signs @ vector[:blocked_size].reshape(len(signs), _SKETCH_SIZE)
@@ -162,7 +166,7 @@ def _sketch(vector: Vector, signs: Vector) -> Vector:
     return sketch
 
 
-def _separate_noise(
+def _separate_signal_and_noise(
     squared_mean_norm: float, squared_norms: np.ndarray, sketches: np.ndarray
 ) -> tuple[Estimate, Estimate]:
     """Estimate without bias the signal ‖∇L‖², and the noise: the mean of ‖g − ∇L‖² over the batches' gradients g.
@@ -175,12 +179,12 @@ def _separate_noise(
     noise = max(float(squared_norms.mean()) - signal, 0.0)
 
     products_with_others = np.einsum("ij,ij->i", sketches, sketches.sum(axis=0) - sketches) / (count - 1)
-    signal_error = 2 * estimate(products_with_others).error  # each product appears in two of these means
-    noise_error = estimate(squared_norms - products_with_others).error
+    signal_error = 2 * estimate_mean(products_with_others).error  # each product appears in two of these means
+    noise_error = estimate_mean(squared_norms - products_with_others).error
     return Estimate(signal, signal_error), Estimate(noise, noise_error)
 
 
-def reacting(training: Training, x: PyTree, batches: Sequence[int]) -> Bool[np.ndarray, " n"]:
+def mark_varying_gradient_entries(training: Training, x: PyTree, batches: Sequence[int]) -> Bool[np.ndarray, " n"]:
     """Mark the coordinates whose gradient at `x` is finite and differs between some batches."""
     first = training.own(training.gradient(x, batches[0])[1])
     differs = training.zeros() != 0
@@ -190,7 +194,7 @@ def reacting(training: Training, x: PyTree, batches: Sequence[int]) -> Bool[np.n
     return training.host(differs & (abs(first) < np.inf))
 
 
-def losses(training: Training, x: PyTree, batches: Sequence[int]) -> np.ndarray:
+def compute_batch_losses(training: Training, x: PyTree, batches: Sequence[int]) -> np.ndarray:
     """Return the loss at `x` on each of some batches."""
     return np.array([training.loss(x, i) for i in batches])
 
@@ -198,12 +202,12 @@ def losses(training: Training, x: PyTree, batches: Sequence[int]) -> np.ndarray:
 def _compute_mean_loss(training: Training, parameters: Vector, batches: Sequence[int]) -> float:
     """Return the mean loss for a flat vector of parameters; NaN if the loss refuses them."""
     try:
-        return losses(training, training.model.point(parameters), batches).mean()
+        return compute_batch_losses(training, training.model.point(parameters), batches).mean()
     except InputError:  # PyTorch's distributions refuse a scale of 0, for example
         return np.nan
 
 
-def uninformed(training: Training, batches: Sequence[int]) -> float:
+def compute_uninformed_loss(training: Training, batches: Sequence[int]) -> float:
     """Return the loss of a model that knows nothing: the same network with all parameters 0.
 
     If that loss is not finite, take the smaller of two substitutes: the loss with equal, tiny weights, and the present
@@ -213,8 +217,8 @@ def uninformed(training: Training, batches: Sequence[int]) -> float:
     if np.isfinite(with_zeros):
         return float(with_zeros)
 
-    present_losses = losses(training, training.x, batches)
-    rise_from_shuffling = dependence(training, training.x, batches, present_losses)
+    present_losses = compute_batch_losses(training, training.x, batches)
+    rise_from_shuffling = estimate_input_dependence(training, training.x, batches, present_losses)
     if rise_from_shuffling is None:
         return float(present_losses.mean())
     with_tiny_weights = _compute_mean_loss(training, training.zeros() + _TINY_WEIGHT, batches)
@@ -223,13 +227,13 @@ def uninformed(training: Training, batches: Sequence[int]) -> float:
     return float(min(with_tiny_weights, present_losses.mean() + rise_from_shuffling.value))
 
 
-def has_labels(training: Training) -> bool:
+def is_loss_label_dependent(training: Training) -> bool:
     """Return whether the loss uses the batches' presumed labels: whether shuffling them changes the gradient.
 
     An autoencoder, for example, ignores the labels of its loader. The first batch that can be shuffled decides.
     """
     for i, batch in enumerate(training.batches):
-        shuffled = mismatched(batch, seed=i)
+        shuffled = shuffle_labels(batch, seed=i)
         if shuffled is None:
             continue
 
@@ -244,13 +248,15 @@ def has_labels(training: Training) -> bool:
     return False
 
 
-def dependence(training: Training, x: PyTree, batches: Sequence[int], matched: np.ndarray) -> Estimate | None:
+def estimate_input_dependence(
+    training: Training, x: PyTree, batches: Sequence[int], true_label_losses: np.ndarray
+) -> Estimate | None:
     """Estimate how much shuffled labels raise the loss at `x`: about 0 if the model ignores its inputs.
 
-    `batches` are indices, and `matched` has their losses with the true labels. Return None if too few of them have
+    `batches` are indices, and `true_label_losses` has their losses with the true labels. Return None if too few of them have
     labels that can be shuffled.
     """
-    candidates = {i: mismatched(training.batches[i], seed=i) for i in batches}
+    candidates = {i: shuffle_labels(training.batches[i], seed=i) for i in batches}
     shuffled = {i: batch for i, batch in candidates.items() if batch is not None}
     if len(shuffled) < min(2, len(batches)):
         return None
@@ -258,16 +264,16 @@ def dependence(training: Training, x: PyTree, batches: Sequence[int], matched: n
     # Each batch keeps its index, which is the seed of dropout.
     shuffled_training = training.with_batches([shuffled.get(i) for i in range(len(training.batches))])
     try:
-        shuffled_losses = losses(shuffled_training, x, list(shuffled))
+        shuffled_losses = compute_batch_losses(shuffled_training, x, list(shuffled))
     except InputError:
         return None
-    if not np.isfinite(matched).all():
+    if not np.isfinite(true_label_losses).all():
         return Estimate(0.0, 0.0)
 
     # With only a few batches, widen the standard error by Student's t.
-    matched_losses = matched[[i in shuffled for i in batches]]
-    rise = estimate(shuffled_losses - matched_losses)
-    return Estimate(rise.value, rise.error * _ERROR_FACTORS.get(len(shuffled), 1.0))
+    matched_losses = true_label_losses[[i in shuffled for i in batches]]
+    rise = estimate_mean(shuffled_losses - matched_losses)
+    return Estimate(rise.value, rise.error * _SMALL_SAMPLE_ERROR_FACTORS.get(len(shuffled), 1.0))
 
 
 serve_old_names(__name__)

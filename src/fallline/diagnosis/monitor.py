@@ -17,23 +17,23 @@ from jaxtyping import Array, PyTree
 
 from ..core.algorithms.optimizer import Optimizer
 from ..core.arrays import trees
-from ..core.errors import InputError, check_count, check_fraction, check_positive, in_one_line
+from ..core.errors import InputError, check_count, check_fraction, check_positive, summarize_error
 from ..core.models import is_tensor, is_torch_module
 from ..core.models.model import Vector
 from ..core.objectives.problem import Problem
 from ..core.running.progress import Progress
 from ..parts._power_iteration import power_step
 from ._collectives import without_collectives
-from ._side_effects import SideEffects
-from .batches import rows_of
-from .steps import failure
+from ._side_effects import SideEffectRestorer
+from .batches import count_batch_examples
+from .steps import find_update_error
 from .training import Training
 
 __all__ = ["Monitor"]
 
 _NOISE_WINDOW = 10  # measurements over which the noise is averaged
-_SHRINK_FACTOR = 4.0  # of the curvature, after which direction and shift of the power method are out of date
-_FIRST_POWER_STEPS = 10  # at the first measurement, which starts from a random vector
+_STALE_CURVATURE_FACTOR = 4.0  # of the curvature, after which direction and shift of the power method are out of date
+_INITIAL_POWER_STEPS = 10  # at the first measurement, which starts from a random vector
 
 
 class Monitor:
@@ -88,7 +88,7 @@ class Monitor:
         check_count("accumulation", accumulation, 1)
         for name, function in (("loss", loss), ("log", log)):
             if not callable(function) and function is not None:
-                raise InputError(name, repr(function), "a function")
+                raise InputError(name, got=repr(function), expected="a function")
 
         self._loss = loss
         # The transformation is made once, since each new one would be compiled again.
@@ -125,39 +125,45 @@ class Monitor:
         """
         # As a callback of `minimize`, the first argument is the run's `Progress`, which knows loss and optimizer.
         if isinstance(model, Progress):
-            if self._is_due():
-                self._record(self._step_count + model.step, lambda _: self._training_of_run(model))
+            if self._is_measurement_due():
+                self._record_measurement(self._step_count + model.step, lambda _: self._make_training_from_run(model))
             return
         if self._loss is None:
-            raise InputError("loss", None, "a function of the model and a batch; only `minimize` knows its own")
+            raise InputError(
+                "loss", got=None, expected="a function of the model and a batch; only `minimize` knows its own"
+            )
         if batch is None:
-            raise InputError("batch", None, "the batch of the step: monitor(model, optimizer_state, batch)")
+            raise InputError(
+                "batch", got=None, expected="the batch of the step: monitor(model, optimizer_state, batch)"
+            )
 
         # The noise is measured between this batch and the one before it.
         self._step_count += 1
         batches = [self._previous_batch, batch]
         self._previous_batch = batch
-        if batches[0] is None or not self._is_due():
+        if batches[0] is None or not self._is_measurement_due():
             return
 
         # Skip the short last batch of an epoch, whose gradient has more noise.
-        sizes = [rows_of(each) for each in batches]
+        sizes = [count_batch_examples(each) for each in batches]
         if 2 * min(sizes) < max(sizes):
             return
 
         # JAX runs asynchronously. Wait for the training step, so that its time is not counted as ours.
         if not is_torch_module(model):
             jax.block_until_ready(model)
-        self._record(self._step_count, lambda undo: self._training_of_loop(model, optimizer_state, batches, undo))
+        self._record_measurement(
+            self._step_count, lambda undo: self._make_training_from_loop(model, optimizer_state, batches, undo)
+        )
 
     def _measure_elapsed_seconds(self) -> float:
         return time.perf_counter() - self._start_time - self.compiling
 
-    def _is_due(self) -> bool:
+    def _is_measurement_due(self) -> bool:
         """Return whether another measurement as long as the last one stays within the share."""
         return self._measuring_seconds + self._last_seconds <= self._share * self._measure_elapsed_seconds()
 
-    def _record(self, step: int, make_training: Callable[[contextlib.ExitStack], Training | None]) -> None:
+    def _record_measurement(self, step: int, make_training: Callable[[contextlib.ExitStack], Training | None]) -> None:
         """Take a measurement at `step`, append it to `rows`, log it, and account for the time that this took.
 
         `make_training(undo)` builds the `Training` to measure, and registers its clean-up on the exit stack `undo`. It
@@ -170,7 +176,7 @@ class Monitor:
             if training is None:
                 row["loss"] = math.inf
             else:
-                self._measure(training, row)
+                self._measure_into_row(training, row)
 
         # The first measurement is mostly compilation. Its duration is kept in `compiling`, which is 0 until then.
         end_time = time.perf_counter()
@@ -197,17 +203,17 @@ class Monitor:
             self._directions.clear()
             if part not in self._failed_parts:
                 self._failed_parts.add(part)
-                message = f"Monitor goes on without {part}, which fails with {in_one_line(error)}"
+                message = f"Monitor goes on without {part}, which fails with {summarize_error(error)}"
                 with contextlib.suppress(Warning):  # where warnings are errors
                     warnings.warn(message, stacklevel=5)
 
-    def _training_of_loop(
-        self, model: PyTree, state: PyTree, batches: list[PyTree], undo: contextlib.ExitStack
+    def _make_training_from_loop(
+        self, model: PyTree, state: PyTree, batches: list[PyTree], cleanup_stack: contextlib.ExitStack
     ) -> Training | None:
-        """Return the user's training on two batches; None if it is no longer finite. `undo` restores side effects."""
+        """Return the user's training on two batches; None if it is no longer finite. `cleanup_stack` restores side effects."""
         loss = self._loss
         if loss is not None and is_torch_module(model):
-            loss = undo.enter_context(SideEffects(model, loss)).recorded(loss)
+            loss = cleanup_stack.enter_context(SideEffectRestorer(model, loss)).wrap_with_recording(loss)
         try:
             return Training(loss, model, batches, self._optimizer, state, key=self._step_count)
         except InputError:
@@ -215,12 +221,12 @@ class Monitor:
                 return None
             raise
 
-    def _training_of_run(self, run: Progress) -> Training:
+    def _make_training_from_run(self, run: Progress) -> Training:
         """Return the present training of `minimize`. Its two batches are seeds from which the problem draws its own."""
         state = run.state()
         if self._optimizer is None and isinstance(run.solver, Optimizer):
             transformation = run.solver.transformation()
-            needs_only_gradients = not failure(transformation, state.x)
+            needs_only_gradients = not find_update_error(transformation, state.x)
             self._optimizer = transformation if needs_only_gradients else None
         optimizer_state = None if self._optimizer is None else state.inner
 
@@ -228,7 +234,7 @@ class Monitor:
         loss = jax.tree_util.Partial(_compute_minibatch_loss, run.problem)
         return Training(loss, state.x, seeds, self._optimizer, optimizer_state, key=0)
 
-    def _measure(self, training: Training, row: dict[str, float]) -> None:
+    def _measure_into_row(self, training: Training, row: dict[str, float]) -> None:
         """Fill `row` in place with "loss", "noise", "curvature" and "edge", from the two batches of `training`.
 
         The cheapest come first, so that they survive if a later one fails. "edge" is the learning rate divided by the
@@ -242,7 +248,7 @@ class Monitor:
         row["loss"] = float(loss)
 
         # Two gradients estimate the squared mean gradient (signal) and its variance (noise). Pool recent estimates.
-        signal, noise = _compile_for(_estimate_signal_and_noise, first_gradient)(first_gradient, second_gradient)
+        signal, noise = _jit_if_jax_vector(_estimate_signal_and_noise, first_gradient)(first_gradient, second_gradient)
         self._noise_samples.append((float(signal), float(noise)))
         del first_gradient, second_gradient
         total_signal, total_noise = map(sum, zip(*self._noise_samples, strict=True))
@@ -273,13 +279,13 @@ class Monitor:
         if v is None or len(v) != training.size:  # the size changes if layers are unfrozen
             v = training.random(0)
             v /= float(v @ v) ** 0.5
-            step_count = _FIRST_POWER_STEPS
+            step_count = _INITIAL_POWER_STEPS
             shift = 0.0
             self._peak_magnitudes[name] = 0.0
 
         eigenvalue = 0.0
         for _ in range(step_count):
-            step_function = _compile_for(_scaled_power_step, v)
+            step_function = _jit_if_jax_vector(_scaled_power_step, v)
             next_v, length, rayleigh_quotient = step_function(v, scale, product(scale * v), shift)
             if 0 < float(length) < math.inf:
                 v = next_v
@@ -288,7 +294,7 @@ class Monitor:
 
         # If the eigenvalue has fallen far below its peak, as after Adam's first steps, the old shift would slow the
         # iteration down. Restart from a random vector.
-        if step_count == 1 and _SHRINK_FACTOR * abs(eigenvalue) < self._peak_magnitudes[name]:
+        if step_count == 1 and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_magnitudes[name]:
             del self._directions[name], v
             return self._track_eigenvalue(name, training, product, scale)
 
@@ -301,7 +307,9 @@ class Monitor:
 _cached_jit = functools.cache(jax.jit)
 
 
-def _compile_for(function: Callable[..., tuple[Vector, ...]], vector: Vector) -> Callable[..., tuple[Vector, ...]]:
+def _jit_if_jax_vector(
+    function: Callable[..., tuple[Vector, ...]], vector: Vector
+) -> Callable[..., tuple[Vector, ...]]:
     """Compile a function if this vector is JAX's. For tensors it stays as it is, so that they stay on their device."""
     return function if is_tensor(vector) else _cached_jit(function)
 

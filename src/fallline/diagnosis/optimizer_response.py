@@ -45,7 +45,7 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
     """Measure how an Optax optimizer's updates depend on present and past gradients, as a linear filter.
 
     Starting from `state` at the parameters `x`, it runs three steps with gradients near 0, and differentiates their
-    updates with respect to an impulse in the gradient of one step. `_fit_filter` turns these responses into a rate for
+    updates with respect to an impulse in the gradient of one step. `_fit_linear_filter` turns these responses into a rate for
     each coordinate and the coefficients of the momentum.
     """
 
@@ -66,30 +66,35 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
 
     # An impulse of alternating signs tests whether the coordinates are updated independently.
     alternating_signs = ones.at[::2].set(-1)
-    return _fit_filter(respond(0, ones), respond(1, ones), respond(2, ones), respond(0, alternating_signs)[0])
+    return _fit_linear_filter(respond(0, ones), respond(1, ones), respond(2, ones), respond(0, alternating_signs)[0])
 
 
 @jax.jit
-def _fit_filter(first: list[Array], second: list[Array], third: list[Array], to_signs: Array) -> Response:
+def _fit_linear_filter(
+    response_to_impulse_0: list[Array],
+    response_to_impulse_1: list[Array],
+    response_to_impulse_2: list[Array],
+    response_to_signs: Array,
+) -> Response:
     """Fit the filter update(t) = −R Σₖ cₖ gradient(t − k), with c₀ = 1 and cₖ = c₁ ρᵏ⁻¹, to impulse responses.
 
-    `first`, `second` and `third` each have the updates of steps 0, 1 and 2, in response to an impulse of ones at step
-    0, 1 or 2. `to_signs` is the update of step 0 in response to an impulse of alternating signs. The result has the
+    `response_to_impulse_0`, `response_to_impulse_1` and `response_to_impulse_2` each have the updates of steps 0, 1 and 2, in response to an impulse of ones at step
+    0, 1 or 2. `response_to_signs` is the update of step 0 in response to an impulse of alternating signs. The result has the
     rates R, Σ (−1)ᵏ cₖ as `alternating`, and Σ cₖ as `total`.
     """
     # R drifts between steps, since averages of squares decay without gradients. Dividing a delayed response by the
     # immediate response at the same step cancels R.
-    c1 = _median(first[1] / second[1])
-    c2 = _median(first[2] / third[2])
+    c1 = _finite_median(response_to_impulse_0[1] / response_to_impulse_1[1])
+    c2 = _finite_median(response_to_impulse_0[2] / response_to_impulse_2[2])
     c1 = jnp.where(jnp.abs(c1) < _MIN_MOMENTUM, 0, c1)
     rho = jnp.where(c1 == 0, 0, c2 / jnp.where(c1 == 0, 1, c1))
 
     # The immediate responses at steps 0 and 1 are −R at these steps. Extrapolate geometrically back to the present.
-    rates = -(first[0] ** 2) / second[1]
+    rates = -(response_to_impulse_0[0] ** 2) / response_to_impulse_1[1]
     is_valid = jnp.isfinite(rates) & (rates > 0)
 
     # If no coordinate acts on another, the signs of an impulse do not change the size of the response.
-    size_ratio = _median(jnp.abs(to_signs / first[0]))
+    size_ratio = _finite_median(jnp.abs(response_to_signs / response_to_impulse_0[0]))
     is_diagonal = jnp.abs(size_ratio - 1) < _COUPLING_TOLERANCE
     return Response(
         rates=jnp.where(is_valid, rates, 0),
@@ -121,6 +126,6 @@ def _differentiate_update(
     return derivative, next_state, next_state_tangent
 
 
-def _median(values: Array) -> Array:
+def _finite_median(values: Array) -> Array:
     """Return the median of the finite entries."""
     return jnp.nanmedian(jnp.where(jnp.isfinite(values), values, jnp.nan))

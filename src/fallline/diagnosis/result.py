@@ -8,19 +8,20 @@ from typing import Any
 
 import numpy as np
 
-from ..core.errors import first_names
-from ..data.reading import printable
+from .._deprecated import serve_old_names
+from ..core.errors import join_first_names
+from ..data.reading import escape_control_characters
 from . import measurements
 from .measurements import Estimate
 
-__all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "described", "listed"]
+__all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "format_name_list", "format_report"]
 
-_OUT_OF_SIGHT = "your loop itself{hint}, the batches that were not read, your evaluation, and overfitting"
+_NOT_CHECKED_TEXT = "your loop itself{hint}, the batches that were not read, your evaluation, and overfitting"
 
 
-def listed(names: Sequence[str]) -> str:
+def format_name_list(names: Sequence[str]) -> str:
     """Join the first few names for a message, and say how many more there are."""
-    return first_names(names, 3)
+    return join_first_names(names, 3)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,10 +48,10 @@ class Finding:
         return [line for line in (self.sentence, place, self.trial, f"→ {self.advice}") if line]
 
     def __str__(self) -> str:
-        return printable("\n  ".join([self.name, *self.lines()]))
+        return escape_control_characters("\n  ".join([self.name, *self.lines()]))
 
 
-def described(
+def format_report(
     verdict: str, findings: Sequence[Finding], suspicions: Sequence[Finding], table: Sequence[tuple[str, str]]
 ) -> str:
     """Format a verdict with its findings and suspicions, and after an empty line a table of names and values."""
@@ -228,14 +229,14 @@ class Diagnosis:
     @property
     def noise_ratio(self) -> float:
         """`noise` over `signal`; infinite where no gradient can be told from the noise."""
-        return measurements.noise_ratio(self.signal, self.noise)
+        return measurements.compute_noise_ratio(self.signal, self.noise)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the verdict and all fields as plain values, for JSON."""
         return {"verdict": self.verdict, **dataclasses.asdict(self)}
 
     def __str__(self) -> str:
-        return printable(described(self.verdict, self.findings, self.suspicions, self.table()))
+        return escape_control_characters(format_report(self.verdict, self.findings, self.suspicions, self.table()))
 
     def table(self) -> list[tuple[str, str]]:
         """Return what was measured and what was checked, as rows of a name and a value in words."""
@@ -254,7 +255,7 @@ class Diagnosis:
     def _describe_omissions(self) -> list[tuple[str, str]]:
         """Return the table's (name, text) rows that say what was not measured, and what no diagnosis can see."""
         hint = " (use `watch`)" if self.is_pytorch or self.is_preflight else ""
-        out_of_sight = ("cannot be seen", _OUT_OF_SIGHT.format(hint=hint))
+        out_of_sight = ("cannot be seen", _NOT_CHECKED_TEXT.format(hint=hint))
         if not self.complete:
             return [("interrupted", "not everything was measured")]
         if self.is_preflight:
@@ -288,7 +289,7 @@ class Diagnosis:
             "without a gradient": [layer.name for layer in self.layers if not layer.units],
             "without an update": [layer.name for layer in self.layers if layer.idle],
         }
-        return rows + [(label, listed(names)) for label, names in not_learning.items() if names]
+        return rows + [(label, format_name_list(names)) for label, names in not_learning.items() if names]
 
     def _describe_curvature(self) -> list[tuple[str, str]]:
         """Return the table's (name, text) rows on the learning rate, the weight decay, and the Hessian.
@@ -347,3 +348,6 @@ class Diagnosis:
         elif self.stands_still:
             rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         return rows
+
+
+serve_old_names(__name__)

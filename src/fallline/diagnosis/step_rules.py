@@ -7,105 +7,120 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from .evidence import (
-    CLEAR_GAIN,
-    COSTLY_PENALTY,
-    DEAD_FRACTION,
-    GROWN_SIZE,
-    HALVED,
-    HEAVY_PENALTY,
-    HIGHER_RATE,
-    HIGHEST_RATE,
-    KILLED_FRACTION,
-    LARGER_BATCH,
+    COSTLY_DECAY_FRACTION,
+    DEAD_LAYER_UNIT_FRACTION,
+    DECISIVE_GAIN_FRACTION,
+    EMPIRICAL_THRESHOLD_SOURCE,
+    GROWN_WEIGHT_SIZE,
+    HEAVY_DECAY_FRACTION,
+    HIGH_NOISE_RATIO,
+    HIGHER_RATE_TRIAL,
+    HIGHEST_RATE_TRIAL,
+    KILLED_UNIT_FRACTION,
+    LARGER_BATCH_TRIAL,
     LINEAR_SPEEDUP,
-    LOWER_RATE,
-    LOWEST_RATE,
-    MEASURED,
-    MIN_DEPENDENCE,
+    LOWER_RATE_TRIAL,
+    LOWEST_RATE_TRIAL,
+    MAX_HEALTHY_EXTRA_GAIN,
+    MIN_CLEAR_GAIN,
+    MIN_INPUT_DEPENDENCE,
+    MIN_RELEVANT_GAIN,
     MIN_SPEEDUP,
-    NO_DECAY,
-    NOISY,
-    RELEVANT_GAIN,
-    SOUND_EXTRA_GAIN,
-    UNCHANGED,
-    UNSTABLE,
-    UPDATED,
-    USUAL_BATCH,
-    exceeds,
+    NO_DECAY_TRIAL,
+    UNCHANGED_TRIAL,
+    UNSTABLE_RATE_RATIO,
+    UPDATE_ALL_WEIGHTS_TRIAL,
+    USUAL_BATCH_SIZE,
+    compute_loss_magnitude,
+    find_deadest_layer,
     has_learned,
-    helps,
+    has_learned_in_trial,
+    has_trial_helped,
     is_learning,
+    is_significant_change,
     is_stuck,
-    learns,
-    most_dead,
-    scale_of,
-    weights_of,
+    select_weight_layers,
 )
 from .result import Diagnosis, Finding, LayerReport, Trial
 
-__all__ = ["blocking_layer", "dead", "dead_sign", "decay", "ended", "heavy_decay", "noise", "slow", "unstable_sign"]
+__all__ = [
+    "confirm_dead_layer",
+    "describe_dead_layer",
+    "find_blocking_dead_layer",
+    "find_excessive_step_noise",
+    "find_harmful_decay",
+    "find_rate_too_low",
+    "find_schedule_ended_early",
+    "find_unstable_rate",
+    "has_heavy_decay",
+]
 
 _MIN_CONCLUSIVE_STEPS = 25  # in a shorter trial, a sound training too hardly advances, and is linear in the step
 
 
-def blocking_layer(diagnosis: Diagnosis) -> LayerReport | None:
+def find_blocking_dead_layer(diagnosis: Diagnosis) -> LayerReport | None:
     """Return a layer whose units are nearly all dead, if that keeps the model from learning; otherwise None.
 
     A unit is dead if its gradient does not depend on the data. `diagnosis.revived` has the trials with new weights, and
     `uninformed` is the loss of an all-zero network.
     """
-    layer = most_dead(diagnosis.layers)
-    if not (layer.dead > 0 and layer.dead >= DEAD_FRACTION * layer.units):
+    layer = find_deadest_layer(diagnosis.layers)
+    if not (layer.dead > 0 and layer.dead >= DEAD_LAYER_UNIT_FRACTION * layer.units):
         return None
 
-    with_new_units = diagnosis.revived.get(UNCHANGED)
+    with_new_units = diagnosis.revived.get(UNCHANGED_TRIAL)
     if layer.dead < layer.units and with_new_units is not None and diagnosis.loss.value <= with_new_units.loss.value:
         return None  # the few units that live do better than new ones
 
     # Three symptoms of a block: no gradient above the noise, no weights that react to the data, or a useless model.
     has_no_gradient = diagnosis.noise_ratio == np.inf
-    ignores_data = not any(weights.learns for weights in weights_of(diagnosis.layers))
+    ignores_data = not any(weights.learns for weights in select_weight_layers(diagnosis.layers))
 
     # Parameters after a dead layer, such as biases, still get gradients. Then only the high loss shows the block.
     gained_so_far = diagnosis.uninformed - diagnosis.loss.value
-    has_gained_little = gained_so_far < HALVED * scale_of(diagnosis)
+    has_gained_little = gained_so_far < DECISIVE_GAIN_FRACTION * compute_loss_magnitude(diagnosis)
     is_useless = layer.dead == layer.units and has_gained_little
     return layer if has_no_gradient or ignores_data or is_useless else None
 
 
-def dead_sign(layer: LayerReport) -> Finding:
+def describe_dead_layer(layer: LayerReport) -> Finding:
     """Describe a dead layer that blocks the training, before any trial."""
     sentence = f"{layer.dead} of {layer.units} units of {layer.name} do not react to the data"
-    if (layer.size or 0) >= GROWN_SIZE:
+    if (layer.size or 0) >= GROWN_WEIGHT_SIZE:
         sentence += f", and its weights are {layer.size:.3g} times as large as new ones, as after too large steps"
     advice = "initialize this layer again, and see how its units came to this: biases, inputs, a learning rate too high"
-    return Finding("dead layer", sentence, advice, layer.dead / layer.units, DEAD_FRACTION, MEASURED)
+    return Finding(
+        "dead layer", sentence, advice, layer.dead / layer.units, DEAD_LAYER_UNIT_FRACTION, EMPIRICAL_THRESHOLD_SOURCE
+    )
 
 
-def dead(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding]:
+def confirm_dead_layer(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding]:
     """Return a finding for the dead `layer`, if a trial with reinitialized units beats the unchanged trial.
 
     `diagnosis.revived` has the trials with new units. If they show that large steps or weight decay killed the layer,
     those findings come first in the list.
     """
     new_trials = diagnosis.revived
-    if LOWER_RATE not in new_trials:
+    if LOWER_RATE_TRIAL not in new_trials:
         return []
     best_loss = min(trial.loss for trial in new_trials.values() if trial.steps)
-    if diagnosis.trials[UNCHANGED].loss.value - best_loss.value < RELEVANT_GAIN * scale_of(diagnosis):
+    if diagnosis.trials[UNCHANGED_TRIAL].loss.value - best_loss.value < MIN_RELEVANT_GAIN * compute_loss_magnitude(
+        diagnosis
+    ):
         return []
 
     # A larger batch speeds up a sound start too, so the steps are blamed only if smaller ones are no worse.
-    may_blame_steps = new_trials[LOWER_RATE].gain.value >= 0
+    may_blame_steps = new_trials[LOWER_RATE_TRIAL].gain.value >= 0
     causes = _find_large_steps(diagnosis, new_trials, from_new_weights=True) if may_blame_steps else []
-    causes += _find_lasting_decay(diagnosis)
+    causes += _find_lasting_decay_damage(diagnosis)
 
     # Choose the advice. Weights that have grown (`size`) point to large steps, for which the default advice is right.
-    sign = dead_sign(layer)
+    sign = describe_dead_layer(layer)
     if causes:
         advice = "initialize this layer again, after the change above"
-    elif (layer.size or 0) < GROWN_SIZE:
+    elif (layer.size or 0) < GROWN_WEIGHT_SIZE:
         advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
     else:
         advice = sign.advice
@@ -113,17 +128,17 @@ def dead(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding]:
     return [*causes, dataclasses.replace(sign, sentence=sentence, advice=advice)]
 
 
-def unstable_sign(diagnosis: Diagnosis) -> list[Finding]:
+def find_unstable_rate(diagnosis: Diagnosis) -> list[Finding]:
     """Find a learning rate far beyond the edge of stability."""
-    if diagnosis.edge is None or diagnosis.edge.value < UNSTABLE:
+    if diagnosis.edge is None or diagnosis.edge.value < UNSTABLE_RATE_RATIO:
         return []
     sentence = f"the learning rate is {diagnosis.edge} times the largest stable one"
-    finding = _blame_steps(diagnosis, sentence, diagnosis.edge.value, UNSTABLE)
+    finding = _blame_rate_or_batch(diagnosis, sentence, diagnosis.edge.value, UNSTABLE_RATE_RATIO)
     source = "twice the edge at which trainings hover: J. Cohen et al., arXiv 2103.00065"
     return [dataclasses.replace(finding, source=source)]
 
 
-def noise(diagnosis: Diagnosis) -> list[Finding]:
+def find_excessive_step_noise(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if the steps are too large, because the learning rate is too high or the batch too small.
 
     There are three kinds of evidence, tried in order: a large gain in a trial with calmer steps (a lower rate or a
@@ -135,13 +150,15 @@ def noise(diagnosis: Diagnosis) -> list[Finding]:
 
     # The larger the gain from calmer steps, the fewer dead units are needed: the required fraction falls linearly from
     # KILLED_FRACTION, without a gain, to 0 at a gain that is clear by itself.
-    gains = _measure_calming_gains(diagnosis, diagnosis.trials)
+    gains = _measure_rate_and_batch_gains(diagnosis, diagnosis.trials)
     best_gain = max(gains.values())
     min_dead_fraction = (
-        KILLED_FRACTION * (1 - best_gain / (CLEAR_GAIN * scale_of(diagnosis))) if best_gain else KILLED_FRACTION
+        KILLED_UNIT_FRACTION * (1 - best_gain / (MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)))
+        if best_gain
+        else KILLED_UNIT_FRACTION
     )
-    remedy = LARGER_BATCH if _is_noisy(diagnosis) and gains[LARGER_BATCH] else LOWER_RATE
-    layer = most_dead(diagnosis.layers)
+    remedy = LARGER_BATCH_TRIAL if _is_batch_to_blame(diagnosis) and gains[LARGER_BATCH_TRIAL] else LOWER_RATE_TRIAL
+    layer = find_deadest_layer(diagnosis.layers)
     if not gains[remedy] or not layer.dead or layer.dead < min_dead_fraction * layer.units:
         return _find_lasting_damage(diagnosis)
 
@@ -150,7 +167,11 @@ def noise(diagnosis: Diagnosis) -> list[Finding]:
         f"with {remedy} the loss is {diagnosis.trials[remedy].gain} lower"
     )
     dead_fraction = layer.dead / layer.units
-    return [_blame_steps(diagnosis, sentence, dead_fraction, min_dead_fraction, blames_batch=remedy == LARGER_BATCH)]
+    return [
+        _blame_rate_or_batch(
+            diagnosis, sentence, dead_fraction, min_dead_fraction, blames_batch=remedy == LARGER_BATCH_TRIAL
+        )
+    ]
 
 
 def _find_lasting_damage(diagnosis: Diagnosis) -> list[Finding]:
@@ -159,46 +180,46 @@ def _find_lasting_damage(diagnosis: Diagnosis) -> list[Finding]:
     The trial from new weights (`revived`) at a lower rate must learn, and must beat both the one from new weights at
     the usual rate (its `gain`) and the unchanged trial from the present weights.
     """
-    if LOWER_RATE not in diagnosis.revived:
+    if LOWER_RATE_TRIAL not in diagnosis.revived:
         return []
-    lower_rate_trial = diagnosis.revived[LOWER_RATE]
-    lead_over_present = diagnosis.trials[UNCHANGED].loss.value - lower_rate_trial.loss.value
-    threshold = RELEVANT_GAIN * scale_of(diagnosis)
+    lower_rate_trial = diagnosis.revived[LOWER_RATE_TRIAL]
+    lead_over_present = diagnosis.trials[UNCHANGED_TRIAL].loss.value - lower_rate_trial.loss.value
+    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
     if (
-        not learns(diagnosis, lower_rate_trial)
+        not has_learned_in_trial(diagnosis, lower_rate_trial)
         or lead_over_present < threshold
-        or not exceeds(diagnosis, lower_rate_trial.gain, RELEVANT_GAIN)
+        or not is_significant_change(diagnosis, lower_rate_trial.gain, MIN_RELEVANT_GAIN)
     ):
         return []
 
     sentence = (
-        f"from new weights the loss is {diagnosis.revived[UNCHANGED].loss} after {diagnosis.steps} steps, "
-        f"and with {LOWER_RATE} {lower_rate_trial.loss}"
+        f"from new weights the loss is {diagnosis.revived[UNCHANGED_TRIAL].loss} after {diagnosis.steps} steps, "
+        f"and with {LOWER_RATE_TRIAL} {lower_rate_trial.loss}"
     )
-    finding = _blame_steps(diagnosis, sentence, lower_rate_trial.gain.value, threshold)
+    finding = _blame_rate_or_batch(diagnosis, sentence, lower_rate_trial.gain.value, threshold)
     return [dataclasses.replace(finding, advice="lower the learning rate, three to ten times, and start again")]
 
 
-def _is_noisy(diagnosis: Diagnosis) -> bool:
+def _is_batch_to_blame(diagnosis: Diagnosis) -> bool:
     """Return whether to blame the batch where a larger batch and a smaller rate would both help.
 
     On a plateau noise hides the gradient with any batch. Then only a small batch is the cheaper one to change.
     """
-    if diagnosis.batch_size < USUAL_BATCH:
-        return diagnosis.noise_ratio >= NOISY / 4
-    return NOISY <= diagnosis.noise_ratio < np.inf
+    if diagnosis.batch_size < USUAL_BATCH_SIZE:
+        return diagnosis.noise_ratio >= HIGH_NOISE_RATIO / 4
+    return HIGH_NOISE_RATIO <= diagnosis.noise_ratio < np.inf
 
 
-def _measure_calming_gains(diagnosis: Diagnosis, trials: Mapping[str, Trial]) -> dict[str, float]:
+def _measure_rate_and_batch_gains(diagnosis: Diagnosis, trials: Mapping[str, Trial]) -> dict[str, float]:
     """Return how much a lower rate and a larger batch each lower the loss; 0 if that is uncertain or does not matter.
 
     The loss of the unchanged trial goes up and down by chance, so only half of its rise counts toward a gain.
     """
-    gains: dict[str, float] = dict.fromkeys((LOWER_RATE, LARGER_BATCH), 0.0)
+    gains: dict[str, float] = dict.fromkeys((LOWER_RATE_TRIAL, LARGER_BATCH_TRIAL), 0.0)
     for name in gains.keys() & trials.keys():
         gain = trials[name].gain
-        if gain.value - 2 * gain.error > 0 and gain.value >= RELEVANT_GAIN * scale_of(diagnosis):
-            rise = trials[UNCHANGED].loss.value - trials["now"].loss.value
+        if gain.value - 2 * gain.error > 0 and gain.value >= MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
+            rise = trials[UNCHANGED_TRIAL].loss.value - trials["now"].loss.value
             rise = max(rise, 0) if np.isfinite(rise) else 0.0
             gains[name] = max(gain.value / 2, gain.value - rise / 2)
     return gains
@@ -212,45 +233,47 @@ def _find_large_steps(
     `trials` are those from the present weights, or with `from_new_weights` those from new ones; the trial "now" is
     their starting loss. Return a list of at most one finding.
     """
-    if LOWER_RATE not in trials:
+    if LOWER_RATE_TRIAL not in trials:
         return []
     prefix = "from new weights, " if from_new_weights else ""
-    usual_loss = trials[UNCHANGED].loss
-    threshold = CLEAR_GAIN * scale_of(diagnosis)
+    usual_loss = trials[UNCHANGED_TRIAL].loss
+    threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
 
     # The training diverges, and only a far smaller rate keeps it finite.
-    if LOWEST_RATE in trials and np.isfinite(trials[LOWEST_RATE].loss.value) and not np.isfinite(usual_loss.value):
-        sentence = (
-            f"{prefix}the loss diverges, also with {LOWER_RATE}; with {LOWEST_RATE} it is {trials[LOWEST_RATE].loss}"
-        )
-        finding = _blame_steps(diagnosis, sentence, np.inf, threshold)
+    if (
+        LOWEST_RATE_TRIAL in trials
+        and np.isfinite(trials[LOWEST_RATE_TRIAL].loss.value)
+        and not np.isfinite(usual_loss.value)
+    ):
+        sentence = f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; with {LOWEST_RATE_TRIAL} it is {trials[LOWEST_RATE_TRIAL].loss}"
+        finding = _blame_rate_or_batch(diagnosis, sentence, np.inf, threshold)
         return [dataclasses.replace(finding, advice="lower the learning rate, a hundred times or more")]
 
     # Halving the loss also counts as a clear gain, unless the loss is near 0, where it can double by chance.
-    if diagnosis.loss.value > RELEVANT_GAIN * scale_of(diagnosis):
-        threshold = min(threshold, HALVED * abs(usual_loss.value))
-    gains = _measure_calming_gains(diagnosis, trials)
+    if diagnosis.loss.value > MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
+        threshold = min(threshold, DECISIVE_GAIN_FRACTION * abs(usual_loss.value))
+    gains = _measure_rate_and_batch_gains(diagnosis, trials)
     best_remedy = max(gains, key=gains.__getitem__)
     if gains[best_remedy] <= threshold:
         return []
 
     # Blame the batch if a larger one gains and does not end above both an all-zero network and the start, and if either
     # the lower rate gains nothing or the gradient is very noisy.
-    batch_helps = gains[LARGER_BATCH] > 0 and trials[LARGER_BATCH].loss.value <= max(
+    batch_helps = gains[LARGER_BATCH_TRIAL] > 0 and trials[LARGER_BATCH_TRIAL].loss.value <= max(
         diagnosis.uninformed, trials["now"].loss.value
     )
-    prefers_batch = _is_noisy(diagnosis) and (not from_new_weights or best_remedy == LARGER_BATCH)
-    blames_batch = batch_helps and (not gains[LOWER_RATE] or prefers_batch)
-    remedy = LARGER_BATCH if blames_batch else LOWER_RATE
+    prefers_batch = _is_batch_to_blame(diagnosis) and (not from_new_weights or best_remedy == LARGER_BATCH_TRIAL)
+    blames_batch = batch_helps and (not gains[LOWER_RATE_TRIAL] or prefers_batch)
+    remedy = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
     if not gains[remedy]:
         return []
     sentence = (
         f"{prefix}after {diagnosis.steps} steps the loss is {usual_loss}, and with {remedy} it is {trials[remedy].loss}"
     )
-    return [_blame_steps(diagnosis, sentence, gains[best_remedy], threshold, blames_batch=blames_batch)]
+    return [_blame_rate_or_batch(diagnosis, sentence, gains[best_remedy], threshold, blames_batch=blames_batch)]
 
 
-def _blame_steps(
+def _blame_rate_or_batch(
     diagnosis: Diagnosis, sentence: str, value: float, threshold: float, *, blames_batch: bool = False
 ) -> Finding:
     """Return the finding "learning rate too high", or with `blames_batch` the finding "batch too small".
@@ -271,62 +294,68 @@ def _blame_steps(
         advice = "lower the learning rate, three to ten times"
     if any(layer.dead for layer in diagnosis.layers):
         advice += "; dead units come back only with new weights"
-    return Finding(name, sentence, advice, value, threshold, MEASURED)
+    return Finding(name, sentence, advice, value, threshold, EMPIRICAL_THRESHOLD_SOURCE)
 
 
-def heavy_decay(diagnosis: Diagnosis) -> bool:
+def has_heavy_decay(diagnosis: Diagnosis) -> bool:
     """Return whether weight decay may be strong enough to justify a trial without it.
 
     `diagnosis.penalty` is the penalty ½λ‖x‖² that the decay amounts to, and `uninformed` the loss of an all-zero
     network.
     """
-    scale = scale_of(diagnosis)
-    has_nothing_to_gain = abs(diagnosis.loss.value) < RELEVANT_GAIN * scale
+    scale = compute_loss_magnitude(diagnosis)
+    has_nothing_to_gain = abs(diagnosis.loss.value) < MIN_RELEVANT_GAIN * scale
     if has_nothing_to_gain or not diagnosis.penalty or diagnosis.penalty < 0:
         return False
 
     # Compare the penalty with the loss. On noisy data most of the loss is irreducible, so for a model that has learned,
-    # and whose rate is not too low (`slow`), also compare it with the gain so far.
-    threshold = HEAVY_PENALTY * abs(diagnosis.loss.value)
+    # and whose rate is not too low (`find_rate_too_low`), also compare it with the gain so far.
+    threshold = HEAVY_DECAY_FRACTION * abs(diagnosis.loss.value)
     gained_so_far = diagnosis.uninformed - diagnosis.loss.value
-    if diagnosis.trials and gained_so_far > CLEAR_GAIN * scale and not slow(diagnosis):
-        threshold = min(threshold, COSTLY_PENALTY * gained_so_far)
+    if diagnosis.trials and gained_so_far > MIN_CLEAR_GAIN * scale and not find_rate_too_low(diagnosis):
+        threshold = min(threshold, COSTLY_DECAY_FRACTION * gained_so_far)
 
     # If decay has already shrunk the weights, the penalty is small too, but the training is stuck.
-    return diagnosis.penalty > max(threshold, RELEVANT_GAIN * scale) or is_stuck(diagnosis)
+    return diagnosis.penalty > max(threshold, MIN_RELEVANT_GAIN * scale) or is_stuck(diagnosis)
 
 
-def decay(diagnosis: Diagnosis) -> list[Finding]:
+def find_harmful_decay(diagnosis: Diagnosis) -> list[Finding]:
     """Blame weight decay, if the training does better without it."""
-    return _find_present_decay(diagnosis) or _find_lasting_decay(diagnosis)
+    return _find_reversible_decay_harm(diagnosis) or _find_lasting_decay_damage(diagnosis)
 
 
-def _find_lasting_decay(diagnosis: Diagnosis) -> list[Finding]:
+def _find_lasting_decay_damage(diagnosis: Diagnosis) -> list[Finding]:
     """Find weight decay that has left the weights too small to recover: only new ones learn without it."""
-    trial = diagnosis.revived.get(NO_DECAY)
-    if trial is None or not learns(diagnosis, trial) or not exceeds(diagnosis, trial.gain, CLEAR_GAIN):
+    trial = diagnosis.revived.get(NO_DECAY_TRIAL)
+    if (
+        trial is None
+        or not has_learned_in_trial(diagnosis, trial)
+        or not is_significant_change(diagnosis, trial.gain, MIN_CLEAR_GAIN)
+    ):
         return []
-    sentence = f"from new weights the loss is {diagnosis.revived[UNCHANGED].loss}, and {NO_DECAY} {trial.loss}"
+    sentence = (
+        f"from new weights the loss is {diagnosis.revived[UNCHANGED_TRIAL].loss}, and {NO_DECAY_TRIAL} {trial.loss}"
+    )
     advice = "lower the weight decay, ten times, and start again"
-    threshold = CLEAR_GAIN * scale_of(diagnosis)
-    return [Finding("too much weight decay", sentence, advice, trial.gain.value, threshold, MEASURED)]
+    threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    return [Finding("too much weight decay", sentence, advice, trial.gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
 
-def _find_present_decay(diagnosis: Diagnosis) -> list[Finding]:
+def _find_reversible_decay_harm(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if a trial without weight decay, from the present weights, ends significantly lower.
 
     `diagnosis.penalty` is the penalty that the decay amounts to.
     """
-    if not helps(diagnosis, NO_DECAY, RELEVANT_GAIN / 2):
+    if not has_trial_helped(diagnosis, NO_DECAY_TRIAL, MIN_RELEVANT_GAIN / 2):
         return []
-    gain = diagnosis.trials[NO_DECAY].gain
-    scale = scale_of(diagnosis)
+    gain = diagnosis.trials[NO_DECAY_TRIAL].gain
+    scale = compute_loss_magnitude(diagnosis)
 
     # If the steps are too large, any change moves the loss by chance. So with a small penalty, the gain must be
     # relevant by itself, and at least that of a lower rate or a larger batch.
-    calming_gains = _measure_calming_gains(diagnosis, diagnosis.trials).values()
-    is_penalty_small = (diagnosis.penalty or 0) < RELEVANT_GAIN * scale
-    if is_penalty_small and gain.value < max(RELEVANT_GAIN * scale, *calming_gains):
+    calming_gains = _measure_rate_and_batch_gains(diagnosis, diagnosis.trials).values()
+    is_penalty_small = (diagnosis.penalty or 0) < MIN_RELEVANT_GAIN * scale
+    if is_penalty_small and gain.value < max(MIN_RELEVANT_GAIN * scale, *calming_gains):
         return []
 
     sentence = (
@@ -334,80 +363,109 @@ def _find_present_decay(diagnosis: Diagnosis) -> list[Finding]:
         f"without it the loss is {gain} lower after {diagnosis.steps} steps"
     )
     advice = "lower the weight decay, ten times"
-    return [Finding("too much weight decay", sentence, advice, gain.value, RELEVANT_GAIN / 2 * scale, MEASURED)]
+    return [
+        Finding(
+            "too much weight decay",
+            sentence,
+            advice,
+            gain.value,
+            MIN_RELEVANT_GAIN / 2 * scale,
+            EMPIRICAL_THRESHOLD_SOURCE,
+        )
+    ]
 
 
-def _decrease_in(diagnosis: Diagnosis, name: str) -> float:
+def _compute_trial_decrease(diagnosis: Diagnosis, trial_name: str) -> float:
     """Return how far the loss has fallen from its present value in the named trial."""
-    return diagnosis.trials["now"].loss.value - diagnosis.trials[name].loss.value
+    return diagnosis.trials["now"].loss.value - diagnosis.trials[trial_name].loss.value
 
 
-def _measure_speedup(diagnosis: Diagnosis) -> float:
+def _measure_higher_rate_speedup(diagnosis: Diagnosis) -> float:
     """Return how many times as far the loss falls with ten times the rate; inf if it does not fall otherwise."""
-    usual_decrease = _decrease_in(diagnosis, UNCHANGED)
-    return _decrease_in(diagnosis, HIGHER_RATE) / usual_decrease if usual_decrease > 0 else np.inf
+    usual_decrease = _compute_trial_decrease(diagnosis, UNCHANGED_TRIAL)
+    return _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL) / usual_decrease if usual_decrease > 0 else np.inf
 
 
-def _is_under_way(diagnosis: Diagnosis) -> bool:
+def _is_rate_adequate(diagnosis: Diagnosis) -> bool:
     """Return whether the learning rate has taken the model most of its way, and does not hold it back now.
 
     Nearly any sound training falls faster for a while with a higher rate. One that is held back hardly advances, while
     its loss is still linear in the step.
     """
     gained_so_far = diagnosis.uninformed - diagnosis.trials["now"].loss.value
-    has_far_to_go = _decrease_in(diagnosis, HIGHER_RATE) >= SOUND_EXTRA_GAIN * gained_so_far
+    has_far_to_go = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL) >= MAX_HEALTHY_EXTRA_GAIN * gained_so_far
     if not has_learned(diagnosis, diagnosis.loss, diagnosis.dependence) or has_far_to_go:
         return False
     if diagnosis.steps < _MIN_CONCLUSIVE_STEPS:
         return True
-    advances = _decrease_in(diagnosis, UNCHANGED) >= RELEVANT_GAIN * scale_of(diagnosis)
-    return advances or _measure_speedup(diagnosis) < LINEAR_SPEEDUP
+    advances = _compute_trial_decrease(diagnosis, UNCHANGED_TRIAL) >= MIN_RELEVANT_GAIN * compute_loss_magnitude(
+        diagnosis
+    )
+    return advances or _measure_higher_rate_speedup(diagnosis) < LINEAR_SPEEDUP
 
 
-def room_to_speed_up(diagnosis: Diagnosis) -> list[Finding]:
+def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
     """Return a note for a sound training that a higher rate would speed up."""
-    if not helps(diagnosis, HIGHER_RATE):
+    if not has_trial_helped(diagnosis, HIGHER_RATE_TRIAL):
         return []
-    speedup = _measure_speedup(diagnosis)
-    if speedup < MIN_SPEEDUP or not _is_under_way(diagnosis):
+    speedup = _measure_higher_rate_speedup(diagnosis)
+    if speedup < MIN_SPEEDUP or not _is_rate_adequate(diagnosis):
         return []
     sentence = (
         f"the training is well under way; ten times the rate would lower the loss {speedup:.2g} times as fast for now"
     )
     return [
-        Finding("learning rate could be higher", sentence, "try three times the rate", speedup, MIN_SPEEDUP, MEASURED)
+        Finding(
+            "learning rate could be higher",
+            sentence,
+            "try three times the rate",
+            speedup,
+            MIN_SPEEDUP,
+            EMPIRICAL_THRESHOLD_SOURCE,
+        )
     ]
 
 
-def slow(diagnosis: Diagnosis) -> list[Finding]:
+def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if the learning rate is too low, judged by the trials with other rates.
 
-    `helps` tests that a named trial ended clearly lower than the unchanged one.
+    `has_trial_helped` tests that a named trial ended clearly lower than the unchanged one.
     """
-    if HIGHER_RATE not in diagnosis.trials:
+    if HIGHER_RATE_TRIAL not in diagnosis.trials:
         return []
     name = "learning rate too low"
-    scale = scale_of(diagnosis)
+    scale = compute_loss_magnitude(diagnosis)
 
     # The optimizer moves nothing, but the trial in which Adam updates all weights gains.
-    if diagnosis.stands_still and helps(diagnosis, UPDATED, MIN_DEPENDENCE):
-        gain = diagnosis.trials[UPDATED].gain
+    if diagnosis.stands_still and has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL, MIN_INPUT_DEPENDENCE):
+        gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
         sentence = (
             f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
         )
-        return [Finding(name, sentence, "raise the learning rate", gain.value, MIN_DEPENDENCE * scale, MEASURED)]
+        return [
+            Finding(
+                name,
+                sentence,
+                "raise the learning rate",
+                gain.value,
+                MIN_INPUT_DEPENDENCE * scale,
+                EMPIRICAL_THRESHOLD_SOURCE,
+            )
+        ]
 
     # Only a hundred times the rate gets the model off a plateau.
-    if helps(diagnosis, HIGHEST_RATE) and learns(diagnosis, diagnosis.trials[HIGHEST_RATE]):
-        gain = diagnosis.trials[HIGHEST_RATE].gain
-        sentence = f"the model begins to learn only with {HIGHEST_RATE}: the loss is then {gain} lower"
+    if has_trial_helped(diagnosis, HIGHEST_RATE_TRIAL) and has_learned_in_trial(
+        diagnosis, diagnosis.trials[HIGHEST_RATE_TRIAL]
+    ):
+        gain = diagnosis.trials[HIGHEST_RATE_TRIAL].gain
+        sentence = f"the model begins to learn only with {HIGHEST_RATE_TRIAL}: the loss is then {gain} lower"
         advice = "raise the learning rate, thirty to a hundred times"
-        return [Finding(name, sentence, advice, gain.value, RELEVANT_GAIN * scale, MEASURED)]
+        return [Finding(name, sentence, advice, gain.value, MIN_RELEVANT_GAIN * scale, EMPIRICAL_THRESHOLD_SOURCE)]
 
     # Ten times the rate makes the loss fall several times as far.
     if not _is_held_back_by_rate(diagnosis):
         return []
-    speedup = _measure_speedup(diagnosis)
+    speedup = _measure_higher_rate_speedup(diagnosis)
     if speedup == np.inf:
         sentence = f"within {diagnosis.steps} steps the loss falls only with ten times the rate"
     else:
@@ -421,9 +479,9 @@ def _is_held_back_by_rate(diagnosis: Diagnosis) -> bool:
 
     `decrease` is how far the loss falls in that trial, and `speedup` its ratio to the fall in the unchanged trial.
     """
-    higher_rate_trial = diagnosis.trials[HIGHER_RATE]
-    decrease = _decrease_in(diagnosis, HIGHER_RATE)
-    speedup = _measure_speedup(diagnosis)
+    higher_rate_trial = diagnosis.trials[HIGHER_RATE_TRIAL]
+    decrease = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)
+    speedup = _measure_higher_rate_speedup(diagnosis)
 
     # The gain must be significant, and more so if no gradient can be told from the noise. A training that is already
     # well under way is not held back.
@@ -432,31 +490,40 @@ def _is_held_back_by_rate(diagnosis: Diagnosis) -> bool:
         higher_rate_trial.gain.value <= min_standard_errors * higher_rate_trial.gain.error
         or decrease <= higher_rate_trial.gain.error
     )
-    if is_within_noise or speedup < MIN_SPEEDUP or _is_under_way(diagnosis):
+    if is_within_noise or speedup < MIN_SPEEDUP or _is_rate_adequate(diagnosis):
         return False
 
     # A higher rate takes any model faster to the loss of guessing. That counts only if the model really learns, or if a
     # hundred times the rate goes much further still.
-    falls_further = HIGHEST_RATE in diagnosis.trials and _decrease_in(diagnosis, HIGHEST_RATE) >= MIN_SPEEDUP * decrease
-    if not (is_learning(diagnosis) or learns(diagnosis, higher_rate_trial) or falls_further):
+    falls_further = (
+        HIGHEST_RATE_TRIAL in diagnosis.trials
+        and _compute_trial_decrease(diagnosis, HIGHEST_RATE_TRIAL) >= MIN_SPEEDUP * decrease
+    )
+    if not (is_learning(diagnosis) or has_learned_in_trial(diagnosis, higher_rate_trial) or falls_further):
         return False
 
     # A small gain counts only if the loss falls in proportion to the rate, so that more would follow: a speedup of 10,
     # to within a factor of 2.
     is_linear_in_step = LINEAR_SPEEDUP <= speedup <= 100 / LINEAR_SPEEDUP
-    return exceeds(diagnosis, higher_rate_trial.gain, RELEVANT_GAIN, errors=0) or is_linear_in_step
+    return (
+        is_significant_change(diagnosis, higher_rate_trial.gain, MIN_RELEVANT_GAIN, num_standard_errors=0)
+        or is_linear_in_step
+    )
 
 
-def ended(diagnosis: Diagnosis) -> list[Finding]:
+def find_schedule_ended_early(diagnosis: Diagnosis) -> list[Finding]:
     """Find a schedule that has reached 0, although the loss still falls in a trial at half of its peak rate."""
     rise = diagnosis.trials["now"].gain  # of the loss in the unchanged trial
     decrease = rise._replace(value=-rise.value)
-    if not exceeds(diagnosis, decrease, CLEAR_GAIN):
+    if not is_significant_change(diagnosis, decrease, MIN_CLEAR_GAIN):
         return []
     sentence = (
         f"the schedule has reached 0, but at half of its peak rate the loss falls by {decrease} "
         f"in {diagnosis.steps} steps"
     )
     advice = "train for longer, with a longer schedule"
-    threshold = CLEAR_GAIN * scale_of(diagnosis)
-    return [Finding("learning rate too low", sentence, advice, decrease.value, threshold, MEASURED)]
+    threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    return [Finding("learning rate too low", sentence, advice, decrease.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+
+
+serve_old_names(__name__)

@@ -10,13 +10,14 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import Optimizer
 from ..core.arrays import inputs, trees
-from ..core.errors import InputError, in_one_line
+from ..core.errors import InputError, summarize_error
 from ..core.models.model import Vector
 from .optimizer_response import Response, optimizer_response
 
-__all__ = ["OptaxSteps", "Run", "Steps", "failure"]
+__all__ = ["OptaxAdapter", "OptimizerAdapter", "Run", "find_update_error"]
 
 
 class Run(NamedTuple):
@@ -26,20 +27,20 @@ class Run(NamedTuple):
     state: PyTree
 
 
-class Steps(Protocol):
-    """An optimizer. `start` is the training as it is now; `left_out` names the parameters that it does not hold."""
+class OptimizerAdapter(Protocol):
+    """An optimizer. `current_run` is the training as it is now; `unoptimized_names` names the parameters that it does not hold."""
 
-    start: Run
-    left_out: frozenset[str]
+    current_run: Run
+    unoptimized_names: frozenset[str]
 
-    def follow(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
+    def take_step(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
         """One step, `scale` times as long as the optimizer says, and without weight decay unless `decays`.
 
-        It may overwrite `gradient` and any run that it returned before, but not `start`.
+        It may overwrite `gradient` and any run that it returned before, but not `current_run`.
         """
         ...
 
-    def begun(self, x: PyTree) -> Run:
+    def start_new_run(self, x: PyTree) -> Run:
         """A new training from `x`."""
         ...
 
@@ -47,18 +48,18 @@ class Steps(Protocol):
         """Whether the optimizer has a state, and has not seen a gradient yet."""
         ...
 
-    def response(self) -> Response:
+    def compute_response(self) -> Response:
         """How far its steps go for a gradient."""
         ...
 
 
-class OptaxSteps:
+class OptaxAdapter:
     """An Optax transformation with its state, or Flax NNX's `Optimizer`, checked against the parameters `x`."""
 
-    left_out = frozenset[str]()
+    unoptimized_names = frozenset[str]()
 
     def __init__(self, optimizer: Any, state: PyTree, x: PyTree):
-        """Check the optimizer and its `state` against the parameters `x`, and store both as `start`.
+        """Check the optimizer and its `state` against the parameters `x`, and store both as `current_run`.
 
         `optimizer` is an Optax transformation, Flax NNX's `Optimizer`, or this library's. Without a state it begins
         anew.
@@ -71,37 +72,43 @@ class OptaxSteps:
             optimizer = optimizer.transformation()
 
         if not all(callable(getattr(optimizer, name, None)) for name in ("init", "update")):
-            raise InputError("optimizer", repr(optimizer), "an Optax transformation, such as optax.adam(1e-3)")
+            raise InputError(
+                "optimizer", got=repr(optimizer), expected="an Optax transformation, such as optax.adam(1e-3)"
+            )
 
         # Trace one step, to see that the optimizer works with gradients alone.
-        error = failure(optimizer, x)
+        error = find_update_error(optimizer, x)
         if error is not None:
             expected = "one whose steps need only gradients, and not a line search, for example"
-            raise InputError("optimizer", f"one that fails with {in_one_line(error)}", expected) from error
+            raise InputError(
+                "optimizer", got=f"one that fails with {summarize_error(error)}", expected=expected
+            ) from error
 
         self._transformation: optax.GradientTransformation = optimizer
         if state is None:
-            self.start = self.begun(x)
+            self.current_run = self.start_new_run(x)
         else:
-            self.start = Run(x, _restructure_state(state, jax.eval_shape(optimizer.init, x)))
+            self.current_run = Run(x, _restructure_state(state, jax.eval_shape(optimizer.init, x)))
 
-    def follow(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
+    def take_step(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
         # As arrays, the two options do not make the step compile again.
-        return _step(self._transformation, run, gradient, np.float32(scale), np.float32(decays))
+        return _apply_scaled_update(self._transformation, run, gradient, np.float32(scale), np.float32(decays))
 
-    def begun(self, x: PyTree) -> Run:
+    def start_new_run(self, x: PyTree) -> Run:
         return Run(x, self._transformation.init(x))
 
     def is_fresh(self) -> bool:
         """Return whether the state has averages of gradients, and all of them are still 0."""
-        averages = [leaf for leaf in jax.tree.leaves(self.start.state) if trees.is_floating(leaf) and np.size(leaf) > 1]
+        averages = [
+            leaf for leaf in jax.tree.leaves(self.current_run.state) if trees.is_floating(leaf) and np.size(leaf) > 1
+        ]
         return bool(averages) and not any(np.any(np.asarray(average)) for average in averages)
 
-    def response(self) -> Response:
-        return optimizer_response(self._transformation, self.start.state, self.start.x)
+    def compute_response(self) -> Response:
+        return optimizer_response(self._transformation, self.current_run.state, self.current_run.x)
 
 
-def failure(optimizer: optax.GradientTransformation, x: PyTree) -> Exception | None:
+def find_update_error(optimizer: optax.GradientTransformation, x: PyTree) -> Exception | None:
     """Return what an optimizer raises if it gets gradients alone, as those with a line search do; None if it works."""
     try:
         jax.eval_shape(lambda x: optimizer.update(x, optimizer.init(x), x), x)
@@ -128,11 +135,13 @@ def _restructure_state(state: PyTree, template: PyTree) -> PyTree:
             actual = f"an array of shape {shape}"
             expected = f"{expected_shape} there"
             break
-    raise InputError("optimizer_state", f"a state with {actual}", f"{expected}, as this optimizer has for this model")
+    raise InputError(
+        "optimizer_state", got=f"a state with {actual}", expected=f"{expected}, as this optimizer has for this model"
+    )
 
 
 @eqx.filter_jit
-def _step(
+def _apply_scaled_update(
     transformation: optax.GradientTransformation, run: Run, gradient: Array, scale: np.float32, decays: np.float32
 ) -> Run:
     """Make one step that is `scale` times as long as usual. `decays` is 1 for weight decay, and 0 for none."""
@@ -141,3 +150,6 @@ def _step(
     updates, state = transformation.update(trees.unflatten(gradient, run.x), run.state, shown_x)
     scaled_updates = jax.tree.map(lambda update: scale * update, updates)
     return Run(optax.apply_updates(run.x, scaled_updates), state)
+
+
+serve_old_names(__name__)

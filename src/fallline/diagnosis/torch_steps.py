@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from ..core.errors import InputError, in_one_line
+from .._deprecated import serve_old_names
+from ..core.errors import InputError, summarize_error
 from ..core.models.model import Vector
-from ..core.models.tensors import pytorch
+from ..core.models.tensors import import_torch
 from ..core.models.torch_model import TorchModel
-from ..core.models.torch_state import random_state_kept
-from ._torch_optimizer import ENDED, held_by, peak_of, unwrapped
+from ..core.models.torch_state import preserving_random_state
+from ._torch_optimizer import NEGLIGIBLE_RATE_FRACTION, get_peak_rate, list_optimized_parameters, unwrap_optimizer
 from .optimizer_response import Response
 from .steps import Run
 
@@ -23,12 +24,12 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
-__all__ = ["TorchSteps"]
+__all__ = ["TorchOptimizerAdapter"]
 
 _Options: TypeAlias = Mapping[str, Any]  # a parameter group, or the state of one parameter, as PyTorch types them
 
 
-class _State(NamedTuple):
+class _TorchOptimizerState(NamedTuple):
     """An optimizer and its parameters."""
 
     optimizer: Optimizer
@@ -37,65 +38,73 @@ class _State(NamedTuple):
     forgets: bool = False  # whether a copy begins without the momentum and the averages
 
 
-class TorchSteps:
+class TorchOptimizerAdapter:
     """The optimizer of a module, with its groups and its present learning rates.
 
     With `restarts`, a schedule that is at 0, as after the `Trainer`, continues at half of its peak: its usual mean.
     """
 
     def __init__(self, optimizer: object, state: object, model: TorchModel, restarts: bool = False):
-        """Check that `optimizer` belongs to `model` and needs no closure, and describe its present state as `start`.
+        """Check that `optimizer` belongs to `model` and needs no closure, and describe its present state as `current_run`.
 
-        `state` must be None or the optimizer itself. `left_out` names the parameters that the optimizer does not hold.
-        With `restarts`, a schedule that has decayed to 0 sets `is_restarted`, so that steps use half of its peak rate.
+        `state` must be None or the optimizer itself. `unoptimized_names` names the parameters that the optimizer does not hold.
+        With `restarts`, a schedule that has decayed to 0 sets `is_schedule_restarted`, so that steps use half of its peak rate.
         """
-        self._torch = pytorch()
+        self._torch = import_torch()
         if not isinstance(optimizer, self._torch.optim.Optimizer):
-            raise InputError("optimizer", type(optimizer).__name__, "a torch.optim.Optimizer, or None")
+            raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer, or None")
         if state is not None and state is not optimizer:
-            raise InputError("optimizer_state", type(state).__name__, "None: a PyTorch optimizer holds its own state")
-        self.given: Optimizer = unwrapped(optimizer)
+            raise InputError(
+                "optimizer_state", got=type(state).__name__, expected="None: a PyTorch optimizer holds its own state"
+            )
+        self.user_optimizer: Optimizer = unwrap_optimizer(optimizer)
         self._model = model
 
-        closure = inspect.signature(self.given.step).parameters.get("closure")
+        closure = inspect.signature(self.user_optimizer.step).parameters.get("closure")
         if closure is not None and closure.default is closure.empty:
-            raise InputError("optimizer", type(self.given).__name__, "one whose steps need only gradients, no closure")
+            raise InputError(
+                "optimizer",
+                got=type(self.user_optimizer).__name__,
+                expected="one whose steps need only gradients, no closure",
+            )
 
-        optimized_ids = {id(p) for p in held_by(self.given)}
-        self.left_out = frozenset(name for name, p in model.parameters.items() if id(p) not in optimized_ids)
-        if len(self.left_out) == len(model.parameters):
+        optimized_ids = {id(p) for p in list_optimized_parameters(self.user_optimizer)}
+        self.unoptimized_names = frozenset(name for name, p in model.parameters.items() if id(p) not in optimized_ids)
+        if len(self.unoptimized_names) == len(model.parameters):
             expected = "the optimizer of this module's parameters: make it after copying or reloading the module"
-            raise InputError("optimizer", "one of other parameters", expected)
+            raise InputError("optimizer", got="one of other parameters", expected=expected)
 
-        # `peak_of` is the peak rate that a scheduler has noted in a group, or 0. `ENDED` times that counts as a rate of
+        # `get_peak_rate` is the peak rate that a scheduler has noted in a group, or 0. `NEGLIGIBLE_RATE_FRACTION` times that counts as a rate of
         # 0.
-        scheduled = [group for group in self.given.param_groups if peak_of(group)]
-        is_at_zero = bool(scheduled) and all(group["lr"] <= ENDED * peak_of(group) for group in scheduled)
-        self.is_restarted = restarts and is_at_zero
-        self.start = Run(model.x, _State(self.given, list(model.parameters.values())))
+        scheduled = [group for group in self.user_optimizer.param_groups if get_peak_rate(group)]
+        is_at_zero = bool(scheduled) and all(
+            group["lr"] <= NEGLIGIBLE_RATE_FRACTION * get_peak_rate(group) for group in scheduled
+        )
+        self.is_schedule_restarted = restarts and is_at_zero
+        self.current_run = Run(model.x, _TorchOptimizerState(self.user_optimizer, list(model.parameters.values())))
 
-    def begun(self, x: Vector) -> Run:
+    def start_new_run(self, x: Vector) -> Run:
         """Return the start of a new training at `x`. The optimizer is copied at its first step."""
-        return Run(x, self.start.state._replace(x=None, forgets=True))
+        return Run(x, self.current_run.state._replace(x=None, forgets=True))
 
-    def extended(self, more: Sequence[Tensor]) -> Optimizer:
-        """Return an optimizer with the same state that holds `more` tensors, with the options of its first group."""
-        optimizer = object.__new__(type(self.given))
+    def with_extra_parameters(self, extra_parameters: Sequence[Tensor]) -> Optimizer:
+        """Return an optimizer with the same state that holds `extra_parameters` tensors, with the options of its first group."""
+        optimizer = object.__new__(type(self.user_optimizer))
         # A scheduler has replaced `step` by a wrapper that is bound to the original.
-        vars(optimizer).update({name: value for name, value in vars(self.given).items() if name != "step"})
-        new_group = {**optimizer.param_groups[0], "params": list(more)}
+        vars(optimizer).update({name: value for name, value in vars(self.user_optimizer).items() if name != "step"})
+        new_group = {**optimizer.param_groups[0], "params": list(extra_parameters)}
         optimizer.param_groups = [*optimizer.param_groups, new_group]
         return optimizer
 
-    def squared_gradient(self) -> float | None:
+    def estimate_squared_gradient_norm(self) -> float | None:
         """Estimate the mean squared norm of the gradients that the user's optimizer has seen; None if nothing shows it.
 
         For each parameter it comes from Adam's mean of squares, or from SGD's momentum, or else from the last gradient.
         """
         total = 0.0
-        for group in self.given.param_groups:
+        for group in self.user_optimizer.param_groups:
             for p in group["params"]:
-                state = self.given.state.get(p, {})
+                state = self.user_optimizer.state.get(p, {})
                 if "exp_avg_sq" in state:
                     bias_correction = 1 - float(group["betas"][1]) ** float(state["step"])
                     total += float(state["exp_avg_sq"].sum()) / bias_correction
@@ -108,12 +117,12 @@ class TorchSteps:
 
     def is_fresh(self) -> bool:
         """Return whether the optimizer keeps a state, and that is still empty."""
-        optimizer = self.start.state.optimizer
+        optimizer = self.current_run.state.optimizer
         is_sgd = isinstance(optimizer, self._torch.optim.SGD)
         is_stateless = is_sgd and not any(group["momentum"] for group in optimizer.param_groups)
         return not is_stateless and not any(optimizer.state.values())
 
-    def follow(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
+    def take_step(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
         """Make one optimizer step from `run` with the flat `gradient`, and return the new run.
 
         The step has `scale` times the learning rate, and weight decay only if `decays`. It is made by a copy of the
@@ -124,22 +133,24 @@ class TorchSteps:
         state = run.state
 
         # Copy the optimizer if this is the user's own (it has no flat vector) or the start, which must stay unchanged.
-        if state.x is None or state is self.start.state:
+        if state.x is None or state is self.current_run.state:
             state = self._copy_state(state)
         x = state.x
         if run.x is not x:
             x[:] = run.x
 
-        # `pieces` splits a flat vector into one array for each parameter.
+        # `split_into_tensors` splits a flat vector into one array for each parameter.
         is_sparse = isinstance(state.optimizer, self._torch.optim.SparseAdam)
-        for p, weights, gradient_piece in zip(state.parameters, model.pieces(x), model.pieces(gradient), strict=True):
+        for p, weights, gradient_piece in zip(
+            state.parameters, model.split_into_tensors(x), model.split_into_tensors(gradient), strict=True
+        ):
             p.data = weights
             p.grad = gradient_piece.to_sparse(1) if is_sparse else gradient_piece
 
         # An optimizer without a learning rate makes its usual step, which is scaled afterwards.
         has_rates = all(group.get("lr") is not None for group in state.optimizer.param_groups)
         x_before = None if has_rates or scale == 1 else x.clone()
-        self._step(state.optimizer, scale if has_rates else 1, decays)
+        self._apply_scaled_step(state.optimizer, scale if has_rates else 1, decays)
 
         # Write back any parameter that is not a view of x, as one of another dtype.
         for p, layer in zip(state.parameters, model.layers, strict=True):
@@ -151,36 +162,36 @@ class TorchSteps:
             x.copy_(x_before.lerp_(x, scale))
         return Run(x, state)
 
-    def _get_rate(self, group: _Options) -> float:
-        return peak_of(group) / 2 if self.is_restarted else group["lr"]
+    def _get_group_rate(self, group: _Options) -> float:
+        return get_peak_rate(group) / 2 if self.is_schedule_restarted else group["lr"]
 
-    def _step(self, optimizer: Optimizer, scale: float, decays: bool) -> None:
-        """Call `optimizer.step()` with `scale` times the learning rate, and without weight decay unless `decays`.
+    def _apply_scaled_step(self, optimizer: Optimizer, rate_factor: float, use_weight_decay: bool) -> None:
+        """Call `optimizer.step()` with `rate_factor` times the learning rate, and without weight decay unless `use_weight_decay`.
 
-        The options of the parameter groups are changed for this step, and restored after it. `_get_rate` is a group's
+        The options of the parameter groups are changed for this step, and restored after it. `_get_group_rate` is a group's
         present rate, or half of its peak if the schedule was restarted.
         """
         original_options: list[dict[str, object]] = []
         for group in optimizer.param_groups:
             changes: dict[str, float] = {}
-            if scale != 1 or self.is_restarted:
-                changes["lr"] = self._get_rate(group) * scale
-            if not decays and "weight_decay" in group:
+            if rate_factor != 1 or self.is_schedule_restarted:
+                changes["lr"] = self._get_group_rate(group) * rate_factor
+            if not use_weight_decay and "weight_decay" in group:
                 changes["weight_decay"] = 0.0
             original_options.append({name: group[name] for name in changes})
             group.update(changes)
 
         groups = list(optimizer.param_groups)
         try:
-            with random_state_kept():
+            with preserving_random_state():
                 optimizer.step()
         except Exception as error:
-            description = f"{type(optimizer).__name__}, whose step fails with {in_one_line(error)}"
-            raise InputError("optimizer", description, "one whose steps need only gradients") from error
+            description = f"{type(optimizer).__name__}, whose step fails with {summarize_error(error)}"
+            raise InputError("optimizer", got=description, expected="one whose steps need only gradients") from error
         for group, options in zip(groups, original_options, strict=True):
             group.update(options)
 
-    def _copy_state(self, state: _State) -> _State:
+    def _copy_state(self, state: _TorchOptimizerState) -> _TorchOptimizerState:
         """Return a deep copy of an optimizer, without its hooks and scheduler, that works on new parameters.
 
         The new parameters are views of one uninitialized flat vector, which the caller fills. If `state.forgets`, the
@@ -190,11 +201,11 @@ class TorchSteps:
         original = state.optimizer
         optimizer = object.__new__(type(original))
         x = torch.empty_like(self._model.x)
-        parameters = [torch.nn.Parameter(piece) for piece in self._model.pieces(x)]
+        parameters = [torch.nn.Parameter(piece) for piece in self._model.split_into_tensors(x)]
 
         # `deepcopy` substitutes the entries of its memo for the objects with these ids: the model's parameters become
         # the new ones, and any other parameters in the optimizer are only detached, not copied.
-        memo: dict[int, object] = {id(p): p.detach() for p in held_by(original)}
+        memo: dict[int, object] = {id(p): p.detach() for p in list_optimized_parameters(original)}
         memo |= {id(old): new for old, new in zip(state.parameters, parameters, strict=True)}
         memo[id(original)] = optimizer
         if state.forgets and not isinstance(original, torch.optim.Adagrad):
@@ -211,16 +222,16 @@ class TorchSteps:
             for parameter_state in optimizer.state.values():
                 for tensor in parameter_state.values():
                     tensor.zero_()
-        return _State(optimizer, parameters, x)
+        return _TorchOptimizerState(optimizer, parameters, x)
 
-    def response(self) -> Response:
+    def compute_response(self) -> Response:
         """Describe the optimizer's step as a linear filter of the gradients: update(t) = −R Σₖ cₖ gradient(t − k).
 
         The result has the rate R of each coordinate, Σ (−1)ᵏ cₖ, Σ cₖ, and whether the step is linear at all. The
         formulas cover SGD, Adam, Adagrad and RMSprop. Other optimizers, and coordinates that never had a gradient, get
         the rate 0. Of several parameter groups, the momentum of the last one counts.
         """
-        optimizer, parameters, *_ = self.start.state
+        optimizer, parameters, *_ = self.current_run.state
         slice_by_id = {id(p): layer.place for p, layer in zip(parameters, self._model.layers, strict=True)}
         rates = self._model.zeros()
         momentum = 0.0
@@ -229,7 +240,7 @@ class TorchSteps:
             for p in group["params"]:
                 if id(p) not in slice_by_id:
                     continue
-                rate_and_momentum = self._compute_rate(optimizer, group, optimizer.state.get(p, {}))
+                rate_and_momentum = self._compute_rate_and_momentum(optimizer, group, optimizer.state.get(p, {}))
                 if rate_and_momentum is not None:
                     rates[slice_by_id[id(p)]], momentum = rate_and_momentum
                     is_nesterov = bool(group.get("nesterov"))
@@ -246,7 +257,9 @@ class TorchSteps:
         )  # `Response` is typed for JAX
         return Response(*fields)
 
-    def _compute_rate(self, optimizer: Optimizer, group: _Options, state: _Options) -> tuple[Vector, float] | None:
+    def _compute_rate_and_momentum(
+        self, optimizer: Optimizer, group: _Options, state: _Options
+    ) -> tuple[Vector, float] | None:
         """Return (rate, momentum) for one parameter: its step per unit of the newest gradient, and the decay β.
 
         `group` has the parameter's options, and `state` its entry in the optimizer's state. The rate is a number for
@@ -254,7 +267,7 @@ class TorchSteps:
         yet.
         """
         optim = self._torch.optim
-        lr = float(self._get_rate(group) or 0)
+        lr = float(self._get_group_rate(group) or 0)
 
         def divide_by_root(rate: float, squares: Tensor, correction: float = 1.0) -> Vector:
             """Return rate / (√(squares / correction) + eps) as a flat vector, with 0 where `squares` is 0."""
@@ -276,3 +289,6 @@ class TorchSteps:
         if isinstance(optimizer, optim.Adagrad) and "sum" in state:
             return divide_by_root(lr / (1 + float(state["step"]) * group["lr_decay"]), state["sum"]), 0.0
         return None
+
+
+serve_old_names(__name__)

@@ -15,49 +15,55 @@ from ..core.errors import InputError
 from ..core.models import Model, adapt, is_torch_module
 from ..core.models.model import Vector
 from ..core.models.pytree_model import PytreeModel
-from ..core.models.tensors import as_array, as_tensor, is_tensor, pytorch
+from ..core.models.tensors import as_array, as_tensor, import_torch, is_tensor
 from ..core.models.torch_model import TorchModel
 from ..parts.kinks import nearest_kinks
 from ._device_model import DeviceModel
 from ._inspection.examples import find_tokenizer
-from .batches import read_batches, rows_of
+from .batches import count_batch_examples, read_batches
 from .optimizer_response import Response
-from .steps import OptaxSteps, Run, Steps
-from .torch_steps import TorchSteps
+from .steps import OptaxAdapter, OptimizerAdapter, Run
+from .torch_steps import TorchOptimizerAdapter
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
-__all__ = ["Effort", "Run", "Stopped", "Training", "mean_of"]
+__all__ = ["DiagnosisInterrupted", "MeasurementBudget", "Run", "Training", "average_vectors_in_place"]
 
-_MAX_SMALL_MODEL = 200_000  # parameters: larger models are measured less thoroughly, to keep a diagnosis short
+_MAX_SMALL_MODEL_PARAMETERS = (
+    200_000  # parameters: larger models are measured less thoroughly, to keep a diagnosis short
+)
 
 
-class Stopped(Exception):
+class DiagnosisInterrupted(Exception):
     """The user or the clock ended the examination."""
 
 
-class Effort(NamedTuple):
+class MeasurementBudget(NamedTuple):
     """How much is measured."""
 
-    steps: int  # of a trial
-    batches: int  # that are read at most
-    curvature: int  # batches on which the Hessian is measured
-    probes: int  # random vectors for its trace
-    directions: bool  # whether its extreme eigenvectors are computed and followed
+    trial_steps: int  # of a trial
+    max_batches: int  # that are read at most
+    num_curvature_batches: int  # batches on which the Hessian is measured
+    num_trace_probes: int  # random vectors for its trace
+    computes_eigenvectors: bool  # whether its extreme eigenvectors are computed and followed
 
 
-_FULL_EFFORT = Effort(steps=50, batches=512, curvature=4, probes=8, directions=True)
-_REDUCED_EFFORT = Effort(steps=25, batches=32, curvature=1, probes=4, directions=False)
+_FULL_BUDGET = MeasurementBudget(
+    trial_steps=50, max_batches=512, num_curvature_batches=4, num_trace_probes=8, computes_eigenvectors=True
+)
+_REDUCED_BUDGET = MeasurementBudget(
+    trial_steps=25, max_batches=32, num_curvature_batches=1, num_trace_probes=4, computes_eigenvectors=False
+)
 
 
 class Training:
     """The loss of a model on some batches.
 
     `x` is the present point. `loss(x, i)`, `gradient(x, i)` and `product(x, v, i)` are of batch `i`. `run` is the state
-    of the training now, and `follow` makes one step from it. Each of these first calls `tick`, which may raise
-    `Stopped`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule whose rate
-    is 0 continues at half of its peak rate. A step takes the mean gradient of `accumulation` batches.
+    of the training now, and `follow` makes one step from it. Each of these first calls `before_each_pass`, which may raise
+    `DiagnosisInterrupted`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule whose rate
+    is 0 continues at half of its peak rate. A step takes the mean gradient of `batches_per_step` batches.
 
     Vectors are tensors on the model's device in PyTorch. `own` and `host` convert between them and NumPy.
     """
@@ -83,28 +89,32 @@ class Training:
         is_pytorch = is_torch_module(model) and callable(loss)
         adapter = DeviceModel(model, loss, key) if is_pytorch else adapt(model, loss, key)
         self.model = adapter
-        self.given_loss = loss
-        self.given_model = model
+        self.user_loss = loss
+        self.user_model = model
         self._key = key
         self.x = adapter.x
         self.layers = adapter.layers
         self.size = adapter.size
         self.dtype = adapter.dtype
-        self.stopped = frozenset[str]()  # the parameters behind a `stop_gradient` that does no harm
-        self.effort = _FULL_EFFORT if adapter.size <= _MAX_SMALL_MODEL else _REDUCED_EFFORT
-        self.tick: Callable[[], None] = lambda: None  # called before each pass; a caller may replace it
+        self.stop_gradient_names = frozenset[str]()  # the parameters behind a `stop_gradient` that does no harm
+        self.budget = _FULL_BUDGET if adapter.size <= _MAX_SMALL_MODEL_PARAMETERS else _REDUCED_BUDGET
+        self.before_each_pass: Callable[[], None] = lambda: None  # called before each pass; a caller may replace it
 
         # What a PyTorch data loader reveals about itself.
-        self.loader_size: int | None = getattr(batches, "batch_size", None)
+        self.loader_batch_size: int | None = getattr(batches, "batch_size", None)
         self.is_shuffled = "Random" in type(getattr(batches, "sampler", None)).__name__
         self.tokenizer = find_tokenizer(batches)
-        self.batches = read_batches(batches, adapter, self.effort.batches, is_late)
+        self.batches = read_batches(batches, adapter, self.budget.max_batches, is_late)
 
         self.optimizer = _adapt_optimizer(adapter, optimizer, optimizer_state, restarts)
-        self.accumulation = 1
+        self.batches_per_step = 1
         self._max_grad_norm = max_grad_norm
-        self.is_restarted = isinstance(self.optimizer, TorchSteps) and self.optimizer.is_restarted
-        self.has_ended = self.is_restarted and not self.is_fresh  # its schedule has come to the rate 0
+        self.is_schedule_restarted = (
+            isinstance(self.optimizer, TorchOptimizerAdapter) and self.optimizer.is_schedule_restarted
+        )
+        self.has_schedule_ended = (
+            self.is_schedule_restarted and not self.is_fresh
+        )  # its schedule has come to the rate 0
 
     def with_batches(self, batches: list[PyTree]) -> Training:
         """Return the same training on other batches."""
@@ -120,33 +130,33 @@ class Training:
 
     def with_loss(self, loss: Callable[..., object]) -> Training:
         """Return the same training with another loss in the user's form, which takes the model and a batch."""
-        return self.with_model(adapt(self.given_model, loss, self._key))
+        return self.with_model(adapt(self.user_model, loss, self._key))
 
     def with_parameters(self, more: Sequence[Tensor]) -> Training | None:
         """Return a training in which a copy of the PyTorch optimizer trains `more` tensors as well; None in JAX."""
         model = self.model
-        if not isinstance(model, TorchModel) or not isinstance(self.optimizer, TorchSteps):
+        if not isinstance(model, TorchModel) or not isinstance(self.optimizer, TorchOptimizerAdapter):
             return None
 
         # Register the extra tensors in a wrapper module, so that the user's own module stays unchanged.
-        holder = pytorch().nn.ModuleDict({"model": model.module})
+        holder = import_torch().nn.ModuleDict({"model": model.module})
         holder._parameters.update({f"more_{i}": tensor for i, tensor in enumerate(more)})
 
         def loss(_holder: nn.Module, batch: PyTree) -> Tensor:
-            return model.function(model.module, batch)
+            return model.loss_function(model.module, batch)
 
         training = Training(
             loss,
             holder,
             self.batches,
-            self.optimizer.extended(more),
+            self.optimizer.with_extra_parameters(more),
             optimizer_state=None,
             key=self._key,
             max_grad_norm=self._max_grad_norm,
-            restarts=self.is_restarted,
+            restarts=self.is_schedule_restarted,
         )
-        training.tick = self.tick
-        training.accumulation = self.accumulation
+        training.before_each_pass = self.before_each_pass
+        training.batches_per_step = self.batches_per_step
         return training
 
     def own(self, vector: Vector) -> Vector:
@@ -170,8 +180,8 @@ class Training:
     def random(self, seed: int, *, signs: bool = False) -> Vector:
         """Draw a flat vector with an entry for each parameter: standard normal, or with `signs` a random ±1."""
         if is_tensor(self.x):
-            generator = pytorch().Generator(self.x.device).manual_seed(seed)
-            vector = pytorch().empty_like(self.x)
+            generator = import_torch().Generator(self.x.device).manual_seed(seed)
+            vector = import_torch().empty_like(self.x)
             if signs:
                 return vector.bernoulli_(generator=generator).mul_(2).sub_(1)
             return vector.normal_(generator=generator)
@@ -192,35 +202,35 @@ class Training:
 
     def loss(self, x: PyTree, i: int) -> float:
         """Return the loss of batch `i` at `x`."""
-        self.tick()
+        self.before_each_pass()
         return float(self.model.loss(x, self.batches[i], i))
 
     def gradient(self, x: PyTree, i: int) -> tuple[SupportsFloat, Vector]:
         """Return the loss of batch `i` at `x`, and its gradient."""
-        self.tick()
+        self.before_each_pass()
         return self.model.gradient(x, self.batches[i], i)
 
     def product(self, x: PyTree, v: Vector, i: int) -> Vector:
         """Return the Hessian of the loss of batch `i` at `x`, times `v`."""
-        self.tick()
+        self.before_each_pass()
         return self.model.product(x, v, self.batches[i], i)
 
     @contextlib.contextmanager
     def hessian(self, batches: Sequence[int]) -> Generator[Callable[[Vector], Vector]]:
         """Open a context that yields v ↦ Hv, for the Hessian H of the mean loss over the given batch indices at `x`.
 
-        For a single batch, all products share the work of its gradient. Each product calls `tick`, which may stop the
+        For a single batch, all products share the work of its gradient. Each product calls `before_each_pass`, which may stop the
         run.
         """
         if len(batches) > 1:
-            yield lambda v: mean_of(self.product(self.x, v, i) for i in batches)
+            yield lambda v: average_vectors_in_place(self.product(self.x, v, i) for i in batches)
             return
 
         (i,) = batches
         with self.model.hessian(self.x, self.batches[i], i) as product:
 
             def interruptible_product(v: Vector) -> Vector:
-                self.tick()
+                self.before_each_pass()
                 return product(v)
 
             yield interruptible_product
@@ -232,7 +242,7 @@ class Training:
     @property
     def run(self) -> Run:
         """The present parameters and the present state of the optimizer."""
-        return Run(self.x, None) if self.optimizer is None else self.optimizer.start
+        return Run(self.x, None) if self.optimizer is None else self.optimizer.current_run
 
     def follow(self, run: Run, gradient: Vector, scale: float = 1, decays: bool = True) -> Run:
         """Clip the gradient, and make one step with `scale` times the learning rate; with weight decay if `decays`.
@@ -240,22 +250,22 @@ class Training:
         The step may overwrite `gradient`, and any run that an earlier step has returned.
         """
         assert self.optimizer is not None
-        self.tick()
+        self.before_each_pass()
         if self._max_grad_norm is not None:
             norm = float(gradient @ gradient) ** 0.5
             if norm > self._max_grad_norm:
                 gradient *= self._max_grad_norm / norm
-        return self.optimizer.follow(run, gradient, scale, decays)
+        return self.optimizer.take_step(run, gradient, scale, decays)
 
     def begun(self, x: PyTree) -> Run:
         """Return the start of a new training at `x`, with a new state of the optimizer."""
         assert self.optimizer is not None
-        return self.optimizer.begun(x)
+        return self.optimizer.start_new_run(x)
 
     @property
     def batch_size(self) -> int:
         """The usual number of examples in one step."""
-        return self.accumulation * int(np.median([rows_of(batch) for batch in self.batches]))
+        return self.batches_per_step * int(np.median([count_batch_examples(batch) for batch in self.batches]))
 
     @property
     def is_fresh(self) -> bool:
@@ -269,7 +279,7 @@ class Training:
         """
         if not isinstance(self.model, PytreeModel):
             return None
-        self.tick()
+        self.before_each_pass()
         problem = self.model.objective(self.batches[i], i)
         if not problem.kinks(self.x):
             return 0
@@ -279,10 +289,10 @@ class Training:
 
     def response(self) -> Response | None:
         """Return how far the optimizer's steps go for a gradient; None without an optimizer."""
-        return None if self.optimizer is None else self.optimizer.response()
+        return None if self.optimizer is None else self.optimizer.compute_response()
 
 
-def mean_of(vectors: Generator[Vector]) -> Vector:
+def average_vectors_in_place(vectors: Generator[Vector]) -> Vector:
     """Return the mean of newly computed vectors, in the memory of the first one if that can be written to."""
     total = next(vectors)
     count = 1
@@ -294,15 +304,17 @@ def mean_of(vectors: Generator[Vector]) -> Vector:
     return total
 
 
-def _adapt_optimizer(model: Model, optimizer: object, state: PyTree, restarts: bool) -> Steps | None:
+def _adapt_optimizer(model: Model, optimizer: object, state: PyTree, restarts: bool) -> OptimizerAdapter | None:
     """Wrap the user's optimizer, of PyTorch or of Optax, so that its steps leave its state alone. None without one."""
     if isinstance(model, TorchModel):
         if optimizer is None:  # in a loop it is natural to pass it as the state
             optimizer = state
-        return None if optimizer is None else TorchSteps(optimizer, state, model, restarts)
+        return None if optimizer is None else TorchOptimizerAdapter(optimizer, state, model, restarts)
     if optimizer is None and state is not None:
-        raise InputError("optimizer", None, "the optimizer of the state: a state alone lacks the learning rate")
-    return None if optimizer is None else OptaxSteps(optimizer, state, model.x)
+        raise InputError(
+            "optimizer", got=None, expected="the optimizer of the state: a state alone lacks the learning rate"
+        )
+    return None if optimizer is None else OptaxAdapter(optimizer, state, model.x)
 
 
 serve_old_names(__name__)

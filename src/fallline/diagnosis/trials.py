@@ -7,13 +7,21 @@ from collections.abc import Sequence
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.models.model import Vector
-from .measurements import dependence, estimate, gain, losses
+from .measurements import compute_batch_losses, estimate_input_dependence, estimate_loss_gain, estimate_mean
 from .optimizer_response import Response
 from .result import Trial
-from .training import Run, Training, mean_of
+from .training import Run, Training, average_vectors_in_place
 
-__all__ = ["follow", "follow_all", "judged", "penalty", "split", "warm"]
+__all__ = [
+    "estimate_decay_penalty",
+    "evaluate_trial",
+    "run_trial",
+    "run_trial_updating_idle",
+    "split_train_and_held_out",
+    "warm_up_optimizer",
+]
 
 # These are the defaults of Adam.
 _BETA1 = 0.9
@@ -23,43 +31,43 @@ _EPS = 1e-8
 # Weight decay acts fully after a few steps if it bypasses the momentum, and after many if it passes through it.
 _DECOUPLED_DECAY_STEPS = 3
 _COUPLED_DECAY_STEPS = 50
-_SETTLED_CHANGE = 0.05  # relative, of its effect from one step to the next, once it acts fully
+_SETTLED_DECAY_TOLERANCE = 0.05  # relative, of its effect from one step to the next, once it acts fully
 
-_SAMPLED_RATES = 10**5  # which give their median
+_NUM_SAMPLED_RATES = 10**5  # which give their median
 _MAX_RATE_RATIO = 1e3  # to that median: coordinates beyond it have hardly seen a gradient
 
 
-def split(count: int) -> tuple[range, range]:
+def split_train_and_held_out(num_batches: int) -> tuple[range, range]:
     """Split so many batches into those that trials train on, and the last quarter, at least two, that judges them."""
-    held_out_count = max(2, count // 4)
-    boundary = max(1, count - held_out_count)
-    return range(boundary), range(boundary, count)
+    held_out_count = max(2, num_batches // 4)
+    boundary = max(1, num_batches - held_out_count)
+    return range(boundary), range(boundary, num_batches)
 
 
-def warm(training: Training, batches: Sequence[int]) -> None:
+def warm_up_optimizer(training: Training, batches: Sequence[int]) -> None:
     """Fill the averages of a new optimizer with the gradients of some batches, while the parameters stay."""
     assert training.optimizer is not None
     run = training.run
     for i in batches:
         run = Run(training.x, training.follow(run, training.gradient(training.x, i)[1]).state)
-    training.optimizer.start = run
+    training.optimizer.current_run = run
 
 
-def follow(
+def run_trial(
     training: Training,
     run: Run,
     steps: int,
     batches: Sequence[int],
-    scale: float = 1,
-    group: int = 1,
-    decays: bool = True,
+    rate_factor: float = 1,
+    batch_factor: int = 1,
+    use_weight_decay: bool = True,
 ) -> PyTree:
     """Continue the optimizer's `run` for `steps` steps that cycle through the indices `batches`. Return the parameters.
 
-    Each step has `scale` times the learning rate, averages `group` times as many batches as usual, and has weight decay
-    if `decays`. A NaN loss ends the trial early.
+    Each step has `rate_factor` times the learning rate, averages `batch_factor` times as many batches as usual, and has weight decay
+    if `use_weight_decay`. A NaN loss ends the trial early.
     """
-    batches_per_step = group * training.accumulation
+    batches_per_step = batch_factor * training.batches_per_step
     last_loss = 0.0
 
     def compute_gradient(i: int) -> Vector:
@@ -71,20 +79,24 @@ def follow(
     for step in range(steps):
         indices = [batches[(step * batches_per_step + k) % len(batches)] for k in range(batches_per_step)]
         with np.errstate(over="ignore", invalid="ignore"):
-            run = training.follow(run, mean_of(compute_gradient(i) for i in indices), scale, decays)
+            run = training.follow(
+                run, average_vectors_in_place(compute_gradient(i) for i in indices), rate_factor, use_weight_decay
+            )
         if np.isnan(float(last_loss)):
             break
     return run.x
 
 
-def follow_all(training: Training, steps: int, batches: Sequence[int], idle: np.ndarray, rate: float) -> PyTree:
-    """Continue the training for `steps` steps, while a separate Adam with this `rate` trains the coordinates in `idle`.
+def run_trial_updating_idle(
+    training: Training, steps: int, batches: Sequence[int], idle_mask: np.ndarray, adam_rate: float
+) -> PyTree:
+    """Continue the training for `steps` steps, while a separate Adam with this `adam_rate` trains the coordinates in `idle_mask`.
 
-    `idle` masks the coordinates that the user's optimizer does not move. Adam's progress is kept as an offset from that
+    `idle_mask` masks the coordinates that the user's optimizer does not move. Adam's progress is kept as an offset from that
     optimizer's parameters; gradients are taken at their sum, which is returned. `batches` are indices to cycle through.
     """
     run = training.run
-    is_idle = training.own(idle)
+    is_idle = training.own(idle_mask)
     offset = training.zeros()
     first_moment = training.zeros()
     second_moment = training.zeros()
@@ -98,27 +110,32 @@ def follow_all(training: Training, steps: int, batches: Sequence[int], idle: np.
 
             mean_correction = 1 - _BETA1 ** (step + 1)
             square_correction = 1 - _BETA2 ** (step + 1)
-            offset -= rate / mean_correction * first_moment / ((second_moment / square_correction) ** 0.5 + _EPS)
+            offset -= adam_rate / mean_correction * first_moment / ((second_moment / square_correction) ** 0.5 + _EPS)
         run = training.follow(run, gradient)
     return training.moved(run.x, offset)
 
 
-def judged(
-    training: Training, x: PyTree, steps: int, held_out: Sequence[int], usual: np.ndarray | None, shuffles: bool
+def evaluate_trial(
+    training: Training,
+    x: PyTree,
+    steps: int,
+    held_out_batches: Sequence[int],
+    baseline_losses: np.ndarray | None,
+    measure_dependence: bool,
 ) -> tuple[Trial, np.ndarray]:
     """Return the trial that ended at `x` after so many steps, and its losses on the held-out batches.
 
-    Its gain is over the `usual` losses, and 0 without them. With `shuffles` the effect of shuffled labels is measured.
+    Its gain is over the `baseline_losses` losses, and 0 without them. With `measure_dependence` the effect of shuffled labels is measured.
     """
-    end_losses = losses(training, x, held_out)
-    rise = dependence(training, x, held_out, end_losses) if shuffles else None
-    reference = end_losses if usual is None else usual
-    return Trial(steps, estimate(end_losses), gain(end_losses, reference), rise), end_losses
+    end_losses = compute_batch_losses(training, x, held_out_batches)
+    rise = estimate_input_dependence(training, x, held_out_batches, end_losses) if measure_dependence else None
+    reference = end_losses if baseline_losses is None else baseline_losses
+    return Trial(steps, estimate_mean(end_losses), estimate_loss_gain(end_losses, reference), rise), end_losses
 
 
 def _divide_by_rates(training: Training, x: Vector, rates: Vector) -> Vector:
     """Return x over the optimizer's rate for each coordinate, and 0 where that rate is 0 or far from the usual one."""
-    stride = (training.size // _SAMPLED_RATES) | 1
+    stride = (training.size // _NUM_SAMPLED_RATES) | 1
     sample = training.host(rates[::stride])
     positive_rates = sample[sample > 0] if sample.any() else training.host(rates[rates > 0])
     usual_rate = float(np.median(positive_rates))
@@ -127,7 +144,7 @@ def _divide_by_rates(training: Training, x: Vector, rates: Vector) -> Vector:
     return x * is_usual / (rates * is_usual + ~is_usual)  # the denominator is 1 elsewhere, for arrays and tensors
 
 
-def penalty(training: Training, response: Response) -> float:
+def estimate_decay_penalty(training: Training, response: Response) -> float:
     """Return the penalty ½ λ‖x‖² that the optimizer's weight decay amounts to, at the present parameters x.
 
     A constant gradient λx would give the step d = −T R λx, where R has the optimizer's rates and T is the sum of its
@@ -158,6 +175,9 @@ def penalty(training: Training, response: Response) -> float:
     # Decoupled decay has its full effect at once. If the effect is still changing, the decay passes through the
     # momentum, and needs many more steps to settle.
     *_, previous, effect = measure_decay(_DECOUPLED_DECAY_STEPS)
-    if abs(effect - previous) > _SETTLED_CHANGE * abs(effect):
+    if abs(effect - previous) > _SETTLED_DECAY_TOLERANCE * abs(effect):
         effect = measure_decay(_COUPLED_DECAY_STEPS)[-1]
     return float(effect) / (2 * momentum_sum)
+
+
+serve_old_names(__name__)

@@ -38,6 +38,7 @@ from .unreliable_network import mixing_constants, unreliable_network
 from .workers import mesh_of
 
 __all__ = [
+    "QSGD",
     "Account",
     "Adopt",
     "Averaged",
@@ -58,7 +59,6 @@ __all__ = [
     "Momentum",
     "NotANumber",
     "Plain",
-    "QSGD",
     "RandomK",
     "RandomSigns",
     "Round",

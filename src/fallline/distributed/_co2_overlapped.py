@@ -14,17 +14,17 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from ..core.algorithms.solver import Solver, begin, with_array_numbers
+from ..core.algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
 from ..core.checkpoints.array_file import read_arrays
-from ..core.checkpoints.checkpoint import Checkpoint, restore
-from ..core.checkpoints.run_identity import has_same_settings, identify
-from ..core.errors import InputError, RunError, warn
+from ..core.checkpoints.checkpoint import Checkpoint, restore_leaves
+from ..core.checkpoints.run_identity import build_identity_header, has_same_settings
+from ..core.errors import InputError, RunError, warn_user
 from ..core.objectives import model_state
-from ..core.running._host_loop import HostLoop, View
-from ..core.running.hosts import Hosts, is_sharded
-from ..core.running.placement import shardings_of, with_data_on_device, with_shardings
-from ..core.running.setup import Setup
+from ..core.running._host_loop import HostLoop, ProgressView
+from ..core.running.hosts import ProcessTeam, is_sharded
+from ..core.running.placement import constrain_shardings, move_data_to_device, shardings_of
+from ..core.running.setup import RunSetup
 from ..parts.column_causes import causes_in
 from ..parts.tuning.tuned import Tuned
 from .sharded import Sharded
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 class OverlappedRun:
     """A run of CO2 whose rounds are driven from Python. `setup` has the checked problem, start and solver."""
 
-    def __init__(self, setup: Setup):
+    def __init__(self, setup: RunSetup):
         self._setup = setup
-        self._problem = cast(Sharded, with_data_on_device(setup.problem))
+        self._problem = cast(Sharded, move_data_to_device(setup.problem))
         self._solver = cast("CO2", setup.solver)
         self._uses_float64 = jax.config.read("jax_enable_x64")
         self._shardings = shardings_of(setup.x)
@@ -54,17 +54,19 @@ class OverlappedRun:
         `HostLoop` repeats a round and serves the callbacks, the progress display, the time limit and the checkpoints.
         The second thread exchanges the workers' changes while this one computes.
         """
-        hosts = Hosts((self._problem, self._setup.x))
-        with ThreadPoolExecutor(1) as thread, HostLoop("co2", rounds, self._view, hosts=hosts) as loop:
-            # `keeper` is the writer of checkpoints, or None. Its `about` is the header that identifies this run.
-            keeper = loop.keep(self._checkpoint_header, lambda: loop.write(self._rounds_taken, self._state))
+        hosts = ProcessTeam((self._problem, self._setup.x))
+        with ThreadPoolExecutor(1) as thread, HostLoop("co2", rounds, self._make_callback_view, hosts=hosts) as loop:
+            # `keeper` is the writer of checkpoints, or None. Its `run_header` is the header that identifies this run.
+            keeper = loop.enable_checkpoints(
+                self._checkpoint_header, lambda: loop.write(self._rounds_taken, self._state)
+            )
             if keeper is not None and checkpoint is not None:
-                self._state = _resume(Checkpoint.of(checkpoint), keeper.about, self._state, self._setup.steps)
+                self._state = _resume(Checkpoint.of(checkpoint), keeper.run_header, self._state, self._setup.steps)
 
             loop.run(lambda: self._take_round(thread), lambda: self._rounds_taken < rounds)
-            loop.finish()
-            if loop.stopped:
-                warn(f"co2_overlapped was stopped after {self._rounds_taken} of {rounds} rounds")
+            loop.report_final_progress()
+            if loop.stop_reason:
+                warn_user(f"co2_overlapped was stopped after {self._rounds_taken} of {rounds} rounds")
 
             # The changes of the last round have not been sent yet.
             self._advance(self._state, self._solver.last_exchange(self._problem, self._state))
@@ -93,30 +95,30 @@ class OverlappedRun:
             raise RunError(f"CO2 diverged in round {self._rounds_taken}: {cause}")
         self._state = jax.block_until_ready(_apply_with_shardings(self._solver, computed, mean, self._shardings))
 
-    def _view(self) -> View:
+    def _make_callback_view(self) -> ProgressView:
         """Describe the current state to callbacks, which may read it after later rounds."""
         state = self._state
         rebuild = self._setup.rebuild
-        return View(int(state.rounds), {}, lambda: rebuild(state.x), lambda: state, self._problem, self._solver)
+        return ProgressView(int(state.rounds), {}, lambda: rebuild(state.x), lambda: state, self._problem, self._solver)
 
     def _checkpoint_header(self) -> dict[str, PyTree]:
-        return {**identify(self._setup), "kind": "co2_overlapped"}
+        return {**build_identity_header(self._setup), "kind": "co2_overlapped"}
 
     def _export_model(self) -> PyTree:
         """Return the common model in the form of the user's start, with its running statistics if it has any."""
         x = self._state.x
         rebuild = self._setup.rebuild
-        statistics = self._problem.statistics(x) if model_state.has_statistics(rebuild) else None
+        statistics = self._problem.statistics(x) if model_state.has_running_statistics(rebuild) else None
         return model_state.with_statistics(rebuild(x), statistics)
 
 
-def with_default_step_size(setup: Setup, checkpoint: Checkpoint | str | Path | None) -> Setup:
+def with_default_step_size(setup: RunSetup, checkpoint: Checkpoint | str | Path | None) -> RunSetup:
     """Choose the step size of a run whose user has passed none, and warn of data for which it is not made."""
-    _warn_of_units(cast(Sharded, setup.problem), trees.real_dtype(setup.x))
+    _warn_of_column_scales(cast(Sharded, setup.problem), trees.real_dtype(setup.x))
     return dataclasses.replace(setup, solver=_tune_solver(setup, checkpoint))
 
 
-def _warn_of_units(problem: Sharded, dtype: DTypeLike) -> None:
+def _warn_of_column_scales(problem: Sharded, dtype: DTypeLike) -> None:
     """Warn about columns of the data that spoil the default step size, for example by their scale.
 
     Only the rows on the first device of this process are examined. `dtype` is the precision of the run.
@@ -133,12 +135,12 @@ def _warn_of_units(problem: Sharded, dtype: DTypeLike) -> None:
     # `causes_in` takes a list of parts of the data, here a single one, and a conversion, which is not needed here.
     causes = causes_in([floating_arrays], lambda parts: parts, dtype)
     for cause in causes.lasting:  # these would remain after standardizing
-        warn(f"data: {cause}")
+        warn_user(f"data: {cause}")
     for cause in causes.of_units:
-        warn(f"data: {cause}: standardize the columns, or use `train`")
+        warn_user(f"data: {cause}: standardize the columns, or use `train`")
 
 
-def _tune_solver(setup: Setup, checkpoint: Checkpoint | str | Path | None) -> Solver:
+def _tune_solver(setup: RunSetup, checkpoint: Checkpoint | str | Path | None) -> Solver:
     """Return the solver with the step size that `minimize` would choose by short trials of SGD.
 
     If the checkpoint has a step size, that one is used instead, so that a resumed run continues as it began. Where no
@@ -155,7 +157,7 @@ def _tune_solver(setup: Setup, checkpoint: Checkpoint | str | Path | None) -> So
     stored_step_size = _read_step_size(checkpoint)
     if stored_step_size is None:
         return tuned.tuning.solver(solver)  # a copy with the step size of the trials
-    return with_array_numbers(solver.with_step_size(stored_step_size), trees.real_dtype(setup.x))
+    return numbers_as_arrays(solver.with_step_size(stored_step_size), trees.real_dtype(setup.x))
 
 
 def _read_step_size(checkpoint: Checkpoint | str | Path | None) -> float | None:
@@ -171,13 +173,13 @@ def _read_step_size(checkpoint: Checkpoint | str | Path | None) -> float | None:
 @eqx.filter_jit
 def _begin_with_shardings(solver: CO2, problem: Sharded, x: PyTree, shardings: PyTree) -> CO2State:
     """Return the initial state, with the model divided among the devices as the user's start is."""
-    return with_shardings(begin(solver, problem, x, None), shardings)
+    return constrain_shardings(init_solver_state(solver, problem, x, None), shardings)
 
 
 @eqx.filter_jit
 def _apply_with_shardings(solver: CO2, state: CO2State, mean: Array, shardings: PyTree) -> CO2State:
     """Take the outer step, and keep the model divided among the devices as it was."""
-    return with_shardings(solver.apply(state, mean), shardings)
+    return constrain_shardings(solver.apply(state, mean), shardings)
 
 
 def _resume(checkpoint: Checkpoint, header: Mapping[str, PyTree], state: CO2State, rounds: int) -> CO2State:
@@ -201,10 +203,14 @@ def _resume(checkpoint: Checkpoint, header: Mapping[str, PyTree], state: CO2Stat
             has_same_settings(stored_header, header) if name == "settings" else stored_header.get(name) == header[name]
         )
         if not is_same:
-            raise InputError("checkpoint", checkpoint.folder, f"a folder of the same run; it differs in: {name}")
+            raise InputError(
+                "checkpoint", got=checkpoint.folder, expected=f"a folder of the same run; it differs in: {name}"
+            )
 
-    state = restore(arrays, state)
+    state = restore_leaves(arrays, state)
     rounds_taken = int(state.rounds)
     if rounds_taken > rounds:
-        raise InputError("rounds", rounds, f"at least {rounds_taken}, the rounds already taken in the checkpoint")
+        raise InputError(
+            "rounds", got=rounds, expected=f"at least {rounds_taken}, the rounds already taken in the checkpoint"
+        )
     return state

@@ -13,14 +13,14 @@ from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..parts.tuning._step_trial import WIDE, StepTuning, step_size_by_trial
+from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS, StepTuning, step_size_by_trial
 from ..parts.tuning.tuned import Tuned
 from .federation import Method
 from .round import Round
 from .rules import Gradient, Step
 from .sharded import Sharded
 
-__all__ = ["MeasuredRound", "tune_network"]
+__all__ = ["MeasuredRound", "tune_network_step_size"]
 
 
 class MeasuredRound(Round):
@@ -28,14 +28,14 @@ class MeasuredRound(Round):
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         assert isinstance(problem, Sharded)
-        return _tune_by_trial(self, problem, x, _step_size)
+        return _tune_by_trial(self, problem, x, _get_round_step_size)
 
 
-def tune_network(method: Method, problem: Problem, x: PyTree, most: float = math.inf) -> Solver:
-    """Choose the step size of a wide network by trials of SGD, up to `most`, unless the user has given one."""
-    is_wide = trees.flat_size(x) >= WIDE
+def tune_network_step_size(method: Method, problem: Problem, x: PyTree, max_step_size: float = math.inf) -> Solver:
+    """Choose the step size of a wide network by trials of SGD, up to `max_step_size`, unless the user has given one."""
+    is_wide = trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS
     if method.measured and is_wide and isinstance(problem, Sharded):
-        return _tune_by_trial(method, problem, x, _own_step_size, max_step_size=most)
+        return _tune_by_trial(method, problem, x, _get_method_step_size, max_step_size=max_step_size)
     return method
 
 
@@ -56,18 +56,18 @@ def _tune_by_trial(
     initial_step_size = float(get_step_size(solver))
     trial = step_size_by_trial(problem.without_blocks(), x, _pool_rows(problem), batch_size, initial_step_size)
 
-    # `trial.rows` is the number of examples that the trials have read.
-    calls = Calls(minibatch=math.ceil(trial.rows / batch_size))
+    # `trial.num_rows_used` is the number of examples that the trials have read.
+    calls = Calls(minibatch=math.ceil(trial.num_rows_used / batch_size))
     step_size = np.asarray(min(trial.step_size, max_step_size), trees.real_dtype(x))
     return Tuned(solver, StepTuning(calls, step_size, get_step_size))
 
 
-def _own_step_size(method: PyTree) -> PyTree:
+def _get_method_step_size(method: PyTree) -> PyTree:
     """Select the step size of a `Method`."""
     return method.step_size
 
 
-def _step_size(solver: Round) -> PyTree:
+def _get_round_step_size(solver: Round) -> PyTree:
     """Select the step size of a round: that of the workers if they apply one, else that of the server."""
     assert isinstance(solver.worker, Gradient) and isinstance(solver.server, Step)
     if solver.worker.step_size is None:

@@ -32,7 +32,7 @@ from ..parts._number_types import Scalar
 from .codecs import Codec, Signs
 from .sorting import median, trimmed_mean
 from .voting import majority
-from .workers import in_order
+from .workers import sum_in_fixed_order
 
 __all__ = ["Aggregator", "IterativeFiltering", "Majority", "Mean", "Median", "Total", "TrimmedMean"]
 
@@ -72,7 +72,7 @@ class Mean(Aggregator):
     robust: ClassVar[bool] = False
 
     def __call__(self, messages: Float[Array, "n m"]) -> Float[Array, " m"]:
-        return in_order(jnp.asarray(messages)) / len(messages)
+        return sum_in_fixed_order(jnp.asarray(messages)) / len(messages)
 
     def of_payloads(self, payloads: PyTree, codec: Codec, m: int) -> Float[Array, " m"]:
         return codec.total(payloads, m) / len(jax.tree.leaves(payloads)[0])
@@ -85,7 +85,7 @@ class Total(Mean):
     """The sum."""
 
     def __call__(self, messages: Float[Array, "n m"]) -> Float[Array, " m"]:
-        return in_order(jnp.asarray(messages))
+        return sum_in_fixed_order(jnp.asarray(messages))
 
     def of_payloads(self, payloads: PyTree, codec: Codec, m: int) -> Float[Array, " m"]:
         return codec.total(payloads, m)
@@ -118,7 +118,7 @@ class TrimmedMean(Aggregator):
 
     def check(self, n: int) -> None:
         if 2 * self.cut >= n:
-            raise InputError("cut", self.cut, f"less than half of the {n} workers (2 cut < n)")
+            raise InputError("cut", got=self.cut, expected=f"less than half of the {n} workers (2 cut < n)")
 
 
 class Majority(Aggregator):

@@ -35,7 +35,7 @@ from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays.inputs import check_finite, check_numbers
+from ..core.arrays.inputs import check_finite, check_numeric_leaves
 from ..core.errors import InputError, check_count, check_finite_number, check_flag, check_nonnegative
 from ..parts._number_types import Count, Scalar
 
@@ -90,7 +90,7 @@ class Attack(eqx.Module):
         """Return the messages that arrive: the honest ones, with those of the Byzantine workers replaced."""
         honest_count = len(honest) - self.byzantine
         if honest_count < 1:
-            raise InputError("byzantine", self.byzantine, f"fewer than the {len(honest)} workers")
+            raise InputError("byzantine", got=self.byzantine, expected=f"fewer than the {len(honest)} workers")
         if not self.byzantine:
             return honest
 
@@ -192,8 +192,8 @@ class SaddlePoint(Attack):
     stealth: Scalar | None = None
 
     def __check_init__(self) -> None:
-        check_numbers("saddle", self.saddle)
-        check_numbers("escape", self.escape)
+        check_numeric_leaves("saddle", self.saddle)
+        check_numeric_leaves("escape", self.escape)
         for name, number in (("strength", self.strength), ("stealth", self.stealth)):
             if number is not None:
                 check_nonnegative(name, number)
@@ -202,7 +202,9 @@ class SaddlePoint(Attack):
     def check(self, size: int) -> None:
         for name, vector in (("saddle", self.saddle), ("escape", self.escape)):
             if jnp.shape(vector) != (size,):
-                raise InputError(name, f"an array of shape {jnp.shape(vector)}", f"({size},), the size of the point")
+                raise InputError(
+                    name, got=f"an array of shape {jnp.shape(vector)}", expected=f"({size},), the size of the point"
+                )
 
     def say(self, honest: Array, own: Array, place: Place) -> Array:
         block_size = honest.shape[1]
@@ -236,15 +238,15 @@ def flip_labels(labels: ArrayLike, byzantine: int, classes: int) -> np.ndarray:
     try:
         labels = np.asarray(labels)
     except ValueError:  # the rows have different lengths
-        raise InputError("labels", trees.describe(labels), expected) from None
+        raise InputError("labels", got=trees.describe_array(labels), expected=expected) from None
 
     # The labels have a row for each worker, and lie in 0, …, classes − 1.
     is_integer_table = np.issubdtype(labels.dtype, np.integer) and labels.ndim >= 2 and labels.size > 0
     if not is_integer_table or labels.min() < 0 or labels.max() >= classes:
-        raise InputError("labels", trees.describe(labels), expected)
+        raise InputError("labels", got=trees.describe_array(labels), expected=expected)
     check_count("byzantine", byzantine, 0)
     if byzantine > len(labels):
-        raise InputError("byzantine", byzantine, f"at most the number of workers, {len(labels)}")
+        raise InputError("byzantine", got=byzantine, expected=f"at most the number of workers, {len(labels)}")
 
     first_byzantine = len(labels) - byzantine
     flipped = labels.copy()

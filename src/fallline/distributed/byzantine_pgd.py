@@ -53,7 +53,7 @@ from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..parts._number_types import Count, Scalar
 from ..parts.control import in_place
@@ -111,7 +111,7 @@ class ByzantinePGD(Solver):
         `self.round` is the solver that aggregates the workers' gradients. The fields `candidate` (a possible minimum),
         `anchor` (its perturbation) and `age` (the steps since then) are placeholders until the first attempt.
         """
-        no_calls = strong(Calls())  # the counts as int32 arrays
+        no_calls = counts_as_int32(Calls())  # the counts as int32 arrays
         round_state = dataclasses.replace(self.round.init(problem, x, key=key), calls=no_calls)
         return EscapeState(
             x=x,
@@ -225,7 +225,9 @@ def byzantine_pgd(
     check_count("patience", patience, 1)
     check_count("attempts", attempts, 1)
     if options.get("reads") is not None:
-        raise InputError("reads", options.get("reads"), "None: all workers must compute the gradient at the same point")
+        raise InputError(
+            "reads", got=options.get("reads"), expected="None: all workers must compute the gradient at the same point"
+        )
 
     # This round only aggregates: with the server rule `Adopt`, the "model" that it returns is the robust aggregate of
     # the workers' uncompressed gradients. `ByzantinePGD` takes the steps.
@@ -266,9 +268,9 @@ def theory_parameters(
     check_positive("failure_probability", failure_probability)
     check_count("dimension", dimension, 1)
     if inexactness > 1:
-        raise InputError("inexactness", inexactness, "at most 1")
+        raise InputError("inexactness", got=inexactness, expected="at most 1")
     if failure_probability > 1:
-        raise InputError("failure_probability", failure_probability, "at most 1")
+        raise InputError("failure_probability", got=failure_probability, expected="at most 1")
 
     # The formulas are those of Theorem 3 of Yin et al., with Δ = inexactness, d = dimension and ρ = hessian_lipschitz.
     sqrt_rho = math.sqrt(hessian_lipschitz)

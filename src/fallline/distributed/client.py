@@ -12,13 +12,14 @@ import optax
 from jax.typing import ArrayLike
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.errors import InputError, check_positive, check_rate, in_one_line
+from ..core.errors import InputError, check_positive, check_rate_or_schedule, summarize_error
 from ..core.tracing.layer_inputs import Layer
 from ..parts._number_types import Count, Scalar
 from .sharded import Batch, Sharded
 
-__all__ = ["Client", "at_round", "check_optimizer", "check_step_size", "descend"]
+__all__ = ["Client", "check_optimizer", "check_step_size", "evaluate_schedule", "run_optimizer_steps"]
 
 
 _ROUNDING_SLACK = 1e-3  # a number of batches that is whole but for rounding must not be rounded up
@@ -40,17 +41,17 @@ class Client(eqx.Module):
         """The number of its examples."""
         return self.problem.size_of(self.own)
 
-    def everything(self) -> Batch:
+    def full_batch(self) -> Batch:
         """Return all of the client's examples as one batch, padded to the size of the largest client."""
         return self.problem.all_of(self.own)
 
     def losses(self, x: PyTree) -> Float[Array, " largest"]:
-        """Compute the loss of each row of `everything`. This counts as one `local_value`."""
-        return self.problem.local_losses(x, self.everything().rows)
+        """Compute the loss of each row of `full_batch`. This counts as one `local_value`."""
+        return self.problem.local_losses(x, self.full_batch().rows)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         """Compute the client's mean loss. This counts as one `local_value`."""
-        return jnp.sum(self.everything().weights * self.losses(x)).astype(trees.real_dtype(x))
+        return jnp.sum(self.full_batch().weights * self.losses(x)).astype(trees.real_dtype(x))
 
     def gradient(self, x: PyTree, batch: Batch) -> tuple[Float[Array, ""], PyTree]:
         """Compute the value and the gradient on a batch. This counts as one `local_gradient`."""
@@ -58,7 +59,7 @@ class Client(eqx.Module):
 
     def layer_gradient(self, x: PyTree, layer: Layer, batch: Batch | None = None) -> Float[Array, "inputs outputs"]:
         """Compute the gradient of one layer as a matrix, on a batch or else on all examples."""
-        _, gradient = self.gradient(x, self.everything() if batch is None else batch)
+        _, gradient = self.gradient(x, self.full_batch() if batch is None else batch)
         return layer.matrix(gradient)
 
     def batch_value(self, x: PyTree, batch: Batch) -> Float[Array, ""]:
@@ -66,12 +67,12 @@ class Client(eqx.Module):
         losses = self.problem.in_mode(batch.key).local_losses(x, batch.rows)
         return jnp.sum(batch.weights * losses).astype(trees.real_dtype(x))
 
-    def count_steps(self, epochs: float, most: int) -> Int[Array, ""] | int:
-        """Count the batches of so many epochs over the client's examples: at least 1, at most `most`."""
+    def count_steps(self, epochs: float, max_steps: int) -> Int[Array, ""] | int:
+        """Count the batches of so many epochs over the client's examples: at least 1, at most `max_steps`."""
         if self.problem.batch_size is None:
-            return most
+            return max_steps
         steps = jnp.ceil(epochs * self.size / self.problem.batch_size - _ROUNDING_SLACK)
-        return jnp.clip(steps.astype(jnp.int32), 1, most)
+        return jnp.clip(steps.astype(jnp.int32), 1, max_steps)
 
     def descend(
         self,
@@ -90,7 +91,7 @@ class Client(eqx.Module):
         def gradient(y: PyTree, k: Array) -> tuple[Array, PyTree]:
             return direction(y, k, jax.random.fold_in(key, k))
 
-        last_point, _, mean_value = descend(gradient, start, optimizer(step_size), steps)
+        last_point, _, mean_value = run_optimizer_steps(gradient, start, optimizer(step_size), steps)
         return last_point, mean_value
 
     def batches(
@@ -131,7 +132,7 @@ class Client(eqx.Module):
         return lambda k: Batch(problem.rows_of(self.own, indices[k]), weights[k], dropout_key_at(k))
 
 
-def descend(
+def run_optimizer_steps(
     gradient: Callable[[PyTree, Array], tuple[Array, PyTree]],
     x: PyTree,
     optimizer: optax.GradientTransformation,
@@ -153,12 +154,12 @@ def descend(
         return trees.cast_like((x, optimizer_state, value_sum + value), carry)
 
     optimizer_state = optimizer.init(x) if inner is None else inner
-    start = trees.strongly_typed((x, optimizer_state, jnp.zeros((), trees.real_dtype(x))))
+    start = trees.drop_weak_types((x, optimizer_state, jnp.zeros((), trees.real_dtype(x))))
     x, optimizer_state, value_sum = jax.lax.fori_loop(0, steps, step, start)
     return x, optimizer_state, value_sum / steps
 
 
-def at_round(number: ArrayLike | Callable[..., ArrayLike] | None, round_: Count) -> Array:
+def evaluate_schedule(number: ArrayLike | Callable[..., ArrayLike] | None, round_: Count) -> Array:
     """Evaluate a schedule at a round. A plain number holds in every round; compiled code gets it as an array."""
     return cast(Array, number(round_) if callable(number) else number)
 
@@ -166,7 +167,7 @@ def at_round(number: ArrayLike | Callable[..., ArrayLike] | None, round_: Count)
 def check_step_size(argument: str, value: ArrayLike | Callable[..., ArrayLike]) -> None:
     """Refuse anything but a positive number or a schedule `round -> number`."""
     if callable(value):
-        check_rate(argument, value)
+        check_rate_or_schedule(argument, value)
     else:
         check_positive(argument, value)
 
@@ -175,7 +176,7 @@ def check_optimizer(optimizer: Callable[[Scalar], optax.GradientTransformation])
     """Refuse anything but a function from a step size to an Optax optimizer that needs only gradients."""
     expected = "a function of the step size, such as optax.adam or functools.partial(optax.sgd, momentum=0.9)"
     if not callable(optimizer):
-        raise InputError("optimizer", type(optimizer).__name__, expected)
+        raise InputError("optimizer", got=type(optimizer).__name__, expected=expected)
 
     # Trace one update on a dummy matrix, without computing it. An optimizer whose `update` needs more than the gradient
     # and the parameters fails here.
@@ -186,6 +187,9 @@ def check_optimizer(optimizer: Callable[[Scalar], optax.GradientTransformation])
     try:
         jax.eval_shape(trial_update, jax.ShapeDtypeStruct((2, 2), jnp.float32))
     except (TypeError, AttributeError) as error:
-        raise InputError("optimizer", f"one that fails with {in_one_line(error)}", expected) from error
+        raise InputError("optimizer", got=f"one that fails with {summarize_error(error)}", expected=expected) from error
     except ValueError:  # it may have a mask or labels that fit only the user's model
         return
+
+
+serve_old_names(__name__)

@@ -73,19 +73,19 @@ from ..core.errors import (
     check_positive,
 )
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
-from ..core.running._job import driver
+from ..core.results.calls import Calls, counts_as_int32
+from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
-from ..core.running.setup import prepare
+from ..core.running.setup import prepare_run
 from ..core.tracing._convolutions import with_fast_convolutions
 from ..parts.tuning.tuned import Default, TunedState, are_defaults
 from ._changes import choose_encoding
 from ._co2_overlapped import OverlappedRun, with_default_step_size
-from ._measured_round import tune_network
-from .client import at_round, check_optimizer, check_step_size, descend
+from ._measured_round import tune_network_step_size
+from .client import check_optimizer, check_step_size, evaluate_schedule, run_optimizer_steps
 from .codecs import Codec, Plain
-from .federation import STEP_SIZE, Answer, Method, left_open
-from .replicas import copies, naming
+from .federation import DEFAULT_STEP_SIZE, Answer, Method, choose_tunable_settings
+from .replicas import describe_nonfinite_workers, stack_copies
 from .sharded import Sharded
 
 __all__ = ["CO2", "co2", "co2_overlapped"]
@@ -95,9 +95,11 @@ class _DefaultPenalty(str):
     """The default penalty, which can be told from the same word given by the user."""
 
 
-GAP_MEMORY = 0.9  # the weight of the past in the running mean C
-MOMENTUM = Default(0.5)  # the authors' default; with a penalty of 2, a steady run then moves as far as local SGD
-PENALTY = _DefaultPenalty("norm")
+GAP_SMOOTHING = 0.9  # the weight of the past in the running mean C
+DEFAULT_MOMENTUM = Default(
+    0.5
+)  # the authors' default; with a penalty of 2, a steady run then moves as far as local SGD
+DEFAULT_PENALTY = _DefaultPenalty("norm")
 _MOMENTUM_WITHOUT_LOOKAHEAD = 0.3  # more is then often unstable
 _UNCOMPRESSED_LOCAL_STEPS = 10  # a tenth of the bytes of an all-reduce in every step
 
@@ -158,16 +160,18 @@ class CO2(Method):
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Choose the step size by short trials, if the user gave none and the model is a wide network."""
-        return tune_network(self, problem, x, _MAX_TUNED_STEP_SIZE)
+        return tune_network_step_size(self, problem, x, _MAX_TUNED_STEP_SIZE)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> CO2State:
         """Start all workers at `x`, with a new optimizer each and nothing to send."""
         assert isinstance(problem, Sharded)
         zeros = jnp.zeros_like(trees.flatten(x))
-        inner = self.optimizer(at_round(self.step_size, 0)).init(x)
+        inner = self.optimizer(evaluate_schedule(self.step_size, 0)).init(x)
         pending, inner = _copy_to_workers(problem, (zeros, inner))
-        outer = Outer(momentum=zeros, gap=self._gap(zeros), usual_gap=self._gap(zeros))
-        return CO2State(x=x, calls=strong(Calls()), rounds=jnp.int32(0), pending=pending, inner=inner, outer=outer)
+        outer = Outer(momentum=zeros, gap=self._measure_outer_step(zeros), usual_gap=self._measure_outer_step(zeros))
+        return CO2State(
+            x=x, calls=counts_as_int32(Calls()), rounds=jnp.int32(0), pending=pending, inner=inner, outer=outer
+        )
 
     def step(self, problem: Problem, state: CO2State, *, key: Array | None) -> CO2State:
         """Take a round of local steps, and apply the mean of the round before, or without overlap that of this one."""
@@ -197,7 +201,7 @@ class CO2(Method):
                 start = trees.unflatten(trees.flatten(start) - expected_move, start)
 
             gradient = _local_gradient(problem, data, key, first_draw=number * steps)
-            end, inner, value = descend(gradient, start, self.optimizer(step_size), steps, inner)
+            end, inner, value = run_optimizer_steps(gradient, start, self.optimizer(step_size), steps, inner)
             displacement = trees.flatten(start) - trees.flatten(end)
             change = displacement / jnp.where(step_size > 0, step_size, 1)  # a schedule may reach zero
             return _mark_failure(change, value), inner  # NaN if the loss was not finite
@@ -208,10 +212,10 @@ class CO2(Method):
             return workers.update(train_worker, (workers.ids(), data, pending), inner, shared), None
 
         # For the lookahead, a worker needs this solver's settings, the state of the outer step, and the last step size.
-        last_step_size = at_round(self.step_size, jnp.maximum(state.rounds - 1, 0))
+        last_step_size = evaluate_schedule(self.step_size, jnp.maximum(state.rounds - 1, 0))
         without_schedule = dataclasses.replace(self, step_size=None)  # only arrays can be shared with the devices
         for_lookahead = without_schedule, state.outer, last_step_size
-        shared = state.x, at_round(self.step_size, state.rounds), self.local_steps, key, for_lookahead
+        shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key, for_lookahead
 
         # `spread` runs the function on each device. It divides the first argument by worker, and shares the second.
         (pending, inner), _ = workers.spread(train_on_device)((problem.data, state.inner, state.pending), shared)
@@ -231,7 +235,7 @@ class CO2(Method):
         """Return the mean that `apply` takes after the last round."""
         return self.exchange(problem, state)
 
-    def _gap(self, move: Array) -> Array:
+    def _measure_outer_step(self, move: Array) -> Array:
         """Measure an outer step for the penalty, by its norm or by the magnitude of each coordinate."""
         return jnp.abs(move) if self.penalty == "coordinates" else trees.norm(move)
 
@@ -241,19 +245,19 @@ class CO2(Method):
         The change is a round old. So it is divided by a penalty, which grows with the gap, the length of the last outer
         step, relative to the usual gap.
         """
-        running_mean = GAP_MEMORY * outer.usual_gap + (1 - GAP_MEMORY) * outer.gap
+        running_mean = GAP_SMOOTHING * outer.usual_gap + (1 - GAP_SMOOTHING) * outer.gap
         usual_gap = jnp.where(outer.usual_gap > 0, running_mean, outer.gap)  # the mean begins at the first gap
         relative_gap = outer.gap / jnp.where(usual_gap > 0, usual_gap, 1)
         penalty = self.constant if self.penalty is None else 1 + relative_gap
 
         momentum = jnp.clip(self.momentum * outer.momentum + mean / penalty, -self.clip, self.clip)
         move = self.outer_step_size * step_size * momentum
-        return move, Outer(momentum=momentum, gap=self._gap(move), usual_gap=usual_gap)
+        return move, Outer(momentum=momentum, gap=self._measure_outer_step(move), usual_gap=usual_gap)
 
     @eqx.filter_jit
     def apply(self, state: CO2State, mean: Float[Array, " d"]) -> CO2State:
         """Take the outer step, with the mean that has arrived."""
-        move, outer = self._outer_step(state.outer, mean, at_round(self.step_size, state.rounds - 1))
+        move, outer = self._outer_step(state.outer, mean, evaluate_schedule(self.step_size, state.rounds - 1))
         x = trees.unflatten(trees.flatten(state.x) - move, state.x)
         return dataclasses.replace(state, x=x, outer=outer)
 
@@ -284,7 +288,7 @@ class CO2(Method):
             return None, workers.gather(jnp.isfinite(changes).all(axis=1))
 
         _, is_finite = jax.jit(workers.spread(gather_finiteness))(state.pending, ())
-        return naming(is_finite)
+        return describe_nonfinite_workers(is_finite)
 
 
 class CompressedCO2(CO2):
@@ -303,10 +307,10 @@ class CompressedCO2(CO2):
         zeros = jnp.zeros_like(trees.flatten(x))
         codec = choose_encoding(self.codec, len(zeros)).codec
         message = codec.encode(zeros, key=jax.random.key(0) if codec.random else None)
-        inner = self.optimizer(at_round(self.step_size, 0)).init(x)
+        inner = self.optimizer(evaluate_schedule(self.step_size, 0)).init(x)
         pending, inner, messages = _copy_to_workers(problem, (zeros, inner, message))
         return _CodecState(
-            x=x, calls=strong(Calls()), rounds=jnp.int32(0), pending=pending, inner=inner, messages=messages
+            x=x, calls=counts_as_int32(Calls()), rounds=jnp.int32(0), pending=pending, inner=inner, messages=messages
         )
 
     @eqx.filter_jit
@@ -328,7 +332,7 @@ class CompressedCO2(CO2):
             x, step_size, steps, key = shared
             start = trees.unflatten(trees.flatten(x) + difference, x)
             gradient = _local_gradient(problem, data, key, first_draw=number * steps)
-            end, inner, value = descend(gradient, start, self.optimizer(step_size), steps, inner)
+            end, inner, value = run_optimizer_steps(gradient, start, self.optimizer(step_size), steps, inner)
 
             # The mean message will be added to the common model and to the worker's model alike, so their difference
             # does not depend on it.
@@ -346,7 +350,7 @@ class CompressedCO2(CO2):
 
         # `spread` runs the function on each device. It divides `local` by worker, and gives `shared` to all.
         local = problem.data, state.inner, state.pending, state.messages
-        shared = state.x, at_round(self.step_size, state.rounds), self.local_steps, key
+        shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key
         ((pending, messages), inner), _ = workers.spread(train_on_device)(local, shared)
 
         calls = state.calls + self._calls_per_round(problem)
@@ -392,7 +396,7 @@ def _mean_over_workers(problem: Sharded, vectors: Float[Array, "workers d"]) -> 
 def _copy_to_workers(problem: Sharded, tree: PyTree) -> PyTree:
     """Stack a copy of each array for every worker, on that worker's device."""
     workers = problem.workers
-    stacked, _ = workers.spread(lambda _, tree: (copies(tree, workers.local), None))((), tree)
+    stacked, _ = workers.spread(lambda _, tree: (stack_copies(tree, workers.local), None))((), tree)
     return stacked
 
 
@@ -416,7 +420,7 @@ def _mark_failure(change: Array, value: Array) -> Array:
     return jnp.where(jnp.isfinite(value) & jnp.isfinite(change), change, jnp.nan)
 
 
-def outer_options(
+def list_outer_step_options(
     *, momentum: float, outer_step_size: float, penalty: str | float | None, clip: float | None, lookahead: bool
 ) -> list[str]:
     """Name the options by which a user asks for an outer step that is more than a plain mean."""
@@ -445,10 +449,12 @@ def _check_codec(codec: object, conflicts: list[str]) -> None:
     """Refuse what is no codec, and a codec together with the options of the outer step that `conflicts` names."""
     if not isinstance(codec, Codec):
         got = f"the class {codec.__name__}" if isinstance(codec, type) else type(codec).__name__
-        raise InputError("codec", got, "a codec such as TopK(density=0.04); CO2 has its own error feedback")
+        raise InputError("codec", got, expected="a codec such as TopK(density=0.04); CO2 has its own error feedback")
     if conflicts:
         got = f"one together with {' and '.join(conflicts)}"
-        raise InputError("codec", got, "only one of them: a codec replaces the outer step that these options set")
+        raise InputError(
+            "codec", got, expected="only one of them: a codec replaces the outer step that these options set"
+        )
 
 
 def co2(
@@ -456,9 +462,9 @@ def co2(
     *,
     local_steps: int | None = None,
     optimizer: _OptimizerFactory = optax.sgd,
-    momentum: float = MOMENTUM,
+    momentum: float = DEFAULT_MOMENTUM,
     outer_step_size: float = 1.0,
-    penalty: str | float | None = PENALTY,
+    penalty: str | float | None = DEFAULT_PENALTY,
     clip: float | None = None,
     overlap: bool = True,
     lookahead: bool = True,
@@ -500,9 +506,9 @@ def co2(
     [ 2. -1.]
     ```
     """
-    has_open_step_size = left_open(step_size, clip, is_plain=optimizer is optax.sgd)
+    has_open_step_size = choose_tunable_settings(step_size, clip, is_plain=optimizer is optax.sgd)
     if step_size is None:
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
     if local_steps is None:
         is_compressed = codec is not None and type(codec) is not Plain
         local_steps = 1 if is_compressed else _UNCOMPRESSED_LOCAL_STEPS
@@ -520,7 +526,7 @@ def co2(
 
     make_solver = CO2
     if codec is not None:
-        conflicts = outer_options(
+        conflicts = list_outer_step_options(
             momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=lookahead
         )
         if not overlap:
@@ -545,7 +551,7 @@ def co2(
     )
 
 
-@driver
+@accepts_run_options
 def co2_overlapped(
     problem: Sharded,
     x0: PyTree,
@@ -569,9 +575,9 @@ def co2_overlapped(
     a step size it warns of columns whose units do not suit the default, since unlike `train` it does not rescale them.
     """
     if not (isinstance(solver, CO2) and solver.overlap):
-        raise InputError("solver", trees.describe(solver), "co2(…) with overlap=True")
+        raise InputError("solver", got=trees.describe_array(solver), expected="co2(…) with overlap=True")
     check_count("rounds", rounds, 1)
-    setup = prepare(problem, x0, solver, (), False, rounds, None, key, None, None)
+    setup = prepare_run(problem, x0, solver, (), False, rounds, None, key, None, None)
     if solver.measured:  # the user has left the step size open
         setup = with_default_step_size(setup, checkpoint)
     return OverlappedRun(setup).run(rounds, checkpoint)

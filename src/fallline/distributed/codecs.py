@@ -37,18 +37,18 @@ from jaxtyping import Array, Float, Int, PyTree, UInt32
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_counts, check_fraction
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 
 __all__ = ["QSGD", "Codec", "Plain", "RandomK", "Signs", "Split", "TopK", "largest", "pack", "unpack"]
 
-_WORD = 32
+_WORD_BITS = 32
 _MAX_LEVELS = 127  # a signed level of QSGD then fits in a byte
 _MAX_UNROLLED_PAYLOADS = 64  # up to so many are summed in one fused pass
-_BLOCK = 32  # entries of a block; `largest` first compares the maxima of blocks
+_BLOCK_SIZE = 32  # entries of a block; `largest` first compares the maxima of blocks
 _MIN_BLOCKS_PER_ENTRY = 4  # with fewer blocks for each entry that it selects, that saves no time
 _MIN_K_FOR_COUNTING = 256  # a CPU then counts faster than it keeps a heap, by enough to repay the longer compilation
 _MAX_EXACT_COUNT = 2**24  # float32 counts exactly up to here
-_INTEGERS = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
+_INTEGER_DTYPES = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
 
 
 class Codec(eqx.Module):
@@ -93,7 +93,7 @@ class Codec(eqx.Module):
 def _check_vector(v: Array) -> None:
     is_real = trees.is_floating(v) and not jnp.iscomplexobj(v)
     if not is_real or jnp.ndim(v) != 1 or jnp.size(v) == 0:
-        raise InputError("v", trees.describe(v), "a real floating vector")
+        raise InputError("v", got=trees.describe_array(v), expected="a real floating vector")
 
 
 class Plain(Codec):
@@ -115,11 +115,11 @@ class _Sparse(Codec):
 
     def __init__(self, k: int | None = None, *, density: float | None = None):
         if (k is None) == (density is None):
-            raise InputError("k and density", f"{k} and {density}", "one of the two")
+            raise InputError("k and density", got=f"{k} and {density}", expected="one of the two")
         if k is not None:
             check_count("k", k, 1)
         if density is not None and not (isinstance(density, int | float) and 0 < density <= 1):
-            raise InputError("density", density, "a number above 0, at most 1")
+            raise InputError("density", got=density, expected="a number above 0, at most 1")
         self.k = k
         self.density = density
 
@@ -133,7 +133,7 @@ class _Sparse(Codec):
         if k is None:
             k = max(1, round((self.density or 0) * n))
         if k > n:
-            raise InputError("k", k, f"at most the length of the vector, {n}")
+            raise InputError("k", got=k, expected=f"at most the length of the vector, {n}")
         return k
 
     def decode(self, payload: PyTree, n: int) -> Float[Array, " n"]:
@@ -201,7 +201,7 @@ class RandomK(_Sparse):
 
     def encode(self, v: Float[Array, " n"], *, key: Array | None = None) -> PyTree:
         _check_vector(v)
-        valid_key = check_key(key, "RandomK")
+        valid_key = as_random_key(key, "RandomK")
         indices = jax.random.permutation(valid_key, len(v))[: self.count(len(v))].astype(jnp.int32)
         if self.sent == 1:
             return indices, v[indices]
@@ -257,7 +257,7 @@ class QSGD(Codec):
     def __init__(self, levels: int = 1, *, norm: str = "l2"):
         check_count("levels", levels, 1)
         if levels > _MAX_LEVELS:
-            raise InputError("levels", levels, f"at most {_MAX_LEVELS}")
+            raise InputError("levels", got=levels, expected=f"at most {_MAX_LEVELS}")
         check_choice("norm", norm, ("l2", "max"))
         self.levels = int(levels)
         self.norm = norm
@@ -270,7 +270,7 @@ class QSGD(Codec):
 
     def encode(self, v: Float[Array, " n"], *, key: Array | None = None) -> PyTree:
         _check_vector(v)
-        valid_key = check_key(key, "QSGD")
+        valid_key = as_random_key(key, "QSGD")
         norm = jnp.max(jnp.abs(v)) if self.norm == "max" else jnp.linalg.norm(v)
         scaled = jnp.abs(v) * (self.levels / jnp.where(norm > 0, norm, 1))
         level = jnp.floor(scaled + jax.random.uniform(valid_key, v.shape, v.dtype))
@@ -296,7 +296,7 @@ class Split(Codec):
 
     def __init__(self, codec: Codec, sizes: Sequence[int]):
         if not isinstance(codec, Codec):
-            raise InputError("codec", type(codec).__name__, "a codec")
+            raise InputError("codec", got=type(codec).__name__, expected="a codec")
         check_counts("sizes", sizes, 1)
         self.codec = codec
         self.sizes = tuple(int(size) for size in sizes)
@@ -312,9 +312,9 @@ class Split(Codec):
     def encode(self, v: Float[Array, " n"], *, key: Array | None = None) -> PyTree:
         _check_vector(v)
         if sum(self.sizes) != len(v):
-            raise InputError("sizes", self.sizes, f"lengths whose sum is that of the vector, {len(v)}")
+            raise InputError("sizes", got=self.sizes, expected=f"lengths whose sum is that of the vector, {len(v)}")
         pieces = jnp.split(v, list(itertools.accumulate(self.sizes))[:-1])
-        keys = [None] * len(pieces) if key is None else jax.random.split(check_key(key, "Split"), len(pieces))
+        keys = [None] * len(pieces) if key is None else jax.random.split(as_random_key(key, "Split"), len(pieces))
         return [self.codec.encode(piece, key=key) for piece, key in zip(pieces, keys, strict=True)]
 
     def decode(self, payload: PyTree, n: int) -> Float[Array, " n"]:
@@ -326,7 +326,7 @@ def pack(numbers: UInt32[Array, " n"], bits: int) -> UInt32[Array, " words"]:
 
     `bits` must divide 32. The last word is padded with zeros.
     """
-    numbers_per_word = _WORD // bits
+    numbers_per_word = _WORD_BITS // bits
     remainder = len(numbers) % numbers_per_word
     in_full_words = len(numbers) - remainder
     words = _pack_full_words(numbers[:in_full_words], bits)
@@ -338,14 +338,14 @@ def pack(numbers: UInt32[Array, " n"], bits: int) -> UInt32[Array, " words"]:
 
 def _pack_full_words(numbers: UInt32[Array, " n"], bits: int) -> UInt32[Array, " words"]:
     """Pack numbers that fill whole words. The sum has two stages, since XLA is faster on a few terms at a time."""
-    shifts = jnp.arange(0, _WORD, bits, dtype=jnp.uint32).reshape(-1, min(4, _WORD // bits))
+    shifts = jnp.arange(0, _WORD_BITS, bits, dtype=jnp.uint32).reshape(-1, min(4, _WORD_BITS // bits))
     shifted = numbers.reshape(-1, *shifts.shape) << shifts
     return jnp.sum(jnp.sum(shifted, axis=2, dtype=jnp.uint32), axis=1, dtype=jnp.uint32)
 
 
 def unpack(words: UInt32[Array, " words"], bits: int, n: int) -> UInt32[Array, " n"]:
     """Return the n numbers that `pack` put into the words."""
-    shifts = jnp.arange(0, _WORD, bits, dtype=jnp.uint32)
+    shifts = jnp.arange(0, _WORD_BITS, bits, dtype=jnp.uint32)
     mask = jnp.uint32((1 << bits) - 1)
     return ((words[:, None] >> shifts) & mask).reshape(-1)[:n]
 
@@ -356,22 +356,24 @@ def largest(v: Float[Array, " n"], k: int) -> Int[Array, " k"]:
     It first finds the k blocks with the largest maxima, which contain all of them. NaN counts as the largest number.
     """
     n = v.shape[0]
-    block_size = _BLOCK if k * _BLOCK**2 < 2 * n else _BLOCK // 2  # whichever leaves fewer maxima and candidates
+    block_size = (
+        _BLOCK_SIZE if k * _BLOCK_SIZE**2 < 2 * n else _BLOCK_SIZE // 2
+    )  # whichever leaves fewer maxima and candidates
     block_count = -(-n // block_size)
     if k * _MIN_BLOCKS_PER_ENTRY >= block_count:
-        return _select(jnp.abs(v), k)
+        return _select_top_k(jnp.abs(v), k)
 
     # The blocks come in ascending order, so that among equal candidates the lower index is chosen.
-    best_blocks = _select(_block_maxima(v, block_size), k)
+    best_blocks = _select_top_k(_block_maxima(v, block_size), k)
     indices = (best_blocks[:, None] * block_size + jnp.arange(block_size, dtype=jnp.int32)).reshape(-1)
     candidates = jnp.abs(v.at[indices].get(mode="fill", fill_value=0))
-    return indices[_select(candidates, k)]
+    return indices[_select_top_k(candidates, k)]
 
 
 def _block_maxima(v: Float[Array, " n"], block_size: int) -> Float[Array, " blocks"]:
     """Return the largest magnitude in each block of consecutive entries. The last block may be shorter."""
     # The bits of the magnitudes have the same order as integers. XLA computes maxima of integers 20 times faster.
-    bits = jax.lax.bitcast_convert_type(jnp.abs(v), _INTEGERS[v.dtype.itemsize])
+    bits = jax.lax.bitcast_convert_type(jnp.abs(v), _INTEGER_DTYPES[v.dtype.itemsize])
     full_blocks = len(v) // block_size
     in_full_blocks = full_blocks * block_size
     maxima_of_four = jnp.max(bits[:in_full_blocks].reshape(full_blocks, -1, 4), axis=2)
@@ -381,7 +383,7 @@ def _block_maxima(v: Float[Array, " n"], block_size: int) -> Float[Array, " bloc
     return jax.lax.bitcast_convert_type(maxima, v.dtype)
 
 
-def _select(magnitudes: Float[Array, " n"], k: int) -> Int[Array, " k"]:
+def _select_top_k(magnitudes: Float[Array, " n"], k: int) -> Int[Array, " k"]:
     """Return the indices of the k largest magnitudes, in ascending order; ties go to the lower index.
 
     The general way is `top_k`. For a large k on a CPU, counting is faster: find the k-th largest value, and take all
@@ -391,11 +393,11 @@ def _select(magnitudes: Float[Array, " n"], k: int) -> Int[Array, " k"]:
         return jnp.sort(jax.lax.top_k(magnitudes, k)[1]).astype(jnp.int32)
 
     # The bit patterns of nonnegative floats, read as integers, have the same order as the floats.
-    bits = jax.lax.bitcast_convert_type(magnitudes, _INTEGERS[magnitudes.dtype.itemsize])
+    bits = jax.lax.bitcast_convert_type(magnitudes, _INTEGER_DTYPES[magnitudes.dtype.itemsize])
     threshold = _kth_largest(bits, k)
 
     # Cumulative counts of the entries above and at the threshold give each chosen entry its position in the result.
-    above_so_far, ties_so_far = jax.vmap(_count_so_far)(jnp.stack([bits > threshold, bits == threshold]))
+    above_so_far, ties_so_far = jax.vmap(_cumulative_count)(jnp.stack([bits > threshold, bits == threshold]))
     ties_needed = k - above_so_far[-1]
     is_chosen = (bits > threshold) | ((bits == threshold) & (ties_so_far <= ties_needed))
 
@@ -417,10 +419,10 @@ def _kth_largest(numbers: Int[Array, " n"], k: int) -> Int[Array, ""]:
     return threshold
 
 
-def _count_so_far(flags: Array) -> Int[Array, " n"]:
+def _cumulative_count(flags: Array) -> Int[Array, " n"]:
     """Compute `cumsum` of booleans, for the most part as a matrix product, which is several times faster on a CPU."""
-    rows = jnp.pad(flags, (0, -len(flags) % _WORD)).reshape(-1, _WORD).astype(jnp.float32)
-    within_row = (rows @ np.triu(np.ones((_WORD, _WORD), np.float32))).astype(jnp.int32)
+    rows = jnp.pad(flags, (0, -len(flags) % _WORD_BITS)).reshape(-1, _WORD_BITS).astype(jnp.float32)
+    within_row = (rows @ np.triu(np.ones((_WORD_BITS, _WORD_BITS), np.float32))).astype(jnp.int32)
     row_totals = within_row[:, -1]
     before_row = jnp.cumsum(row_totals, dtype=jnp.int32) - row_totals
     return (within_row + before_row[:, None]).ravel()[: len(flags)]

@@ -44,19 +44,20 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.errors import InputError, check_choice, check_count, check_positive, warn
+from ..core.errors import InputError, check_choice, check_count, check_positive, warn_user
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule, gradient_norm
 from ..parts._number_types import Scalar
-from .federation import Answer, left_open
+from .federation import Answer, choose_tunable_settings
 from .graphs import Graph, as_graph, gossip_rates, graph_for
-from .replicas import OnGraph, ReplicaState, curvatures, full_gradient, mean_model, replicate
+from .replicas import OnGraph, ReplicaState, estimate_curvature_range, full_gradient, mean_model, replicate
 from .sharded import Sharded
-from .workers import AXIS
+from .workers import WORKER_AXIS
 
-__all__ = ["Dadao", "dadao", "draw_events", "flow"]
+__all__ = ["Dadao", "compute_flow_matrices", "dadao", "draw_events"]
 
 _EVENTS_PER_NODE = 20  # in one step by default, so that the work around the events costs little beside them
 _MIN_CURVATURE_RATIO = 1e-3  # bounds the estimate of μ/L from below: the method needs μ > 0, and slows down with it
@@ -103,7 +104,7 @@ class Dadao(OnGraph):
         if mu is None or smoothness is None:
             # The estimates are the extreme eigenvalues of the nodes' Hessians at x. They are adjusted so that μ ≤ L,
             # and an estimated μ is at least a small fraction of L.
-            min_curvature, max_curvature, calls = curvatures(problem, x)
+            min_curvature, max_curvature, calls = estimate_curvature_range(problem, x)
             if smoothness is None:
                 smoothness = jnp.maximum(max_curvature, 0 if mu is None else mu)
             if mu is None:
@@ -115,7 +116,7 @@ class Dadao(OnGraph):
         replicas, others = replicate(problem.workers, (vector, auxiliary))
         return DadaoState(
             x=x,
-            calls=strong(calls + Calls(local_gradient=0)),
+            calls=counts_as_int32(calls + Calls(local_gradient=0)),
             replicas=replicas,
             others=others,
             strong_convexity=mu,
@@ -138,7 +139,7 @@ class Dadao(OnGraph):
         # χ₁ measures how slowly gossip spreads on the graph. `dynamics` has the coefficients of the flow and the
         # events.
         graph, chi_1 = self._gossip_graph(workers.count)
-        dynamics = _Dynamics.of(state.strong_convexity, state.smoothness, chi_1)
+        dynamics = _Dynamics.from_constants(state.strong_convexity, state.smoothness, chi_1)
 
         times, pairs = draw_events(graph, self.events or _EVENTS_PER_NODE * workers.count, key, dtype)
         last_event_times, waiting_times = _compute_waiting_times(times, pairs, workers.count)
@@ -146,8 +147,8 @@ class Dadao(OnGraph):
 
         # These 6 × 6 matrices advance a node along the flow: from its last event to its next one, and from its final
         # event to the end of the step.
-        event_flows = flow(waiting_times, dynamics.nu, dynamics.s)
-        final_flows = flow(times[-1] - last_event_times, dynamics.nu, dynamics.s)
+        event_flows = compute_flow_matrices(waiting_times, dynamics.nu, dynamics.s)
+        final_flows = compute_flow_matrices(times[-1] - last_event_times, dynamics.nu, dynamics.s)
 
         # `spread` runs this on each device, with the arrays of its own nodes and those that all share.
         def simulate_on_device(local: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
@@ -210,7 +211,7 @@ class _Dynamics(NamedTuple):
     gossip_factors: Float[Array, " 6"]
 
     @staticmethod
-    def of(mu: Array, L: Array, chi_1: Scalar) -> _Dynamics:
+    def from_constants(mu: Array, L: Array, chi_1: Scalar) -> _Dynamics:
         """Compute them from the strong convexity, the smoothness and the graph's constant χ₁."""
         nu = mu / 2
         s = jnp.sqrt(nu / L)
@@ -230,12 +231,12 @@ def _compute_waiting_times(times: Array, pairs: Array, nodes: int) -> tuple[Arra
 
 
 def _apply_event(
-    problem: Sharded, dynamics: _Dynamics, like: PyTree, data: PyTree, nodes: Array, event: tuple[Array, Array]
+    problem: Sharded, dynamics: _Dynamics, template: PyTree, data: PyTree, nodes: Array, event: tuple[Array, Array]
 ) -> tuple[Array, None]:
     """Apply one event to the nodes of this device: a gradient step if its pair is (i, i), else a gossip of i and j.
 
     `nodes` has the shape (nodes of this device, 6, d), for each node's vectors x, x̃, y, ỹ, z and z̃, which `_X`, `_Y`
-    and so on index. `data` has the nodes' examples, and the model `like` gives the shapes. The event is the pair with
+    and so on index. `data` has the nodes' examples, and the model `template` gives the shapes. The event is the pair with
     the two matrices that advance its nodes to the time of the event. There, node i adds a jump and node j subtracts it.
     As the body of a `scan`, the function returns (new nodes, None).
     """
@@ -251,7 +252,7 @@ def _apply_event(
     def gradient_jump() -> Array:
         """Return the change of node i's six vectors, each a multiple of ∇f_i(x) − ν x − ỹ."""
         examples = jax.tree.map(lambda a: jnp.asarray(a)[i], data)
-        gradient = full_gradient(problem, examples, node_i[_X], like)
+        gradient = full_gradient(problem, examples, node_i[_X], template)
         return jnp.outer(dynamics.gradient_factors, gradient - dynamics.nu * node_i[_X] - node_i[_Y_TILDE])
 
     def gossip_jump() -> Array:
@@ -262,7 +263,7 @@ def _apply_event(
         term_i = jnp.where(is_local[0], node_i[_Y] + node_i[_Z], 0)
         local_terms = term_i - jnp.where(is_local[1], node_j[_Y] + node_j[_Z], 0)
         spans_devices = pair[0] // workers.local != pair[1] // workers.local
-        difference = jax.lax.cond(spans_devices, lambda: jax.lax.psum(local_terms, AXIS), lambda: local_terms)
+        difference = jax.lax.cond(spans_devices, lambda: jax.lax.psum(local_terms, WORKER_AXIS), lambda: local_terms)
         return jnp.outer(dynamics.gossip_factors, difference)
 
     # Node i is written last, so that its jump counts where i = j.
@@ -293,7 +294,7 @@ def draw_events(graph: Graph, count: int, key: Array, dtype: DTypeLike) -> tuple
     return times, pairs[jnp.searchsorted(cumulative_rates, choice_draws * cumulative_rates[-1])]
 
 
-def flow(times: Float[Array, "*n"], nu: Scalar, s: Scalar) -> Float[Array, "*n 6 6"]:
+def compute_flow_matrices(times: Float[Array, "*n"], nu: Scalar, s: Scalar) -> Float[Array, "*n 6 6"]:
     """Compute exp(tM) − I at each time t, for the matrix M of the linear flow of (x, x̃, y, ỹ, z, z̃) between events.
 
     The differences x − x̃ and z − z̃ decay, and drive the damped oscillator (y, ỹ). So the flow is a sum of four fixed
@@ -379,7 +380,7 @@ def dadao(
     if smoothness is not None:
         check_positive("smoothness", smoothness)
     if strong_convexity is not None and smoothness is not None and smoothness < strong_convexity:
-        raise InputError("smoothness", smoothness, f"at least strong_convexity, {strong_convexity}")
+        raise InputError("smoothness", got=smoothness, expected=f"at least strong_convexity, {strong_convexity}")
     if events is not None:
         check_count("events", events, 1)
         events = int(events)
@@ -393,9 +394,9 @@ def dadao(
         # The guarantee needs 2 χ₁ χ₂ ≤ 1, up to rounding. Both constants are inversely proportional to the rates.
         missing_factor = (2 * chi_1 * chi_2) ** 0.5
         if missing_factor > 1 + 1e-6:
-            warn(f"the rates are too low for DADAO's guarantee: multiply them by {missing_factor:.3g}")
+            warn_user(f"the rates are too low for DADAO's guarantee: multiply them by {missing_factor:.3g}")
     elif rates != "proportional":
-        raise InputError("graph", None, f"a graph, for rates={rates!r}")
+        raise InputError("graph", got=None, expected=f"a graph, for rates={rates!r}")
 
     return Dadao(
         graph=graph,
@@ -403,5 +404,8 @@ def dadao(
         strong_convexity=strong_convexity,
         smoothness=smoothness,
         events=events,
-        measured=left_open(None, strong_convexity, smoothness),  # what `train` may choose from the data
+        measured=choose_tunable_settings(None, strong_convexity, smoothness),  # what `train` may choose from the data
     )
+
+
+serve_old_names(__name__)

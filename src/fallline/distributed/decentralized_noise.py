@@ -48,8 +48,8 @@ from ..core.errors import check_choice, check_count, check_flag, check_nonnegati
 from ..core.results.calls import Calls
 from ..parts._number_types import Count, Scalar
 from ._schedules import ScalarOrSchedule
-from .client import Client, at_round, check_optimizer, check_step_size, descend
-from .federation import STEP_SIZE, Federation, FederationState, Network, Reply, left_open
+from .client import Client, check_optimizer, check_step_size, evaluate_schedule, run_optimizer_steps
+from .federation import DEFAULT_STEP_SIZE, Federation, FederationState, Network, Reply, choose_tunable_settings
 from .sharded import Sharded
 
 __all__ = ["PLACEMENTS", "DecentralizedNoise", "decentralized_noise"]
@@ -86,10 +86,10 @@ class DecentralizedNoise(Federation):
     local_models: bool = eqx.field(static=True)
     optimizer: Callable[[Scalar], optax.GradientTransformation] = eqx.field(static=True)
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Common:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Common:
         return Common(x, jnp.bool_(True), jnp.int32(0))
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         return x
 
     def round(self, network: Network, x: PyTree, server: Common, key: Array) -> tuple[PyTree, Common]:
@@ -111,7 +111,7 @@ class DecentralizedNoise(Federation):
         batch_key, noise_key = jax.random.split(key)
 
         def draw_noise(weights: PyTree, k: Count) -> PyTree:
-            return self.noise(weights, client.round * self.local_steps + k, jax.random.fold_in(noise_key, k))
+            return self.draw_noise(weights, client.round * self.local_steps + k, jax.random.fold_in(noise_key, k))
 
         def gradient(weights: PyTree, k: Array) -> tuple[Array, PyTree]:
             batch = client.batches(1, jax.random.fold_in(batch_key, k))(jnp.int32(0))
@@ -125,7 +125,7 @@ class DecentralizedNoise(Federation):
 
         # Without an averaging, the learner continues from its own model.
         weights = optax.tree.where(was_averaged, common_model, memory)
-        optimizer = self.optimizer(at_round(self.step_size, client.round))
+        optimizer = self.optimizer(evaluate_schedule(self.step_size, client.round))
         if self.placement == "step":
             noise_transformation = optax.GradientTransformation(lambda params: jnp.int32(0), add_noise_to_step)
             optimizer = optax.chain(optimizer, noise_transformation)
@@ -133,7 +133,7 @@ class DecentralizedNoise(Federation):
             is_due = client.round == 0 if self.placement == "start" else was_averaged & (client.round > 0)
             weights = optax.tree.where(is_due, optax.tree.add(weights, draw_noise(weights, 0)), weights)
 
-        weights, _, value = descend(gradient, weights, optimizer, self.local_steps)
+        weights, _, value = run_optimizer_steps(gradient, weights, optimizer, self.local_steps)
 
         # Periodic averaging has a negative threshold, so that every learner counts as drifted in every round.
         has_drifted = trees.norm(optax.tree.sub(weights, common_model)) ** 2 > self.threshold
@@ -144,7 +144,7 @@ class DecentralizedNoise(Federation):
             calls=Calls(local_gradient=self.local_steps),
         )
 
-    def noise(self, w: PyTree, step: Count, key: Array) -> PyTree:
+    def draw_noise(self, w: PyTree, step: Count, key: Array) -> PyTree:
         """Draw the noise for the weights w at a local step, which is counted from the start of the run.
 
         Its size is `scale` / (1 + step / `decay`). With `relative_to`, that is multiplied by the standard deviation of
@@ -164,7 +164,7 @@ class DecentralizedNoise(Federation):
             return jax.tree.map(lambda leaf_noise, leaf: leaf_noise * jnp.std(leaf), noise, w)
         return noise
 
-    def personal(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
+    def personal_model(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
         return memory if self.local_models else None
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
@@ -222,9 +222,9 @@ def decentralized_noise(
     ```
     """
     # `measured` says what `train` may choose from the data, which depends on the arguments that the user left out.
-    measured = left_open(step_size, scale, threshold, is_plain=optimizer is optax.sgd)
+    measured = choose_tunable_settings(step_size, scale, threshold, is_plain=optimizer is optax.sgd)
     if step_size is None:
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
     check_choice("placement", placement, PLACEMENTS)
     if scale is None:
         scale = _DEFAULT_STEP_SCALE if placement == "step" else _DEFAULT_SCALE

@@ -61,13 +61,13 @@ from ..core.errors import InputError, check_choice, check_count, check_fraction,
 from ..core.objectives import model_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running.stopping import Seen, StoppingRule
-from ..parts._ignored import differs, warn_ignored
+from ..core.running.stopping import RunObservation, StoppingRule
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
-from ..parts.tuning._step_trial import WIDE
+from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
 from ._schedules import ScalarOrSchedule
-from .client import Client, at_round, check_step_size
+from .client import Client, check_step_size, evaluate_schedule
 from .federation import Federation, FederationState, Method, Network, Reply
 from .privacy import Releases, calibrate, clipped_gradient, epsilon_of
 from .sharded import Batch, Sharded
@@ -77,7 +77,7 @@ __all__ = ["Diff2", "diff2"]
 _DEFAULT_ROUNDS = 100
 _DEFAULT_RESTARTS = 4  # in a whole run
 _DEFAULT_SAMPLED = 0.05
-_STEP_SIZE = Default(0.1)
+_DEFAULT_STEP_SIZE = Default(0.1)
 
 # The limit of η C₁ for a network. Its clipped gradients mostly cancel: their mean is about a tenth of C₁.
 _MAX_STEP_TIMES_CLIP = 3.0
@@ -110,8 +110,8 @@ class PrivacyBudget(StoppingRule):
     def init(self) -> np.int32:
         return np.int32(-1)
 
-    def __call__(self, seen: Seen, memory: Array) -> tuple[Array, Array]:
-        return seen.own.local_gradient == memory, seen.own.local_gradient
+    def __call__(self, seen: RunObservation, memory: Array) -> tuple[Array, Array]:
+        return seen.solver_calls.local_gradient == memory, seen.solver_calls.local_gradient
 
     def describe(self) -> str:
         return "the end of the rounds that epsilon pays for"
@@ -139,7 +139,7 @@ class Diff2(Federation):
 
     # ---- the server
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         return jnp.zeros_like(trees.flatten(x)), x
 
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
@@ -170,8 +170,10 @@ class Diff2(Federation):
         elif self.noise_by == "each":  # every client has added all the noise that it needs
             noise_std = 0.0
 
-        # `replies.mean` is the weighted sum over `replies.share`, the total weight of those who replied.
-        mean = replies.mean + noise_std / replies.share * jax.random.normal(noise_key, estimate.shape, estimate.dtype)
+        # `replies.mean` is the weighted sum over `replies.total_weight`, the total weight of those who replied.
+        mean = replies.mean + noise_std / replies.total_weight * jax.random.normal(
+            noise_key, estimate.shape, estimate.dtype
+        )
         estimate = jnp.where(is_restart, mean, estimate + mean)
 
         if self.local_steps == 1:
@@ -199,7 +201,7 @@ class Diff2(Federation):
         return self.clip if _is_network(x) else None
 
     def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
-        return trees.unflatten(trees.flatten(x) - at_round(self.step_size, round_) * estimate, x)
+        return trees.unflatten(trees.flatten(x) - evaluate_schedule(self.step_size, round_) * estimate, x)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
 
@@ -211,7 +213,7 @@ class Diff2(Federation):
         noise, the reply includes it. The reported loss is always 0, since the true one would not be private.
         """
         x, previous_x, noise_std = message
-        batch = client.everything()._replace(key=client.problem.dropout_key(key))
+        batch = client.full_batch()._replace(key=client.problem.dropout_key(key))
         radius = self._difference_radius(x, previous_x)
 
         # The number of gradients per example selects the branch: 0 once the privacy budget is spent, 1 at a restart,
@@ -299,7 +301,7 @@ class Diff2(Federation):
             return Plan(rounds, period, scale * restart_factor, scale * difference_factor, local_multiplier)
 
         def releases_of_rounds(scale: float) -> list[Releases]:
-            of_restarts, of_differences, _ = self._releases(make_plan(scale), rounds)
+            of_restarts, of_differences, _ = self._list_noisy_releases(make_plan(scale), rounds)
             return [of_restarts, of_differences]
 
         epsilon = float(self.epsilon)
@@ -311,11 +313,14 @@ class Diff2(Federation):
         # With local steps, the rounds get only a part of ε, and the local steps get what is left.
         scale = calibrate(releases_of_rounds, _EPSILON_FRACTION_OF_ROUNDS * epsilon, delta, self.accountant)
         local_multiplier = calibrate(
-            lambda multiplier: self._releases(make_plan(scale, multiplier), rounds), epsilon, delta, self.accountant
+            lambda multiplier: self._list_noisy_releases(make_plan(scale, multiplier), rounds),
+            epsilon,
+            delta,
+            self.accountant,
         )
         return dataclasses.replace(self, plan=make_plan(scale, local_multiplier))
 
-    def _releases(self, plan: Plan, rounds: int) -> list[Releases]:
+    def _list_noisy_releases(self, plan: Plan, rounds: int) -> list[Releases]:
         """List the noisy releases of the first so many rounds: restarts, differences and local steps."""
         rounds = min(int(rounds), int(plan.rounds))
         restarts = math.ceil(rounds / int(plan.restart))
@@ -327,9 +332,9 @@ class Diff2(Federation):
 
     def spent(self, rounds: int, accountant: str = "exact") -> float:
         """Compute the ε of the first so many rounds, `"exact"` or by the bound `"zcdp"`; see `epsilon_of`."""
-        return epsilon_of(self._releases(self.plan, rounds), float(self.delta), accountant)
+        return epsilon_of(self._list_noisy_releases(self.plan, rounds), float(self.delta), accountant)
 
-    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
+    def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         return problem, x, self.planned(int(rounds)) if self.rounds is None else self
 
     def public_step_size(self, problem: Sharded, x: PyTree) -> float | None:
@@ -356,9 +361,9 @@ class Diff2(Federation):
         step_size = min(noise_limit, _MAX_STEP_TIMES_CLIP / float(self.clip)) / self.local_steps
 
         rounded = float(f"{step_size:.2g}")  # so that a checkpoint has all its digits
-        return max(rounded, float(_STEP_SIZE))
+        return max(rounded, float(_DEFAULT_STEP_SIZE))
 
-    def deployed(self) -> Diff2:
+    def for_deployment(self) -> Diff2:
         return dataclasses.replace(self, noise_by=self.noise_by or "each")
 
     def stopping(self) -> StoppingRule:
@@ -367,13 +372,15 @@ class Diff2(Federation):
     def check(self, problem: Problem, x: PyTree) -> None:
         super().check(problem, x)
         assert isinstance(problem, Sharded)
-        if model_state.has_statistics(problem.rebuild):
+        if model_state.has_running_statistics(problem.rebuild):
             expected = "one with group or layer normalization: batch statistics would reveal examples"
-            raise InputError("x0", "a network with running statistics", expected)
+            raise InputError("x0", got="a network with running statistics", expected=expected)
         if self.local_steps > 1:
             min_size = int(np.min(problem.sizes))
             if self.sampled * min_size < 1:
-                raise InputError("sampled", self.sampled, f"at least 1/{min_size}, one row of the smallest client")
+                raise InputError(
+                    "sampled", got=self.sampled, expected=f"at least 1/{min_size}, one row of the smallest client"
+                )
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         epsilon = self.spent(int(state.rounds), "exact")
@@ -389,15 +396,15 @@ class Diff2(Federation):
 
 def _is_network(x: PyTree) -> bool:
     """Whether the model is a wide network: it has many parameters, and more than one matrix of them."""
-    return trees.flat_size(x) >= WIDE and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
+    return trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
 
 
 def _mean_clipped_gradient(
-    client: Client, batch: Batch, x: PyTree, minus: PyTree, radius: Scalar, each_radius: Scalar | None = None
+    client: Client, batch: Batch, x: PyTree, reference_x: PyTree, radius: Scalar, each_radius: Scalar | None = None
 ) -> Float[Array, " d"]:
     """Return the weighted mean over a client's batch of the examples' gradients at x, each clipped to `radius`.
 
-    If `minus` is another model rather than None, an example's gradient there is subtracted before the clipping, and
+    If `reference_x` is another model rather than None, an example's gradient there is subtracted before the clipping, and
     `each_radius`, if given, first clips both gradients. Each example has its own dropout mask. The result is a vector.
     """
     key_data = None
@@ -411,7 +418,9 @@ def _mean_clipped_gradient(
         return client.problem.in_mode(key).losses(x, row)
 
     examples = (batch.rows, key_data)
-    mean = clipped_gradient(losses, x, examples, radius, weights=batch.weights, minus=minus, each_radius=each_radius)
+    mean = clipped_gradient(
+        losses, x, examples, radius, weights=batch.weights, minus=reference_x, each_radius=each_radius
+    )
     return trees.flatten(mean)
 
 
@@ -422,7 +431,7 @@ def _count_calls(client: Client, rows: Count) -> Calls:
 
 
 def diff2(
-    step_size: ScalarOrSchedule = _STEP_SIZE,
+    step_size: ScalarOrSchedule = _DEFAULT_STEP_SIZE,
     epsilon: float = 3.0,
     delta: float = 1e-5,
     *,
@@ -487,7 +496,9 @@ def diff2(
     check_count("local_steps", local_steps, 1)
     if noise_by is not None:
         check_choice("noise_by", noise_by, ("server", "clients", "each"))
-    warn_ignored("with local_steps=1", sampled=local_steps == 1 and differs(sampled, _DEFAULT_SAMPLED))
+    warn_of_ignored_options(
+        "with local_steps=1", sampled=local_steps == 1 and differs_from_default(sampled, _DEFAULT_SAMPLED)
+    )
 
     # The settings that may be integers are multiplied by 1.0 to make them floats.
     method = Diff2(

@@ -35,7 +35,7 @@ from ._measured_round import MeasuredRound
 from ._schedules import Schedule
 from .aggregators import Mean
 from .codecs import Codec, Signs
-from .federation import STEP_SIZE
+from .federation import DEFAULT_STEP_SIZE
 from .feedback import ErrorFeedback
 from .round import Round, RoundOptions
 from .rules import Gradient, Step
@@ -76,7 +76,7 @@ def double_squeeze(
     round_class = Round
     if step_size is None:
         round_class = MeasuredRound  # `minimize` replaces its step size by trials
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
     if not callable(step_size):
         check_positive("step_size", step_size)
 

@@ -20,9 +20,9 @@ from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule, gradient_norm
 from ..parts._number_types import Scalar
-from .federation import STEP_SIZE, left_open
+from .federation import DEFAULT_STEP_SIZE, choose_tunable_settings
 from .graphs import Graph, as_graph, graph_for
-from .replicas import OnGraph, ReplicaState, copies, full_gradient, mean_model
+from .replicas import OnGraph, ReplicaState, full_gradient, mean_model, stack_copies
 from .sharded import Sharded
 
 __all__ = ["Extra", "extra"]
@@ -42,7 +42,7 @@ class Extra(OnGraph):
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ExtraState:
         assert isinstance(problem, Sharded)
-        replicas = copies(trees.flatten(x), problem.workers.count)
+        replicas = stack_copies(trees.flatten(x), problem.workers.count)
         return ExtraState(
             x=x,
             calls=Calls(local_gradient=0),
@@ -94,8 +94,8 @@ def extra(step_size: float | None = None, graph: Graph | ArrayLike | None = None
     **Source:** W. Shi, Q. Ling, G. Wu and W. Yin, *EXTRA: An Exact First-Order Algorithm for Decentralized Consensus
     Optimization*, SIAM J. Optim. 25, 2015 (arXiv 1404.6264).
     """
-    measured = left_open(step_size)
+    measured = choose_tunable_settings(step_size)
     if step_size is None:
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
     check_positive("step_size", step_size)
     return Extra(graph=None if graph is None else as_graph(graph), step_size=step_size, measured=measured)

@@ -25,14 +25,15 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
-from ..core.arrays._keys import draw_order, folded_key, split_keys
-from ..core.compilation.compiling import one_off
+from ..core.arrays._keys import draw_permutation, fold_into_key, split_keys
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..core.tracing._convolutions import with_fast_convolutions
 from ..parts._number_types import Count, Scalar
@@ -40,11 +41,21 @@ from .client import Client
 from .sharded import Sharded
 
 __all__ = [
-    "STEP_SIZE", "Answer", "Federation", "FederationState", "Heard", "Method", "Network", "Reply", "Request",
-    "UpdateLog", "client_of", "left_open",
+    "DEFAULT_STEP_SIZE",
+    "AggregatedReplies",
+    "Answer",
+    "Federation",
+    "FederationState",
+    "Method",
+    "Network",
+    "Reply",
+    "Request",
+    "UpdateLog",
+    "choose_tunable_settings",
+    "make_client",
 ]  # fmt: skip
 
-STEP_SIZE = 0.1  # the default for a curvature of about 1
+DEFAULT_STEP_SIZE = 0.1  # the default for a curvature of about 1
 
 # Clients are simulated in groups under `vmap`. These limits keep a group's models and memories in the CPU's cache.
 _MAX_GROUP_ENTRIES = 1 << 17
@@ -79,7 +90,7 @@ class _Note(str):
         return 0
 
 
-def left_open(step_size: object, *with_units: object, is_plain: bool = True) -> str:
+def choose_tunable_settings(step_size: object, *with_units: object, is_plain: bool = True) -> str:
     """Return what `train` may choose from the data, as `Method.measured`. None stands for an argument's default.
 
     `with_units` are the arguments in the units of the model or the loss. Giving one rules out a change of variables,
@@ -105,7 +116,7 @@ class Method(Solver):
     - `least_layers`: the first layer may be standardized only in a model with at least so many layers.
 
     `measured` is what `train` may choose from the data: `"step"`, the step size; `"variables"`, a change of variables
-    too; or `""`, nothing. See `left_open`.
+    too; or `""`, nothing. See `choose_tunable_settings`.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"workers"})
@@ -127,11 +138,11 @@ class Method(Solver):
         """Return the same method with another step size."""
         return dataclasses.replace(self, step_size=step_size)
 
-    def inherited(self) -> Any:
+    def inherited_variables(self) -> Any:
         """Return the change of variables of an earlier training that this one continues, or None."""
         return None
 
-    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
+    def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         """Return the problem, the initial point and the solver with which `minimize` takes so many rounds."""
         return problem, x, self
 
@@ -156,14 +167,14 @@ class Reply(NamedTuple):
     calls: Calls
 
 
-class Heard(NamedTuple):
-    """What the server receives: the weighted `mean` of the messages, and the total weight `share` of those who replied.
+class AggregatedReplies(NamedTuple):
+    """What the server receives: the weighted `mean` of the messages, and the total weight `total_weight` of those who replied.
 
     `values` has the loss that each client reported; it is NaN for those who were not asked or did not reply.
     """
 
     mean: PyTree
-    share: Float[Array, ""]
+    total_weight: Float[Array, ""]
     values: Float[Array, " clients"]
 
 
@@ -185,7 +196,7 @@ class Request(NamedTuple):
     is_stacked: bool = False
 
     @property
-    def may_repeat(self) -> bool:
+    def can_repeat_client(self) -> bool:
         """Whether a simulation may pad a group with a copy of a client.
 
         It may not for methods without gradients, where each value of the loss may be a costly experiment.
@@ -198,11 +209,13 @@ class Request(NamedTuple):
         reply = self.task(client, memory, self.message, jax.random.fold_in(self.key, client.number))
         leaves = jax.tree.leaves((reply.message, reply.value))
         is_finite = jnp.all(jnp.stack([jnp.isfinite(leaf).all() for leaf in leaves]))
-        return reply._replace(memory=trees.cast_like(reply.memory, memory), calls=strong(reply.calls)), is_finite
+        return reply._replace(
+            memory=trees.cast_like(reply.memory, memory), calls=counts_as_int32(reply.calls)
+        ), is_finite
 
-    def sent(self, said: PyTree) -> PyTree:
+    def compress_message(self, client_message: PyTree) -> PyTree:
         """Return a client's message in the form in which it travels: compressed, if the request has a sketch."""
-        return said if self.sketch is None else self.sketch(said, self.message)
+        return client_message if self.sketch is None else self.sketch(client_message, self.message)
 
 
 class UpdateLog(NamedTuple):
@@ -236,27 +249,27 @@ class Network:
         self.problem = problem
         self.state = state
         self.key = key
-        self.count = problem.workers.count
+        self.num_clients = problem.workers.count
         self.round = state.rounds
-        self.xp = arrays.small_namespace(state.x)
-        self.requests = 0
+        self.xp = arrays.small_array_namespace(state.x)
+        self.num_requests = 0
         self.was_answered = self.xp.bool_(True)
 
-    def sample(self, count: int | None, key: Array) -> Int[Array, " count"]:
+    def sample_clients(self, count: int | None, key: Array) -> Int[Array, " count"]:
         """Draw so many different clients uniformly, or return all of them if `count` is None."""
         if count is None:
-            return self.xp.arange(self.count)
-        return self.xp.asarray(draw_order(key, self.count))[:count]
+            return self.xp.arange(self.num_clients)
+        return self.xp.asarray(draw_permutation(key, self.num_clients))[:count]
 
-    def mark(self, chosen: Array) -> Bool[Array, " clients"]:
+    def make_client_mask(self, chosen: Array) -> Bool[Array, " clients"]:
         """Return a mask that is true for the chosen clients."""
         if self.xp is jnp:
-            return jnp.zeros(self.count, bool).at[chosen].set(True)
-        return self.xp.bincount(chosen, minlength=self.count) > 0
+            return jnp.zeros(self.num_clients, bool).at[chosen].set(True)
+        return self.xp.bincount(chosen, minlength=self.num_clients) > 0
 
     def count_download(self, size: Array | float) -> None:
         """Add bytes that all clients together receive beside the messages."""
-        self.state = dataclasses.replace(self.state, bytes_down=self.state.bytes_down + size / self.count)
+        self.state = dataclasses.replace(self.state, bytes_down=self.state.bytes_down + size / self.num_clients)
 
     def ask(
         self,
@@ -267,7 +280,7 @@ class Network:
         *,
         is_replayed: bool = False,
         is_stacked: bool = False,
-    ) -> Heard:
+    ) -> AggregatedReplies:
         """Send a message to the chosen clients, by default to all, and hear their replies.
 
         **Arguments:**
@@ -281,19 +294,19 @@ class Network:
           with zeros for those who did not reply.
         """
         xp = self.xp  # NumPy beside PyTorch's tensors, else jax.numpy
-        asked = xp.arange(self.count) if chosen is None else xp.asarray(chosen)
+        asked = xp.arange(self.num_clients) if chosen is None else xp.asarray(chosen)
 
         # Each request of a round has its own key. `values` has the loss of every client, or NaN if it gave no reply.
-        request = Request(task, message, sketch, folded_key(self.key, self.requests), is_replayed, is_stacked)
+        request = Request(task, message, sketch, fold_into_key(self.key, self.num_requests), is_replayed, is_stacked)
         message_sum, values, calls, memories = self.collect(request, asked)
-        self.requests += 1
+        self.num_requests += 1
 
         # Count the traffic. A replayed message is (model, rest), of which only the rest travels.
         downloaded = message[1] if is_replayed else message
         self.count_download(len(asked) * arrays.count_bytes(downloaded))
         bytes_per_reply = arrays.count_bytes(message_sum) // (len(asked) if is_stacked else 1)
 
-        was_asked = self.mark(asked)
+        was_asked = self.make_client_mask(asked)
         has_replied = ~xp.isnan(values)
         reply_count = xp.sum(has_replied)
         total_weight = xp.sum(xp.where(has_replied, self.problem.weights, 0)).astype(values.dtype)
@@ -305,7 +318,7 @@ class Network:
         self.state = dataclasses.replace(
             state,
             calls=state.calls + calls,
-            bytes_up=state.bytes_up + reply_count * (bytes_per_reply / self.count),
+            bytes_up=state.bytes_up + reply_count * (bytes_per_reply / self.num_clients),
             clients=memories,
             missed=state.missed + (was_asked & ~has_replied),
             # Any reply clears the list of those who were asked in vain.
@@ -313,13 +326,13 @@ class Network:
         )
 
         if is_stacked:
-            return Heard(message_sum, total_weight, values)
-        mean = self.divide(message_sum, xp.where(total_weight > 0, total_weight, 1))
-        return Heard(mean, total_weight, values)
+            return AggregatedReplies(message_sum, total_weight, values)
+        mean = self.divide_by_weight(message_sum, xp.where(total_weight > 0, total_weight, 1))
+        return AggregatedReplies(mean, total_weight, values)
 
-    def divide(self, total: PyTree, share: Array) -> PyTree:
+    def divide_by_weight(self, total: PyTree, total_weight: Array) -> PyTree:
         """Divide the weighted sum of the messages by the total weight of those who replied."""
-        return jax.tree.map(lambda a: a / share, total)
+        return jax.tree.map(lambda a: a / total_weight, total)
 
     def collect(self, request: Request, chosen: Array) -> tuple[PyTree, Array, Calls, PyTree]:
         """Run a request on the chosen clients, one group after another.
@@ -332,7 +345,7 @@ class Network:
         memories = self.state.clients
 
         # The clients of a group run side by side. `groups` has a row of client numbers for each group, and the last row
-        # is padded with the number `self.count`, which no client has.
+        # is padded with the number `self.num_clients`, which no client has.
         groups = self._form_groups(request, chosen)
 
         @jax.jit  # so that it is traced once, for the shapes and for the loop
@@ -343,18 +356,18 @@ class Network:
             """Run one group, and record the finite replies of its clients of positive weight. Ignore all others."""
             total, values, memories = carry
             replies, is_finite = run_group(group, memories)
-            is_client = group < self.count  # and not padding
+            is_client = group < self.num_clients  # and not padding
             is_counted = is_finite & is_client & (weights[group] > 0)
 
             # Either keep each message, with zeros for those that are ignored, or add them to the weighted sum.
             messages = None
             if request.is_stacked:
-                messages = jax.vmap(arrays.choose)(is_counted, replies.message, arrays.zeros_like(replies.message))
+                messages = jax.vmap(arrays.select_tree)(is_counted, replies.message, arrays.zeros_like(replies.message))
             else:
                 group_weights = jnp.where(is_counted, weights[group], 0)
                 total = jax.tree.map(lambda old, a: old + _weighted_sum(group_weights, a, old), total, replies.message)
 
-            indices = jnp.where(is_counted, group, self.count)  # an index out of range drops the write
+            indices = jnp.where(is_counted, group, self.num_clients)  # an index out of range drops the write
             values = values.at[indices].set(jnp.asarray(replies.value).astype(dtype), mode="drop")
             memories = jax.tree.map(lambda a, new: a.at[indices].set(new, mode="drop"), memories, replies.memory)
             calls = jax.tree.map(lambda count: count * is_client, replies.calls)
@@ -365,14 +378,14 @@ class Network:
         if not request.is_stacked:
             shapes, _ = jax.eval_shape(run_group, groups[0], memories)
             total = jax.tree.map(lambda a: jnp.zeros(a.shape[1:], jnp.promote_types(a.dtype, dtype)), shapes.message)
-        values = jnp.full(self.count, jnp.nan, dtype)
+        values = jnp.full(self.num_clients, jnp.nan, dtype)
 
         # Stacked messages come out with the axes (groups, clients of a group). Merge these, and drop the padding.
         (total, values, memories), (calls, messages) = jax.lax.scan(add_group, (total, values, memories), groups)
 
         if request.is_stacked:
             total = jax.tree.map(lambda a: a.reshape(-1, *a.shape[2:])[: len(chosen)], messages)
-        return request.sent(total), values, strong(jax.tree.map(jnp.sum, calls)), memories
+        return request.compress_message(total), values, counts_as_int32(jax.tree.map(jnp.sum, calls)), memories
 
     def _form_groups(self, request: Request, chosen: Array) -> Int[Array, "groups size"]:
         """Divide the chosen clients into groups of equal size. The last is padded with an index out of range."""
@@ -381,17 +394,17 @@ class Network:
         max_size = min(max(_MAX_GROUP_ENTRIES // entries_per_client, 1), _MAX_GROUP_SIZE)
 
         group_count = math.ceil(len(chosen) / max_size)
-        if not request.may_repeat:  # then there must be no padding
+        if not request.can_repeat_client:  # then there must be no padding
             while len(chosen) % group_count:
                 group_count += 1
-        padded = jnp.pad(chosen, (0, -len(chosen) % group_count), constant_values=self.count)
+        padded = jnp.pad(chosen, (0, -len(chosen) % group_count), constant_values=self.num_clients)
         return padded.reshape(group_count, -1)
 
     def _run_group(self, request: Request, group: Array, memories: PyTree) -> tuple[Reply, Array]:
         """Run a request on a group of clients side by side. Return their replies, and whether each is finite."""
 
         def run_client(number: Array) -> tuple[Reply, Array]:
-            client = client_of(self.problem, number, self.round)
+            client = make_client(self.problem, number, self.round)
             return request.reply(client, jax.tree.map(lambda a: a[number], memories))
 
         if len(group) > 1:
@@ -399,17 +412,17 @@ class Network:
         return jax.tree.map(lambda a: a[None], run_client(group[0]))
 
 
-def client_of(problem: Sharded, number: Count, round_: Count) -> Client:
+def make_client(problem: Sharded, number: Count, round_: Count) -> Client:
     """Return the worker with this number as a `Client` in the given round."""
     data = jax.tree.map(lambda a: jnp.asarray(a)[number], problem.data)
     return Client(problem, data, cast(Array, number), cast(Array, round_))
 
 
-def _weighted_sum(weights: Array, stacked: Array, like: Array) -> Array:
-    """Compute Σ wᵢ aᵢ in the dtype of `like`. A weight of 0 hides even NaN."""
+def _weighted_sum(weights: Array, stacked: Array, template: Array) -> Array:
+    """Compute Σ wᵢ aᵢ in the dtype of `template`. A weight of 0 hides even NaN."""
     # The terms are written out, because XLA sums slowly over a leading axis.
-    total = jnp.zeros_like(like)
-    for weight, term in zip(weights.astype(like.dtype), stacked, strict=True):
+    total = jnp.zeros_like(template)
+    for weight, term in zip(weights.astype(template.dtype), stacked, strict=True):
         total = total + jnp.where(weight != 0, weight * term, 0)
     return total
 
@@ -420,11 +433,11 @@ class Federation(Method):
     random: ClassVar[bool] = True
     weighs: ClassVar[bool] = True
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         """Return the server's initial memory. It may use the sizes and shapes of the data, not their values."""
         return None
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         """Return a client's initial memory."""
         return None
 
@@ -436,11 +449,11 @@ class Federation(Method):
         """Return the last compact update, if the clients rebuild the model from these; else None."""
         return None
 
-    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+    def replay_update(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
         """Apply a compact update to a model. Return the new model, and the state for the next update."""
         raise NotImplementedError
 
-    def deployed(self) -> Federation:
+    def for_deployment(self) -> Federation:
         """Return the method with its defaults for real machines."""
         return self
 
@@ -448,7 +461,7 @@ class Federation(Method):
         """Do what is needed once after the last round; return the model and the server's memory."""
         return x, server
 
-    def personal(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
+    def personal_model(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
         """Return a client's personal model at the end, or None if all use the common one."""
         return None
 
@@ -458,36 +471,38 @@ class Federation(Method):
 
     def check(self, problem: Problem, x: PyTree) -> None:
         if cast(Sharded, problem).workers.mesh is not None:
-            raise InputError("mesh", "one", f"None: {self.name} runs on real machines by fallline.compat.flower")
+            raise InputError(
+                "mesh", got="one", expected=f"None: {self.name} runs on real machines by fallline.compat.flower"
+            )
 
-    def first_memory(self, problem: Sharded, x: PyTree, number: Count, key: Array) -> PyTree:
+    def init_memory_of_client(self, problem: Sharded, x: PyTree, number: Count, key: Array) -> PyTree:
         """Return the initial memory of the client with this number, given the key of `init`."""
         key = jax.random.fold_in(jax.random.split(key)[1], number)
-        return trees.strongly_typed(self.client_memory(client_of(problem, number, jnp.int32(0)), x, key))
+        return trees.drop_weak_types(self.init_client_memory(make_client(problem, number, jnp.int32(0)), x, key))
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> FederationState:
         """Create the memories of the server and of all clients, and set the counters to zero.
 
         `missed` counts for each client the requests that it failed to answer, and `unanswered` marks the clients that
-        were asked since the last reply. The server uses the first half of the split key, and `first_memory` the second.
+        were asked since the last reply. The server uses the first half of the split key, and `init_memory_of_client` the second.
         """
         assert isinstance(problem, Sharded) and key is not None
         count = problem.workers.count
         zero = jnp.zeros((), trees.real_dtype(x))
         return FederationState(
             x=x,
-            calls=strong(Calls(local_gradient=0, local_value=0)),
+            calls=counts_as_int32(Calls(local_gradient=0, local_value=0)),
             batch_value=zero,
             rounds=jnp.int32(0),
             bytes_up=zero,
             bytes_down=zero,
-            server=trees.strongly_typed(self.server_memory(problem, x, jax.random.split(key)[0])),
-            clients=jax.vmap(lambda i: self.first_memory(problem, x, i, key))(jnp.arange(count)),
+            server=trees.drop_weak_types(self.init_server_memory(problem, x, jax.random.split(key)[0])),
+            clients=jax.vmap(lambda i: self.init_memory_of_client(problem, x, i, key))(jnp.arange(count)),
             missed=jnp.zeros(count, jnp.int32),
             unanswered=jnp.zeros(count, bool),
         )
 
-    def play(
+    def run_phase(
         self, part: str, problem: Sharded, state: FederationState, key: Array, network: Callable[..., Network] = Network
     ) -> FederationState:
         """Run the method's `round` or its `finish`, as `part` says, and return the new state.
@@ -502,7 +517,7 @@ class Federation(Method):
 
         # If a request got no reply at all, the server keeps its model and its memory.
         previous = (state.x, state.server)
-        x, server = arrays.cast_like(arrays.choose(link.was_answered, updated, previous), previous)
+        x, server = arrays.cast_like(arrays.select_tree(link.was_answered, updated, previous), previous)
 
         # The run has diverged if too many different clients, or all of them, have failed to reply in a row. A
         # `batch_value` of NaN tells the loop so. `xp` is `jax.numpy`, or NumPy for a PyTorch model.
@@ -520,7 +535,7 @@ class Federation(Method):
 
     def step(self, problem: Problem, state: FederationState, *, key: Array | None) -> FederationState:
         assert isinstance(problem, Sharded) and key is not None
-        return self.play("round", problem, state, key)
+        return self.run_phase("round", problem, state, key)
 
     def cause(self, problem: Problem, state: FederationState, *, key: Array | None) -> str:
         return "the replies of the clients, or the losses of most of them, are not finite"
@@ -532,16 +547,19 @@ class Federation(Method):
         return Answer(state.x, personal_models, state, self.remarks(problem, state))
 
 
-@one_off
+@jit_run_once
 @with_fast_convolutions
 def _finish(method: Federation, problem: Sharded, state: FederationState, key: Array) -> tuple[FederationState, PyTree]:
     """Run the method's `finish`. Return the state, without a copy of the clients' memories, and the personal models."""
-    final_state = method.play("finish", problem, state, key)
+    final_state = method.run_phase("finish", problem, state, key)
 
     def personal_model(number_and_memory: tuple[Array, PyTree]) -> PyTree:
         number, memory = number_and_memory
-        client = client_of(problem, number, final_state.rounds)
+        client = make_client(problem, number, final_state.rounds)
         return method.personal(client, memory, final_state.x, final_state.server)
 
     models = jax.lax.map(personal_model, (jnp.arange(problem.workers.count), state.clients))
     return dataclasses.replace(final_state, clients=None), models
+
+
+serve_old_names(__name__)

@@ -35,7 +35,7 @@ class ErrorFeedback(eqx.Module):
     def __init__(self, codec: Codec):
         if not isinstance(codec, Codec):
             got = f"the class {codec.__name__}" if isinstance(codec, type) else type(codec).__name__
-            raise InputError("codec", got, "a codec such as TopK(density=0.01) or Signs()")
+            raise InputError("codec", got, expected="a codec such as TopK(density=0.01) or Signs()")
         self.codec = codec
 
     def init(self, n: int, dtype: DTypeLike = jnp.float32) -> Float[Array, " n"]:

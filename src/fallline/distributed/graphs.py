@@ -59,7 +59,7 @@ class Graph(eqx.Module):
             is_unreachable = components(self.nodes, pairs[weights > 0]) > 0
             if is_unreachable.any():
                 got = f"a disconnected one, without a path from node 0 to node {np.argmax(is_unreachable)}"
-                raise InputError("graph", got, "a connected graph")
+                raise InputError("graph", got, expected="a connected graph")
 
     def laplacian(self, weights: np.ndarray | None = None) -> Float[np.ndarray, "nodes nodes"]:
         """Build the Laplacian Λ, with the graph's own weights or with the given ones."""
@@ -70,7 +70,7 @@ class Graph(eqx.Module):
 
     def gossip_constants(self) -> tuple[float, float]:
         """Compute χ₁ and χ₂ of the module's docstring, with the weights as the rates of gossip."""
-        eigenvalues, eigenvectors = _spectrum(self, self.weights)
+        eigenvalues, eigenvectors = _laplacian_spectrum(self, self.weights)
         pseudoinverse = eigenvectors / eigenvalues @ eigenvectors.T
         resistances = _edge_quadratic_forms(self, pseudoinverse)
         return float(1 / eigenvalues[0]), float(resistances.max() / 2)
@@ -81,13 +81,15 @@ def _check_edges(edges: ArrayLike) -> np.ndarray:
     expected = "pairs of different nodes, numbered from 0, each pair once, such as [(0, 1), (1, 2)]"
     pairs = _as_nonnegative_array("graph", edges, "iu", expected)
     if pairs.shape[1:] != (2,):
-        raise InputError("graph", trees.describe(pairs), expected)
+        raise InputError("graph", got=trees.describe_array(pairs), expected=expected)
 
     unique_pairs, counts = np.unique(np.sort(pairs), axis=0, return_counts=True)
     is_loop = unique_pairs[:, 0] == unique_pairs[:, 1]
     is_invalid = is_loop | (counts > 1)
     if is_invalid.any():
-        raise InputError("graph", f"the loop or repeated edge {unique_pairs[is_invalid][0].tolist()}", expected)
+        raise InputError(
+            "graph", got=f"the loop or repeated edge {unique_pairs[is_invalid][0].tolist()}", expected=expected
+        )
     return pairs
 
 
@@ -98,7 +100,7 @@ def _check_weights(weights: ArrayLike | None, edge_count: int) -> np.ndarray:
     expected = f"a finite number of at least 0 for each of the {edge_count} edges"
     weights = _as_nonnegative_array("weights", weights, "iuf", expected)
     if weights.shape != (edge_count,):
-        raise InputError("weights", trees.describe(weights), expected)
+        raise InputError("weights", got=trees.describe_array(weights), expected=expected)
     return weights
 
 
@@ -107,10 +109,10 @@ def _as_nonnegative_array(argument: str, value: ArrayLike, kinds: str, expected:
     try:
         array = np.asarray(value)
     except ValueError:
-        raise InputError(argument, "rows of different lengths", expected) from None
+        raise InputError(argument, got="rows of different lengths", expected=expected) from None
     has_numbers = array.dtype.kind in kinds and array.size > 0
     if not has_numbers or not np.all(np.isfinite(array) & (array >= 0)):
-        raise InputError(argument, np.array2string(array, threshold=8), expected)
+        raise InputError(argument, got=np.array2string(array, threshold=8), expected=expected)
     return array
 
 
@@ -189,7 +191,9 @@ def graph_for(workers: int, graph: Graph | None) -> Graph:
     if graph is None:
         return named_graph("complete" if workers <= _MAX_COMPLETE_NODES else "exponential", workers)
     if graph.nodes != workers:
-        raise InputError("graph", f"one of {graph.nodes} nodes", f"a connected graph of all {workers} workers")
+        raise InputError(
+            "graph", got=f"one of {graph.nodes} nodes", expected=f"a connected graph of all {workers} workers"
+        )
     return graph
 
 
@@ -216,7 +220,7 @@ def gossip_rates(graph: Graph | ArrayLike, how: str = "optimal") -> Graph:
     return Graph(graph.edges, graph.weights * math.sqrt(2 * (chi_1 * chi_2)))
 
 
-def _spectrum(graph: Graph, weights: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _laplacian_spectrum(graph: Graph, weights: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Compute the eigenvalues and eigenvectors of the Laplacian, without the constant eigenvector."""
     values, vectors = np.linalg.eigh(graph.laplacian(weights))
     return values[1:], vectors[:, 1:]
@@ -239,7 +243,7 @@ def _optimize_rates(graph: Graph) -> np.ndarray:
 
     def value_and_gradient(rates: np.ndarray, p: float) -> tuple[float, np.ndarray]:
         """Return log((Σ λ)² χ₁ χ₂), up to a constant and with p-norms for the maxima, and its gradient in the rates."""
-        eigenvalues, eigenvectors = _spectrum(graph, rates)
+        eigenvalues, eigenvectors = _laplacian_spectrum(graph, rates)
         pseudoinverse = eigenvectors / eigenvalues @ eigenvectors.T
         resistances = _edge_quadratic_forms(graph, pseudoinverse)
 
@@ -274,11 +278,13 @@ def _optimize_rates_by_cvxpy(graph: Graph) -> np.ndarray:
     try:
         cp = importlib.import_module("cvxpy")
     except ImportError:
-        raise InputError("how", "'cvxpy' without that package", "pip install cvxpy, or 'optimal'") from None
+        raise InputError(
+            "how", got="'cvxpy' without that package", expected="pip install cvxpy, or 'optimal'"
+        ) from None
 
     # Work in a basis orthogonal to the constant vector, where the Laplacian is invertible. The row of `incidence` for
     # the edge (i, j) is e_i − e_j in that basis.
-    _, basis = _spectrum(graph, graph.weights)
+    _, basis = _laplacian_spectrum(graph, graph.weights)
     incidence = basis[graph.edges[:, 0]] - basis[graph.edges[:, 1]]
     identity = np.eye(graph.nodes - 1)
 

@@ -14,18 +14,26 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
-from ..core.running.hosts import whole
+from ..core.compilation.compiling import jit_run_once
+from ..core.running.hosts import gather_full_array
 from ..parts.scaling import ColumnScales
 from .lasso_problem import Coupled
-from .replicas import full_gradient, stacked
+from .replicas import full_gradient, unflatten_replicas
 from .sharded import Sharded
-from .slopes import MOST_DENSE, example_gradients, with_mean_inputs
+from .slopes import MAX_DENSE_PARAMETERS, example_gradients, with_mean_inputs
 
-__all__ = ["features_of", "in_standard_units", "in_users_units", "lower_value", "penalty_metric", "standardized"]
+__all__ = [
+    "describe_possible_decrease",
+    "get_feature_matrix",
+    "penalty_metric",
+    "standardize_problem",
+    "to_standard_units",
+    "to_user_units",
+]
 
-_SAMPLE_ROWS = 4096  # of all nodes together: ample for the second moments of up to `MOST_DENSE` parameters
+_SAMPLE_ROWS = 4096  # of all nodes together: ample for the second moments of up to `MAX_DENSE_PARAMETERS` parameters
 _DAMPING_COUNT = 4  # dampings that are tried, from the smallest singular value to the largest
 
 # Below this fraction of the loss at 0, uncoupled nodes fit their rows exactly. No relative test could pass there.
@@ -39,52 +47,52 @@ _MIN_DECREASE_OF_VALUE = 0.01
 _MIN_DECREASE_OF_GAIN = 1e-4
 
 
-def _data_of(problem: Sharded) -> PyTree:
+def _get_node_data(problem: Sharded) -> PyTree:
     """Return the examples of all nodes. `Clients` holds them along one axis, and `Sharded` along two."""
     return getattr(problem, "rows", problem.data)
 
 
 def _data_on_host(problem: Sharded) -> PyTree:
-    return jax.tree.map(whole, _data_of(problem))
+    return jax.tree.map(gather_full_array, _get_node_data(problem))
 
 
 def _put_on_devices(problem: Sharded, rows: PyTree) -> PyTree:
     return jax.device_put(rows) if problem.workers.mesh is None else problem.workers.put(rows)
 
 
-def features_of(problem: Sharded) -> Float[np.ndarray, "rows features"]:
+def get_feature_matrix(problem: Sharded) -> Float[np.ndarray, "rows features"]:
     """Return the features of all nodes as one matrix. The loss must be a `linear_loss`."""
     features = np.asarray(jax.tree.leaves(_data_on_host(problem))[0])
     return features.reshape(-1, features.shape[-1])
 
 
-def standardized(problem: Sharded, scales: ColumnScales, dtype: DTypeLike) -> Sharded:
+def standardize_problem(problem: Sharded, scales: ColumnScales, dtype: DTypeLike) -> Sharded:
     """Return the problem with its features standardized by these scales."""
     features = scales.standardize(jax.tree.leaves(_data_on_host(problem))[0]).astype(dtype)
-    return eqx.tree_at(lambda p: jax.tree.leaves(_data_of(p))[0], problem, _put_on_devices(problem, features))
+    return eqx.tree_at(lambda p: jax.tree.leaves(_get_node_data(p))[0], problem, _put_on_devices(problem, features))
 
 
-def in_standard_units(x: Array | np.ndarray, center: np.ndarray, scale: np.ndarray) -> np.ndarray:
+def to_standard_units(x: Array | np.ndarray, center: np.ndarray, scale: np.ndarray) -> np.ndarray:
     """Convert linear models (w, b), along the last axis, to those with the same scores on standardized features."""
     weights = np.asarray(x, np.float64)[..., :-1]
     offset = x[..., -1] + weights @ center
     return np.concatenate([weights * scale, offset[..., None]], axis=-1).astype(x.dtype)
 
 
-def in_users_units(z: Array | np.ndarray, center: np.ndarray, scale: np.ndarray) -> np.ndarray:
-    """Convert linear models of standardized features back; this is the inverse of `in_standard_units`."""
-    return in_standard_units(z, -np.asarray(center, np.float64) / scale, 1 / np.asarray(scale, np.float64))
+def to_user_units(z: Array | np.ndarray, center: np.ndarray, scale: np.ndarray) -> np.ndarray:
+    """Convert linear models of standardized features back; this is the inverse of `to_standard_units`."""
+    return to_standard_units(z, -np.asarray(center, np.float64) / scale, 1 / np.asarray(scale, np.float64))
 
 
 def penalty_metric(
     center: np.ndarray, scale: np.ndarray, dtype: DTypeLike
 ) -> tuple[Float[np.ndarray, "d d"], Float[np.ndarray, " d"]]:
     """Return orthogonal axes and weights for which ‖(z @ axes) · weights‖ = ‖in_users_units(z)‖."""
-    axes, weights, _ = np.linalg.svd(in_users_units(np.eye(len(scale) + 1), center, scale))
+    axes, weights, _ = np.linalg.svd(to_user_units(np.eye(len(scale) + 1), center, scale))
     return axes.astype(dtype), weights.astype(dtype)
 
 
-@one_off
+@jit_run_once
 def _sample_gradients(nodes: Sharded, models: Float[np.ndarray, "nodes d"], like: PyTree) -> tuple[Array, Array, Array]:
     """Compute the gradient of each node at its model, and the losses and gradients of some of its single rows."""
     rows_per_node = min(nodes.largest, max(2, _SAMPLE_ROWS // len(models)))
@@ -98,49 +106,49 @@ def _sample_gradients(nodes: Sharded, models: Float[np.ndarray, "nodes d"], like
     return nodes.workers.gathered(at_node, nodes.data, models)
 
 
-@one_off
-def _objective(problem: Coupled, models: Float[np.ndarray, "nodes d"], like: PyTree) -> Float[Array, ""]:
+@jit_run_once
+def _objective(problem: Coupled, models: Float[np.ndarray, "nodes d"], template: PyTree) -> Float[Array, ""]:
     """Evaluate the sum of the nodes' losses and the edges' penalties."""
-    return len(models) * problem.value(stacked(models, like))
+    return len(models) * problem.value(unflatten_replicas(models, template))
 
 
-def lower_value(
+def describe_possible_decrease(
     problem: Coupled,
     v: Float[np.ndarray, "nodes d"],
-    like: PyTree,
-    pulls: np.ndarray,
+    template: PyTree,
+    penalty_subgradients: np.ndarray,
     clusters: Int[np.ndarray, " nodes"],
 ) -> str:
     """Test whether the nodes' models `v` are a minimum, by trying to lower the objective with a single step.
 
-    Return a sentence that reports a clear decrease, or "" if there is none or the test does not apply. `pulls` has each
-    node's subgradient of the penalty as ADMM found it, `clusters` labels the nodes with equal models, and `like` is a
+    Return a sentence that reports a clear decrease, or "" if there is none or the test does not apply. `penalty_subgradients` has each
+    node's subgradient of the penalty as ADMM found it, `clusters` labels the nodes with equal models, and `template` is a
     model that gives the shapes.
     """
-    if v.shape[1] > MOST_DENSE:  # too many parameters for the dense decomposition of the trial steps
+    if v.shape[1] > MAX_DENSE_PARAMETERS:  # too many parameters for the dense decomposition of the trial steps
         return ""
 
     # The gradients of single rows precondition the trial steps, so they must be finite and not all zero.
     gradients, row_losses, row_gradients = (
-        np.asarray(a, np.float64) for a in _sample_gradients(problem.nodes, v, like)
+        np.asarray(a, np.float64) for a in _sample_gradients(problem.nodes, v, template)
     )
     row_gradients = row_gradients.reshape(-1, v.shape[1])
     if not (np.isfinite(row_gradients).all() and row_gradients.any()):
         return ""
 
-    value = float(_objective(problem, v, like))
+    value = float(_objective(problem, v, template))
 
     # Uncoupled nodes may fit their rows exactly. The objective is then nearly 0, and a relative test is meaningless.
-    is_uncoupled = not pulls.any()
-    if is_uncoupled and 0 <= value <= _EXACT_FIT * float(_objective(problem, 0 * v, like)):
+    is_uncoupled = not penalty_subgradients.any()
+    if is_uncoupled and 0 <= value <= _EXACT_FIT * float(_objective(problem, 0 * v, template)):
         return ""
 
     best_value = value
-    for point in _trial_points(v, gradients + pulls, clusters, row_losses, row_gradients):
-        best_value = np.fmin(best_value, float(_objective(problem, point, like)))
+    for point in _trial_points(v, gradients + penalty_subgradients, clusters, row_losses, row_gradients):
+        best_value = np.fmin(best_value, float(_objective(problem, point, template)))
 
     # The decrease must be notable both beside the objective and beside the gain over a constant prediction.
-    gain = _constant_model_value(problem, v, like) - best_value
+    gain = _constant_model_value(problem, v, template) - best_value
     if value - best_value > np.fmax(_MIN_DECREASE_OF_VALUE * abs(value), _MIN_DECREASE_OF_GAIN * gain):
         return f"one step lowers the objective from {value:.4g} to {best_value:.4g}; standardize the features"
     return ""
@@ -177,11 +185,14 @@ def _trial_points(
                 yield from (models - _RELATIVE_STEP_LENGTHS[:, None, None] * step).astype(models.dtype)
 
 
-def _constant_model_value(problem: Coupled, models: np.ndarray, like: PyTree) -> float:
+def _constant_model_value(problem: Coupled, models: np.ndarray, template: PyTree) -> float:
     """Evaluate the objective with all inputs replaced by their mean, or at 0 if the data have no separate inputs."""
     row_axes = 1 if hasattr(problem.nodes, "rows") else 2
     constant_data = with_mean_inputs(_data_on_host(problem.nodes), row_axes)
     if constant_data is None:
-        return float(_objective(problem, 0 * models, like))
-    problem = eqx.tree_at(lambda p: _data_of(p.nodes), problem, _put_on_devices(problem.nodes, constant_data))
-    return float(_objective(problem, models, like))
+        return float(_objective(problem, 0 * models, template))
+    problem = eqx.tree_at(lambda p: _get_node_data(p.nodes), problem, _put_on_devices(problem.nodes, constant_data))
+    return float(_objective(problem, models, template))
+
+
+serve_old_names(__name__)

@@ -42,9 +42,9 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.errors import InputError, check_positive, is_traced, warn
+from ..core.errors import InputError, check_positive, is_traced, warn_user
 from ..core.objectives.problem import Problem
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Scalar
 from ..parts.averaging import Averaged, AveragedState
 from ..parts.released_runs import resumed_solver_name
@@ -52,7 +52,7 @@ from ._schedules import Schedule
 from .aggregators import Total
 from .codecs import Codec, Plain, RandomK, TopK
 from .feedback import ErrorFeedback
-from .round import Round, RoundOptions, codec_of
+from .round import Round, RoundOptions, get_codec
 from .rules import Gradient, Step
 from .sharded import Sharded
 
@@ -80,7 +80,7 @@ class ShiftedDecay(eqx.Module):
         check_positive("strong_convexity", self.strong_convexity)
         check_positive("shift", self.shift)
         if self.shift < 1:
-            raise InputError("shift", self.shift, "at least 1 (no shift); of order d/k in the theory")
+            raise InputError("shift", got=self.shift, expected="at least 1 (no shift); of order d/k in the theory")
 
     def __call__(self, t: Int[Array, ""]) -> Float[Array, ""]:
         return self.gamma / (self.strong_convexity * (t + self.shift))
@@ -98,7 +98,7 @@ class MemSGD(Averaged):
         super().check(problem, x)
         assert isinstance(self.solver, Round) and isinstance(self.solver.worker, Gradient)
         assert isinstance(problem, Sharded)
-        codec = codec_of(self.solver.uplink)
+        codec = get_codec(self.solver.uplink)
         schedule = self.solver.worker.step_size
 
         # The bound applies only to a sparse codec and to that schedule, whose shift must be a concrete number.
@@ -111,7 +111,7 @@ class MemSGD(Averaged):
         block_size = math.ceil(trees.flat_size(x) / self.solver.blocks)
         min_shift = 1 / (codec.share(block_size) * problem.workers.count)
         if float(schedule.shift) < min_shift * (1 - 1e-6):  # a shift that equals the bound passes despite rounding
-            warn(
+            warn_user(
                 f"shift: {float(schedule.shift):g} is below d/(kW) = {min_shift:g}; the memory may still have large "
                 "early steps when the current ones are small",
             )
@@ -181,19 +181,23 @@ def mem_sgd(
     if codec is None:
         codec = TopK(1, min_density=_MIN_DEFAULT_DENSITY)
     if isinstance(codec, Plain):
-        raise InputError("codec", "Plain()", "a codec with compression, such as TopK(1) or RandomK(1)")
-    warn_ignored("with a `step_size`", gamma=step_size is not None and differs(gamma, _DEFAULT_GAMMA))
+        raise InputError("codec", got="Plain()", expected="a codec with compression, such as TopK(1) or RandomK(1)")
+    warn_of_ignored_options(
+        "with a `step_size`", gamma=step_size is not None and differs_from_default(gamma, _DEFAULT_GAMMA)
+    )
 
     # Without a step size, use the schedule of the theory, γ / (strong_convexity · (t + shift)).
     if step_size is None:
         expected = "a number above 0, or a step_size instead of the theory's"
         if strong_convexity is None:
-            raise InputError("strong_convexity", None, expected)
+            raise InputError("strong_convexity", got=None, expected=expected)
         if shift is None:
-            raise InputError("shift", None, expected)
+            raise InputError("shift", got=None, expected=expected)
         step_size = ShiftedDecay(gamma, strong_convexity, shift)
     elif strong_convexity is not None:
-        raise InputError("strong_convexity", strong_convexity, "None with a step_size, which it would determine")
+        raise InputError(
+            "strong_convexity", got=strong_convexity, expected="None with a step_size, which it would determine"
+        )
 
     # The workers apply the step size before they compress. So the server only subtracts the sum of their messages.
     sparse_round = Round(

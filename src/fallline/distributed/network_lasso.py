@@ -52,27 +52,34 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
 from .._deprecated import renamed_keywords
-from ..core.algorithms.solver import with_array_numbers
+from ..core.algorithms.solver import numbers_as_arrays
 from ..core.arrays import inputs, trees
-from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, warn
-from ..core.objectives.binding import bind
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, warn_user
+from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running import loop
-from ..core.running._job import driver, map_points, stopped_by
-from ..core.running.hosts import whole
+from ..core.running._job import accepts_run_options, current_stop_reason, using_point_transform
+from ..core.running.hosts import gather_full_array
 from ..core.running.options import WatchOptions
 from ..parts._number_types import Scalar
 from ..parts.ellipsoids import shrink_weighted
 from ..parts.scaling import column_scales, warn_if_unscaled
 from .federation import Answer
 from .graphs import Graph, as_graph, components, graph_for
-from .lasso_checks import features_of, in_standard_units, in_users_units, lower_value, penalty_metric, standardized
+from .lasso_checks import (
+    describe_possible_decrease,
+    get_feature_matrix,
+    penalty_metric,
+    standardize_problem,
+    to_standard_units,
+    to_user_units,
+)
 from .lasso_problem import Admm, Coupled, LassoState
-from .node_problems import LinearLoss, Solved, node_of
-from .replicas import OnGraph, copies, mean_model, stacked
+from .node_problems import LinearLoss, NodeSolution, make_node_solver
+from .replicas import OnGraph, mean_model, stack_copies, unflatten_replicas
 from .sharded import Sharded
 
 __all__ = ["Clustered", "Coupled", "NetworkLasso", "network_lasso", "network_lasso_path"]
@@ -115,7 +122,9 @@ class NetworkLasso(OnGraph):
     preconditions: bool = eqx.field(static=True, default=True)
     metric: tuple[np.ndarray, np.ndarray] | None = None
 
-    def edges(self, nodes: int) -> tuple[Int[np.ndarray, "2 edges"], Float[np.ndarray, " edges"]]:
+    def edge_endpoints_and_strengths(
+        self, nodes: int
+    ) -> tuple[Int[np.ndarray, "2 edges"], Float[np.ndarray, " edges"]]:
         """Return the two endpoints of each edge, and the strength of its penalty."""
         if self.graph is not None:
             return self.graph.edges.T, self.strength * self.graph.weights
@@ -123,26 +132,28 @@ class NetworkLasso(OnGraph):
         weights = graph.weights * (nodes / graph.edges.size)  # so that those at each node sum to 1
         return graph.edges.T, self.strength * weights
 
-    def lengths(self, differences: Float[Array, "edges d"]) -> Float[Array, " edges"]:
+    def edge_distances(self, differences: Float[Array, "edges d"]) -> Float[Array, " edges"]:
         """Measure the difference of the two models of each edge in the norm of the penalty."""
         if self.metric is not None:
             axes, weights = self.metric
             differences = jnp.matmul(differences, axes, precision="highest") * weights
         return jnp.linalg.norm(differences, axis=1)
 
-    def moves(self, differences: Float[Array, "edges d"], pulls: Array) -> tuple[Array, Bool[Array, " edges"]]:
+    def compute_edge_moves(
+        self, differences: Float[Array, "edges d"], prox_weights: Array
+    ) -> tuple[Array, Bool[Array, " edges"]]:
         """Return how far the two copies on each edge move toward each other, and whether they meet.
 
-        The difference of the copies shrinks by the proximal operator of `pulls` times the penalty.
+        The difference of the copies shrinks by the proximal operator of `prox_weights` times the penalty.
         """
         if self.metric is not None:
             axes, weights = self.metric
             rotated = differences @ axes
-            remaining = jax.vmap(shrink_weighted, (0, None, 0))(rotated, cast(Array, weights), pulls)
+            remaining = jax.vmap(shrink_weighted, (0, None, 0))(rotated, cast(Array, weights), prox_weights)
             return (rotated - remaining) @ axes.T / 2, ~remaining.any(axis=1)
 
-        distances = self.lengths(differences)
-        remaining = self.shrunk(distances, pulls)
+        distances = self.edge_distances(differences)
+        remaining = self.shrink_distances(distances, prox_weights)
         fractions = (1 - remaining / jnp.where(distances > 0, distances, 1)) / 2
         return fractions[:, None] * differences, remaining == 0
 
@@ -150,15 +161,15 @@ class NetworkLasso(OnGraph):
         """Evaluate the penalty of edges with the strength 1 whose models are so far apart."""
         return distances if self.log_scale is None else jnp.log1p(distances / self.log_scale)
 
-    def shrunk(self, distances: Array, pull: Array) -> Array:
-        """For each distance, return the d ≥ 0 that minimizes `pull` · penalty(d) + (distance − d)²/2."""
+    def shrink_distances(self, distances: Array, prox_weight: Array) -> Array:
+        """For each distance, return the d ≥ 0 that minimizes `prox_weight` · penalty(d) + (distance − d)²/2."""
         if self.log_scale is None:
-            return jnp.maximum(distances - pull, 0)
+            return jnp.maximum(distances - prox_weight, 0)
 
         # With the logarithm, the minimum is at 0 or at the larger root of a quadratic equation.
-        discriminant = jnp.maximum((distances + self.log_scale) ** 2 - 4 * pull, 0)
+        discriminant = jnp.maximum((distances + self.log_scale) ** 2 - 4 * prox_weight, 0)
         root = jnp.maximum(distances - self.log_scale + jnp.sqrt(discriminant), 0) / 2
-        is_better_than_zero = pull * self.penalty(root) < root * (distances - root / 2)
+        is_better_than_zero = prox_weight * self.penalty(root) < root * (distances - root / 2)
         return jnp.where(is_better_than_zero, root, 0)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LassoState:
@@ -170,12 +181,12 @@ class NetworkLasso(OnGraph):
         """
         nodes, like = _nodes_and_model(problem, x)
         is_coupled = isinstance(problem, Coupled)  # then x has a model for each node, else one for all
-        models = jax.vmap(trees.flatten)(x) if is_coupled else copies(trees.flatten(x), nodes.workers.count)
+        models = jax.vmap(trees.flatten)(x) if is_coupled else stack_copies(trees.flatten(x), nodes.workers.count)
 
-        endpoints, _ = self.edges(len(models))
+        endpoints, _ = self.edge_endpoints_and_strengths(len(models))
         z = models[endpoints]
         one = jnp.ones((), models.dtype)
-        memories = nodes.workers.gathered(lambda data: node_of(nodes, data, like).first_memory(), nodes.data)
+        memories = nodes.workers.gathered(lambda data: make_node_solver(nodes, data, like).initial_memory(), nodes.data)
         if self.warm is None:
             admm = Admm(z=z, u=0 * z, have_met=jnp.zeros(z.shape[1], bool), rho=one, force=0 * one, memories=memories)
         else:
@@ -183,7 +194,7 @@ class NetworkLasso(OnGraph):
 
         return LassoState(
             x=x,
-            calls=strong(Calls(local_gradient=0)),
+            calls=counts_as_int32(Calls(local_gradient=0)),
             replicas=models,
             admm=admm,
             rounds=jnp.int32(0),
@@ -200,7 +211,7 @@ class NetworkLasso(OnGraph):
         nodes, like = _nodes_and_model(problem, state.x)
         models = state.replicas
         old = state.admm
-        endpoints, strengths = self.edges(len(models))
+        endpoints, strengths = self.edge_endpoints_and_strengths(len(models))
 
         # Each node is drawn to the mean of z − u over its edges, with the weight ρ · degree. A node without edges is
         # drawn to its own last model, which makes its update a proximal step.
@@ -210,9 +221,9 @@ class NetworkLasso(OnGraph):
         edge_means = jnp.zeros_like(models).at[endpoints].add(old.z - old.u) / degrees[:, None]
         centers = jnp.where(is_isolated, models, edge_means)
 
-        def solve_node(data: PyTree, model: Array, memory: PyTree, weight: Array, center: Array) -> Solved:
+        def solve_node(data: PyTree, model: Array, memory: PyTree, weight: Array, center: Array) -> NodeSolution:
             """Minimize one node's loss plus weight/2 ‖x − center‖², starting from its model."""
-            return node_of(nodes, data, like).solve(model, memory, weight, center, self.local_steps)
+            return make_node_solver(nodes, data, like).solve(model, memory, weight, center, self.local_steps)
 
         solved = nodes.workers.gathered(solve_node, nodes.data, models, old.memories, old.rho * degrees, centers)
         models = solved.model
@@ -221,7 +232,7 @@ class NetworkLasso(OnGraph):
         # penalty. The new multipliers are these moves.
         targets = models[endpoints] + old.u
         pulls = jnp.asarray(2 * strengths / old.rho).astype(models.dtype)
-        move, have_met = self.moves(targets[0] - targets[1], pulls)
+        move, have_met = self.compute_edge_moves(targets[0] - targets[1], pulls)
         u = jnp.stack([move, -move])
         new = old._replace(z=targets - u, u=u, have_met=have_met, memories=solved.memory)
 
@@ -238,8 +249,8 @@ class NetworkLasso(OnGraph):
         is_due = (rounds % _BALANCE_EVERY == 0) & (rounds <= _BALANCE_UNTIL) & (residual > self.tolerance)
         factor = jnp.where(is_due, factor, 1)
         return LassoState(
-            x=stacked(models, like) if isinstance(problem, Coupled) else mean_model(models, like),
-            calls=strong(state.calls + Calls(local_gradient=jnp.sum(solved.gradients))),
+            x=unflatten_replicas(models, like) if isinstance(problem, Coupled) else mean_model(models, like),
+            calls=counts_as_int32(state.calls + Calls(local_gradient=jnp.sum(solved.gradients))),
             replicas=models,
             admm=new._replace(u=u / factor, rho=old.rho * factor, force=force),
             rounds=rounds,
@@ -259,8 +270,8 @@ class NetworkLasso(OnGraph):
 
         # The metric can magnify a mismatch that is small in these variables. So its penalty is held to ten times the
         # tolerance, relative to the penalty of the copies.
-        penalty = strengths @ self.lengths(new.z[0] - new.z[1])
-        mismatch_penalty = strengths @ self.lengths(mismatch[0] - mismatch[1])
+        penalty = strengths @ self.edge_distances(new.z[0] - new.z[1])
+        mismatch_penalty = strengths @ self.edge_distances(mismatch[0] - mismatch[1])
         return jnp.maximum(residual, jnp.where(new.have_met.all(), 0, mismatch_penalty / (10 * penalty + tiny)))
 
     def _balancing_factor(self, old: Admm, new: Admm, primal: Array, dual: Array, strengths: np.ndarray) -> Array:
@@ -276,11 +287,11 @@ class NetworkLasso(OnGraph):
         is_nonconvex = old.rho * self.log_scale**2 < 4 * jnp.max(strengths)
         return jnp.where(is_nonconvex, jnp.maximum(factor, 1 + have_clusters_changed), factor)
 
-    def clustered(self, state: LassoState) -> tuple[Float[np.ndarray, "nodes d"], Int[np.ndarray, " nodes"]]:
+    def cluster_models(self, state: LassoState) -> tuple[Float[np.ndarray, "nodes d"], Int[np.ndarray, " nodes"]]:
         """Join nodes whose copies have met. Return the mean model of each node's cluster, and its label."""
-        models = np.asarray(whole(state.replicas))
-        have_met = np.asarray(whole(state.admm.have_met))
-        endpoints, _ = self.edges(len(models))
+        models = np.asarray(gather_full_array(state.replicas))
+        have_met = np.asarray(gather_full_array(state.admm.have_met))
+        endpoints, _ = self.edge_endpoints_and_strengths(len(models))
         labels = components(len(models), np.asarray(endpoints).T[have_met])
 
         sums = np.zeros(models.shape)
@@ -288,17 +299,17 @@ class NetworkLasso(OnGraph):
         means = sums[labels] / np.bincount(labels)[labels, None]
         return means.astype(models.dtype), labels
 
-    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, NetworkLasso]:
+    def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, NetworkLasso]:
         """Pose the problem with a model for each node, after scaling the features of a linear loss."""
         solver = self
         if isinstance(problem.loss, LinearLoss):
             problem, x, solver = self._scale_features(problem, problem.loss, x)
         elif self.standardize:
-            raise InputError("standardize", True, "False, or a linear_loss, whose features are known")
+            raise InputError("standardize", got=True, expected="False, or a linear_loss, whose features are known")
 
-        coupled = Coupled(problem, with_array_numbers(solver, trees.real_dtype(x)))
+        coupled = Coupled(problem, numbers_as_arrays(solver, trees.real_dtype(x)))
         solver.check(coupled, x)
-        return coupled, copies(x, problem.workers.count), solver
+        return coupled, stack_copies(x, problem.workers.count), solver
 
     def _scale_features(self, problem: Sharded, loss: LinearLoss, x: PyTree) -> tuple[Sharded, PyTree, NetworkLasso]:
         """Warn about badly scaled features, and standardize them where that is requested or harmless.
@@ -310,7 +321,7 @@ class NetworkLasso(OnGraph):
         solver = self
         depends_on_units = self.strength > 0 or loss.ridge > 0
         if depends_on_units and not self.standardize:
-            warnings = warn_if_unscaled("data", features_of(problem), origin_matters=True)
+            warnings = warn_if_unscaled("data", get_feature_matrix(problem), origin_matters=True)
             solver = dataclasses.replace(self, doubts=warnings)
 
         # A change of the norm can preserve the plain penalty, but neither the logarithmic one nor a ridge.
@@ -320,42 +331,44 @@ class NetworkLasso(OnGraph):
             return problem, x, solver
 
         dtype = trees.real_dtype(x)
-        scales = column_scales(features_of(problem))
+        scales = column_scales(get_feature_matrix(problem))
 
         # The one-class loss separates the rows from the origin, so its features must not be centered.
         center = scales.center * (loss.kind != "one-class")
-        problem = standardized(problem, dataclasses.replace(scales, center=center), dtype)
+        problem = standardize_problem(problem, dataclasses.replace(scales, center=center), dtype)
         metric = None if self.standardize else penalty_metric(center, scales.scale, dtype)
         solver = dataclasses.replace(solver, units=(center, scales.scale), metric=metric)
-        return problem, in_standard_units(x, center, scales.scale), solver
+        return problem, to_standard_units(x, center, scales.scale), solver
 
     def check(self, problem: Problem, x: PyTree) -> None:
         nodes = cast(Sharded, problem.nodes if isinstance(problem, Coupled) else problem)
         if self.standardize and self.units is None:
-            raise InputError("standardize", True, "False for `minimize`: `train` and `network_lasso_path` take it")
+            raise InputError(
+                "standardize", got=True, expected="False for `minimize`: `train` and `network_lasso_path` take it"
+            )
 
         # Unlike other methods on graphs, this one allows workers that no edge names.
         has_isolated_workers = self.graph is not None and self.graph.nodes < nodes.workers.count
         solver = dataclasses.replace(self, graph=None) if has_isolated_workers else self
         OnGraph.check(solver, nodes, x)
 
-    def failure(self, problem: Coupled, state: LassoState) -> str:
+    def explain_failure(self, problem: Coupled, state: LassoState) -> str:
         """Say why the models of a run that has met its tolerance are no minimum, or return ""."""
         if not state.done:
             return ""
-        models, labels = self.clustered(state)
+        models, labels = self.cluster_models(state)
         _, like = _nodes_and_model(problem, state.x)
 
         # The multipliers of a node's edges add up to its subgradient of the penalty.
-        endpoints, _ = self.edges(len(models))
-        multipliers = np.asarray(whole(state.admm.rho * state.admm.u))
+        endpoints, _ = self.edge_endpoints_and_strengths(len(models))
+        multipliers = np.asarray(gather_full_array(state.admm.rho * state.admm.u))
         subgradients = np.zeros(state.replicas.shape)
         np.add.at(subgradients, np.asarray(endpoints), multipliers)
-        return lower_value(problem, models, like, subgradients, labels)
+        return describe_possible_decrease(problem, models, like, subgradients, labels)
 
-    def restored(self, models: PyTree) -> PyTree:
+    def to_original_units(self, models: PyTree) -> PyTree:
         """Convert models of standardized features to those of the features as the user gave them."""
-        return models if self.units is None else jnp.asarray(in_users_units(models, *self.units))
+        return models if self.units is None else jnp.asarray(to_user_units(models, *self.units))
 
     def cause(self, problem: Problem, state: LassoState, *, key: Array | None) -> str:
         nodes, like = _nodes_and_model(problem, state.x)
@@ -364,20 +377,20 @@ class NetworkLasso(OnGraph):
     def answer(self, problem: Problem, state: LassoState, key: Array) -> Answer:
         """Return the mean of the nodes' models as the common one, and each node's cluster mean as its personal one.
 
-        `restored` converts models of standardized features back to the user's units. `failure` is empty unless the run
+        `to_original_units` converts models of standardized features back to the user's units. `explain_failure` is empty unless the run
         has met its tolerance and a trial step shows that the models are still no minimum.
         """
-        cluster_models, labels = self.clustered(state)
+        cluster_models, labels = self.cluster_models(state)
         _, template = _nodes_and_model(problem, state.x)
         mean_of_nodes = mean_model(state.replicas, template)
-        common = self.restored(mean_of_nodes)
+        common = self.to_original_units(mean_of_nodes)
         return Answer(
             common=common,
-            personal=self.restored(stacked(cluster_models, mean_of_nodes)),
-            state=dataclasses.replace(state, x=common, replicas=self.restored(state.replicas)),
+            personal=self.to_original_units(unflatten_replicas(cluster_models, mean_of_nodes)),
+            state=dataclasses.replace(state, x=common, replicas=self.to_original_units(state.replicas)),
             remarks=(f"different models: {labels.max() + 1}; relative residual: {float(state.residual):.2g}",),
             warnings=self.doubts,
-            failure=self.failure(cast(Coupled, problem), state),
+            failure=self.explain_failure(cast(Coupled, problem), state),
         )
 
 
@@ -510,19 +523,19 @@ def _summarize_run(
     `rebuild` gives a model the form of the user's start, and `initial_value` is the objective at that start. A
     converged run gets the status of a poor fit if a trial step shows that its models are no minimum.
     """
-    vectors, labels = solver.clustered(state)
+    vectors, labels = solver.cluster_models(state)
     _, template = _nodes_and_model(problem, state.x)
-    models = stacked(vectors, template)
+    models = unflatten_replicas(vectors, template)
 
     # The test is skipped if the user or the time limit has stopped the call.
-    failure = "" if stopped_by() else solver.failure(problem, state)
+    failure = "" if current_stop_reason() else solver.explain_failure(problem, state)
     if failure:
         status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=failure)
 
     value = len(vectors) * float(_mean_objective(problem, models))
     return Clustered(
         strength=solver.strength,
-        x=rebuild(solver.restored(models)),
+        x=rebuild(solver.to_original_units(models)),
         clusters=labels,
         value=value,
         status=status,
@@ -532,7 +545,7 @@ def _summarize_run(
 
 
 @renamed_keywords(rounds="steps")
-@driver
+@accepts_run_options
 def network_lasso_path(
     problem: Sharded,
     x0: PyTree,
@@ -556,7 +569,7 @@ def network_lasso_path(
     each node), `value` (the objective at `x`), `status`, `success`, `warnings` and `quality`. Ctrl-C ends the path.
     """
     if not isinstance(problem, Sharded):
-        raise InputError("problem", trees.describe(problem), "a Sharded problem, or Clients")
+        raise InputError("problem", got=trees.describe_array(problem), expected="a Sharded problem, or Clients")
     check_count("steps", steps, 1)
     inputs.as_floats("strengths", strengths, "a list of numbers of at least 0", ndim=1)
 
@@ -567,8 +580,8 @@ def network_lasso_path(
 
     # `like` has the arrays of the start, and `rebuild` restores its form. The largest strength decides whether the
     # features are standardized, so that all runs share their units.
-    like, rebuild = inputs.split(x0)
-    nodes = cast(Sharded, bind(problem, like, rebuild))
+    like, rebuild = inputs.split_parameters(x0)
+    nodes = cast(Sharded, trace_problem(problem, like, rebuild))
     strongest = max(solvers, key=lambda solver: solver.strength)
     coupled, start, prepared_solver = strongest.prepared(nodes, like, steps)
     assert isinstance(coupled, Coupled)
@@ -578,7 +591,7 @@ def network_lasso_path(
     state = None  # where the last run ended, unless it diverged
     for strength in [solver.strength for solver in solvers]:
         solver = dataclasses.replace(prepared_solver, strength=strength)
-        coupled = Coupled(coupled.nodes, with_array_numbers(solver, trees.real_dtype(like)))
+        coupled = Coupled(coupled.nodes, numbers_as_arrays(solver, trees.real_dtype(like)))
         x = start if state is None else state.x
 
         # Continue ADMM from the last run. But after a run with the strength 0, ρ is far below what any other strength
@@ -586,15 +599,15 @@ def network_lasso_path(
         warm = state.admm if state is not None and path[-1].strength > 0 else _initial_admm(coupled.method, coupled, x)
 
         # Callbacks see the models in the user's units.
-        with map_points(solver.restored):
+        with using_point_transform(solver.to_original_units):
             warm_solver = dataclasses.replace(solver, warm=warm)
             run = loop.run(coupled, x, warm_solver, steps=steps, every=_RECORD_EVERY, **loop_options)
         path.append(_summarize_run(solver, coupled, run.state, run.status, rebuild, initial_value))
-        if stopped_by():
+        if current_stop_reason():
             break
         state = None if path[-1].status.ending is Ending.DIVERGED else run.state
 
     unfinished = [f"{result.strength:g} ({result.status})" for result in path if not result.status.converged]
     if unfinished:
-        warn(f"the network lasso did not converge for the strengths {', '.join(unfinished)}")
+        warn_user(f"the network lasso did not converge for the strengths {', '.join(unfinished)}")
     return path

@@ -16,12 +16,13 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_nonnegative, check_positive
 from .replicas import full_gradient
 from .sharded import Sharded
 
-__all__ = ["LinearLoss", "Node", "Solved", "linear_loss", "node_of"]
+__all__ = ["LinearLoss", "NodeSolution", "NodeSolver", "linear_loss", "make_node_solver"]
 
 
 _DEFAULT_RIDGES = {"squared": 0.0, "logistic": 0.01, "hinge": 0.01, "one-class": 1.0}
@@ -43,10 +44,12 @@ class LinearLoss:
         `"hinge"`, log(1 + exp(−y s)) for `"logistic"`, and b + max(0, −s) / `outliers` for `"one-class"`. Each row's
         loss also includes the penalty `ridge`/2 ‖w‖².
         """
-        features, targets = self.parts(batch)  # classes are ±1
+        features, targets = self.split_batch(batch)  # classes are ±1
         size = features.shape[1] + 1
         if getattr(x, "shape", None) != (size,):
-            raise InputError("x0", trees.describe(x), f"{size} numbers: a weight for each feature, and the offset")
+            raise InputError(
+                "x0", got=trees.describe_array(x), expected=f"{size} numbers: a weight for each feature, and the offset"
+            )
 
         scores = features @ x[:-1] + x[-1]
         penalty = self.ridge / 2 * jnp.sum(x[:-1] ** 2)
@@ -69,9 +72,11 @@ class LinearLoss:
         are_one_class = lowest > 0 or highest <= 0
         if are_one_class and lowest < highest:
             got = f"labels from {lowest:g} to {highest:g}"
-            raise InputError("data", got, f"y > 0 for one class and y ≤ 0 for the other, for the {self.kind} loss")
+            raise InputError(
+                "data", got, expected=f"y > 0 for one class and y ≤ 0 for the other, for the {self.kind} loss"
+            )
 
-    def parts(self, batch: PyTree) -> tuple[Float[Array, "rows features"], Array]:
+    def split_batch(self, batch: PyTree) -> tuple[Float[Array, "rows features"], Array]:
         """Split a batch (X, y) into its features and its targets, after checking their shapes.
 
         For the squared loss the targets are y itself. For classification they are +1 where y > 0, and −1 elsewhere. The
@@ -83,7 +88,11 @@ class LinearLoss:
             expected = "X of shape (rows, features)"
             if has_targets:
                 expected += " and y of shape (rows,)"
-            raise InputError("data", ", ".join(map(trees.describe, arrays)), f"{expected}, for the {self.kind} loss")
+            raise InputError(
+                "data",
+                got=", ".join(map(trees.describe_array, arrays)),
+                expected=f"{expected}, for the {self.kind} loss",
+            )
 
         features = arrays[0]
         targets = arrays[1] if has_targets else jnp.ones(len(features))
@@ -113,11 +122,11 @@ def linear_loss(kind: str = "squared", *, ridge: float | None = None, outliers: 
         check_nonnegative("ridge", ridge)
     check_positive("outliers", outliers)
     if outliers > 1:
-        raise InputError("outliers", outliers, "a fraction above 0 and at most 1")
+        raise InputError("outliers", got=outliers, expected="a fraction above 0 and at most 1")
     return LinearLoss(kind, float(ridge), float(outliers))
 
 
-class Solved(NamedTuple):
+class NodeSolution(NamedTuple):
     """A node's new model, its memory, an estimate of the distance to the exact solution, and the gradients it took."""
 
     model: Float[Array, " d"]
@@ -126,23 +135,23 @@ class Solved(NamedTuple):
     gradients: int
 
 
-class Node:
+class NodeSolver:
     """The solver of one node's problem for any smooth loss. It remembers its step size.
 
-    `own` is the node's entry of the data, and `like` a model that gives the shapes.
+    `local_data` is the node's entry of the data, and `template` a model that gives the shapes.
     """
 
-    def __init__(self, problem: Sharded, own: PyTree, like: PyTree):
+    def __init__(self, problem: Sharded, local_data: PyTree, template: PyTree):
         self.problem = problem
-        self.own = own
-        self.like = like
-        self.dtype = trees.real_dtype(like)
+        self.local_data = local_data
+        self.template = template
+        self.dtype = trees.real_dtype(template)
 
-    def first_memory(self) -> PyTree:
+    def initial_memory(self) -> PyTree:
         """Return the node's memory before the first round."""
         return jnp.asarray(_INITIAL_STEP_SIZE, self.dtype)
 
-    def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> Solved:
+    def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² from x = v, by `steps` gradient steps whose size follows the curvature.
 
         `memory` is the last step size of the round before. The rule is that of Malitsky and Mishchenko: a step size may
@@ -153,7 +162,7 @@ class Node:
         def step(k: Array, carry: PyTree) -> PyTree:
             x, gradient, step_size, growth = carry
             new_x = x - step_size * gradient  # at k = 0 the gradient is still 0, so that pass only computes it
-            new_gradient = full_gradient(self.problem, self.own, new_x, self.like) + a * (new_x - center)
+            new_gradient = full_gradient(self.problem, self.local_data, new_x, self.template) + a * (new_x - center)
             gradient_change = trees.norm(new_gradient - gradient)
             distance = trees.norm(new_x - x)
 
@@ -168,28 +177,28 @@ class Node:
 
         # The initial growth, the last entry of the carry, is only a placeholder, since the pass k = 0 ignores it.
         x, gradient, step_size, _ = jax.lax.fori_loop(0, steps + 1, step, (v, jnp.zeros_like(v), memory, memory))
-        return Solved(model=x, memory=step_size, error=trees.norm(gradient) / a, gradients=steps + 1)
+        return NodeSolution(model=x, memory=step_size, error=trees.norm(gradient) / a, gradients=steps + 1)
 
 
-class _LinearNode(Node):
+class _LinearNode(NodeSolver):
     """A node with a `linear_loss`. `rows` has its features and a column of ones; `ridge` spares the offset."""
 
-    def __init__(self, problem: Sharded, own: PyTree, like: PyTree):
-        super().__init__(problem, own, like)
+    def __init__(self, problem: Sharded, local_data: PyTree, template: PyTree):
+        super().__init__(problem, local_data, template)
         assert isinstance(problem.loss, LinearLoss)
         self.loss = problem.loss
-        batch = problem.all_of(own)
-        features, targets = self.loss.parts(batch.rows)
+        batch = problem.all_of(local_data)
+        features, targets = self.loss.split_batch(batch.rows)
         self.targets = targets.astype(self.dtype)
         self.weights = batch.weights.astype(self.dtype)
         self.rows = jnp.pad(features.astype(self.dtype), ((0, 0), (0, 1)), constant_values=1)
-        self.ridge = jnp.full(like.size, self.loss.ridge, self.dtype).at[-1].set(0)
+        self.ridge = jnp.full(template.size, self.loss.ridge, self.dtype).at[-1].set(0)
 
 
 class _LeastSquaresNode(_LinearNode):
     """A node with the squared loss, which solves its problem in closed form."""
 
-    def first_memory(self) -> PyTree:
+    def initial_memory(self) -> PyTree:
         """Diagonalize the normal equations of the centered data, by a singular value decomposition.
 
         Forming the Hessian itself would lose all digits of float32 to a feature such as a year.
@@ -205,7 +214,7 @@ class _LeastSquaresNode(_LinearNode):
         right_side = singular_values * (centered_targets @ left_vectors[: len(root_weights)])
         return singular_values**2, axes, right_side, axes @ feature_means, target_mean
 
-    def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> Solved:
+    def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² exactly, in the basis of the singular vectors."""
         eigenvalues, axes, right_side, feature_means, target_mean = memory
 
@@ -217,13 +226,13 @@ class _LeastSquaresNode(_LinearNode):
 
         weights = (base_weights - mean_residual * sensitivity) @ axes
         offset = center[-1] - mean_residual / a
-        return Solved(model=jnp.append(weights, offset), memory=memory, error=jnp.zeros_like(a), gradients=1)
+        return NodeSolution(model=jnp.append(weights, offset), memory=memory, error=jnp.zeros_like(a), gradients=1)
 
 
 class _HingeNode(_LinearNode):
     """A node with the hinge or the one-class loss, which solves the dual of its problem."""
 
-    def first_memory(self) -> PyTree:
+    def initial_memory(self) -> PyTree:
         """Return zeros for the rows' multipliers, the rows times their labels, and the smaller Gram matrix of these."""
         signed_rows = self.rows * (self.targets * (self.weights > 0))[:, None]
         features = signed_rows[:, :-1]
@@ -231,7 +240,7 @@ class _HingeNode(_LinearNode):
         gram = features @ features.T if has_few_rows else features.T @ features
         return jnp.zeros_like(self.weights), signed_rows, gram
 
-    def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> Solved:
+    def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² by accelerated projected gradient steps on the dual problem.
 
         The dual is a quadratic in one multiplier α for each row, over the box 0 ≤ α ≤ `max_alpha`. Its gradient is the
@@ -281,14 +290,17 @@ class _HingeNode(_LinearNode):
 
         # A single huge feature would make that distance tiny, so the error is also bounded below relative to the model.
         error = jnp.maximum(error, required_margin * violation * trees.norm(model) / 100)
-        return Solved(model=model, memory=(alpha, signed_rows, gram), error=error, gradients=steps + 1)
+        return NodeSolution(model=model, memory=(alpha, signed_rows, gram), error=error, gradients=steps + 1)
 
 
-def node_of(problem: Sharded, own: PyTree, like: PyTree) -> Node:
+def make_node_solver(problem: Sharded, local_data: PyTree, template: PyTree) -> NodeSolver:
     """Return the best solver of a node's problem for the problem's loss."""
     kind = problem.loss.kind if isinstance(problem.loss, LinearLoss) else None
     if kind == "squared":
-        return _LeastSquaresNode(problem, own, like)
+        return _LeastSquaresNode(problem, local_data, template)
     if kind in ("hinge", "one-class"):
-        return _HingeNode(problem, own, like)
-    return Node(problem, own, like)
+        return _HingeNode(problem, local_data, template)
+    return NodeSolver(problem, local_data, template)
+
+
+serve_old_names(__name__)

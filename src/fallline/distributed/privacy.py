@@ -30,7 +30,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive
-from ..core.tracing._outer_products import FactoredGradient, Factors
+from ..core.tracing._outer_products import FactoredGradient, OuterProductFactors
 from ..parts._number_types import Scalar
 
 __all__ = ["Releases", "calibrate", "clipped_gradient", "epsilon_of"]
@@ -38,14 +38,14 @@ __all__ = ["Releases", "calibrate", "clipped_gradient", "epsilon_of"]
 _MAX_BLOCK_ENTRIES = 1 << 18  # of the examples' gradients that are in memory at once, so that they stay in the cache
 _MIN_BLOCK_ROWS = 8  # fewer examples at once would make the products slow
 _NORM_SLACK = 16  # in machine epsilons of the terms of a squared norm: more than the error of their inner products
-_ORDERS = np.array([*range(2, 64), 80, 96, 128, 192, 256])  # of the Rényi divergences; the best bound counts
+_RENYI_ORDERS = np.array([*range(2, 64), 80, 96, 128, 192, 256])  # of the Rényi divergences; the best bound counts
 
 # `calibrate` searches between noise multipliers that hide nothing and everything.
 _MIN_MULTIPLIER = 1e-12
 _MAX_MULTIPLIER = 1e12
 
 # A leaf of one example's gradient: an array, or for a dense layer the two factors whose product it is.
-_Leaf = Array | Factors
+_Leaf = Array | OuterProductFactors
 
 
 def clipped_gradient(
@@ -87,9 +87,9 @@ def clipped_gradient(
 
     def clip_example(row: PyTree, weight: Array) -> list[_Leaf]:
         """Return the leaves of one example's clipped gradient times its weight, or zeros if it is not finite."""
-        leaves = _widen(gradient(x, row), dtype)
+        leaves = _promote_gradient(gradient(x, row), dtype)
         if minus is not None:
-            leaves = _subtract_gradients(leaves, _widen(gradient(minus, row), dtype), each_radius, dtype)
+            leaves = _subtract_gradients(leaves, _promote_gradient(gradient(minus, row), dtype), each_radius, dtype)
         leaves, norm = _clip(leaves, radius, dtype, weight)
         return jax.tree.map(lambda a: jnp.where(jnp.isfinite(norm), a, 0), leaves)
 
@@ -101,12 +101,12 @@ def clipped_gradient(
     # Work through the examples in blocks, which bounds the memory. The rows that pad the blocks have the weight 0.
     block_count = math.ceil(row_count / max(_MAX_BLOCK_ENTRIES // gradient.size, _MIN_BLOCK_ROWS))
     blocks = jax.tree.map(lambda a: _split_into_blocks(a, block_count), (rows, weights))
-    zeros = _widen([jnp.zeros_like(a) for a in jax.tree.leaves(x)], dtype)
+    zeros = _promote_gradient([jnp.zeros_like(a) for a in jax.tree.leaves(x)], dtype)
     totals, _ = jax.lax.scan(add_block, zeros, blocks)
     return jax.tree.unflatten(jax.tree.structure(x), totals)
 
 
-def _widen(tree: PyTree, dtype: np.dtype) -> PyTree:
+def _promote_gradient(tree: PyTree, dtype: np.dtype) -> PyTree:
     """Promote a gradient to at least `dtype`. Complex entries are conjugated, which gives the direction of ascent."""
     return jax.tree.map(lambda a: jnp.conj(a).astype(jnp.promote_types(a.dtype, dtype)), tree)
 
@@ -119,18 +119,18 @@ def _split_into_blocks(rows: Array, count: int) -> Array:
 
 def _clip(leaves: list[_Leaf], radius: Scalar, dtype: np.dtype, weight: Scalar = 1) -> tuple[list[_Leaf], Array]:
     """Clip one example's gradient to `radius` and multiply it by `weight`. Also return the norm that it had."""
-    norm = trees.norm([_norm_bound(leaf) if isinstance(leaf, Factors) else leaf for leaf in leaves])
+    norm = trees.norm([_norm_bound(leaf) if isinstance(leaf, OuterProductFactors) else leaf for leaf in leaves])
     factor = (weight * jnp.where(norm > radius, radius / norm, 1)).astype(dtype)
 
     def scale(leaf: _Leaf) -> _Leaf:
-        return leaf._replace(left=factor * leaf.left) if isinstance(leaf, Factors) else factor * leaf
+        return leaf._replace(left=factor * leaf.left) if isinstance(leaf, OuterProductFactors) else factor * leaf
 
     return [scale(leaf) for leaf in leaves], norm
 
 
 def _sum_examples(gradient: FactoredGradient, index: int, leaf: _Leaf) -> Array:
     """Sum the leaf with this index over the axis of examples. Factors are multiplied out in the same product."""
-    if not isinstance(leaf, Factors):
+    if not isinstance(leaf, OuterProductFactors):
         return leaf.sum(0)
     return gradient.as_leaf(index, jnp.einsum("nrp,nrq->pq", leaf.left, leaf.right, precision="highest"))
 
@@ -145,12 +145,14 @@ def _subtract_gradients(new: list[_Leaf], old: list[_Leaf], radius: Scalar | Non
 
 def _subtract_leaves(new: _Leaf, old: _Leaf) -> _Leaf:
     """For factors, write a bᵀ − c dᵀ as (a − c) bᵀ + c (b − d)ᵀ, whose terms are small where the difference is."""
-    if isinstance(new, Factors) and isinstance(old, Factors):
-        return Factors(jnp.vstack([new.left - old.left, old.left]), jnp.vstack([new.right, new.right - old.right]))
+    if isinstance(new, OuterProductFactors) and isinstance(old, OuterProductFactors):
+        return OuterProductFactors(
+            jnp.vstack([new.left - old.left, old.left]), jnp.vstack([new.right, new.right - old.right])
+        )
     return jnp.subtract(jnp.asarray(new), jnp.asarray(old))
 
 
-def _norm_bound(factors: Factors) -> Float[Array, ""]:
+def _norm_bound(factors: OuterProductFactors) -> Float[Array, ""]:
     """Bound the Frobenius norm of the factors' product, so that cancellation cannot hide a part of it."""
     left_gram, right_gram = (jnp.sum(a[:, None] * a, axis=-1) for a in factors)
     terms = left_gram * right_gram
@@ -194,7 +196,7 @@ def epsilon_of(releases: Sequence[Releases], delta: float = 1e-5, accountant: st
     if any(release.sampled < 1 and release.times > 0 for release in releases):
         # Rényi divergences add up, and each order gives a bound on ε (Canonne et al., Proposition 12).
         divergences = sum(times * _renyi_divergences(multiplier, sampled) for multiplier, times, sampled in releases)
-        bounds = divergences + np.log1p(-1 / _ORDERS) - np.log(delta * _ORDERS) / (_ORDERS - 1)
+        bounds = divergences + np.log1p(-1 / _RENYI_ORDERS) - np.log(delta * _RENYI_ORDERS) / (_RENYI_ORDERS - 1)
         epsilon = min(epsilon, max(float(bounds.min()), 0.0))
     return epsilon
 
@@ -209,7 +211,9 @@ def calibrate(
     check_positive("epsilon", epsilon)
     min_epsilon = epsilon_of(releases(_MAX_MULTIPLIER), delta, accountant)
     if min_epsilon > epsilon:
-        raise InputError("epsilon", epsilon, f"at least {min_epsilon:.3g}, which these releases spend with any noise")
+        raise InputError(
+            "epsilon", got=epsilon, expected=f"at least {min_epsilon:.3g}, which these releases spend with any noise"
+        )
     return _bisect(lambda z: epsilon_of(releases(z), delta, accountant) <= epsilon, _MIN_MULTIPLIER, _MAX_MULTIPLIER)
 
 
@@ -222,15 +226,17 @@ def _check_releases(releases: Sequence[Releases], delta: float, accountant: str)
     check_choice("accountant", accountant, ("exact", "zcdp"))
     check_positive("delta", delta)
     if delta >= 1:
-        raise InputError("delta", delta, "a number above 0 and below 1")
+        raise InputError("delta", got=delta, expected="a number above 0 and below 1")
     if not isinstance(releases, Sequence) or not all(isinstance(release, Releases) for release in releases):
-        raise InputError("releases", repr(releases), "a list such as [Releases(multiplier=5.0, times=100)]")
+        raise InputError(
+            "releases", got=repr(releases), expected="a list such as [Releases(multiplier=5.0, times=100)]"
+        )
     for multiplier, times, sampled in releases:
         check_positive("multiplier", multiplier)
         check_count("times", times, 0)
         check_positive("sampled", sampled)
         if sampled > 1:
-            raise InputError("sampled", sampled, "a fraction of at most 1")
+            raise InputError("sampled", got=sampled, expected="a fraction of at most 1")
 
 
 def _bisect(holds: Callable[[float], bool], low: float, high: float) -> float:
@@ -245,7 +251,7 @@ def _bisect(holds: Callable[[float], bool], low: float, high: float) -> float:
 
 
 def _renyi_divergences(multiplier: float, sampled: float) -> np.ndarray:
-    """Bound the Rényi divergences of one Gaussian release on a random fraction of the examples, for all `_ORDERS`.
+    """Bound the Rényi divergences of one Gaussian release on a random fraction of the examples, for all `_RENYI_ORDERS`.
 
     For the order α and the fraction q = `sampled`, the bound is log(1 + Σ_{j=2…α} binom(α, j) q^j B_j) / (α − 1), where
     B_j bounds the j-th term of a binomial expansion (Wang, Balle and Kasiviswanathan 2019, Theorems 9 and 27). It is
@@ -254,23 +260,23 @@ def _renyi_divergences(multiplier: float, sampled: float) -> np.ndarray:
     from scipy.special import binom, logsumexp
 
     rho = 0.5 / multiplier**2
-    without_sampling = rho * _ORDERS
+    without_sampling = rho * _RENYI_ORDERS
     if sampled == 1:
         return without_sampling
 
     # B_j is the smaller of two bounds. One is 4 times the geometric mean of the even moments of the likelihood ratio
     # just below and above j; entry i of `even_moments` is for the power 2i + 2. The other is 2 exp(ρ j (j − 1)).
-    j = np.arange(2, _ORDERS[-1] + 1)
+    j = np.arange(2, _RENYI_ORDERS[-1] + 1)
     even_moments = _log_even_moments(multiplier, j[::2])
     by_moments = math.log(4) + (even_moments[j // 2 - 1] + even_moments[(j - 1) // 2]) / 2
     by_divergence = math.log(2) + rho * j * (j - 1)
 
     # There is a row for each order α and a column for each j. For j > α the binomial is 0, and its logarithm −∞.
     with np.errstate(divide="ignore", over="ignore"):
-        log_binomials = np.log(binom(_ORDERS[:, None], j))
+        log_binomials = np.log(binom(_RENYI_ORDERS[:, None], j))
     log_terms = log_binomials + j * math.log(sampled) + np.minimum(by_moments, by_divergence)
     log_sums = np.asarray(logsumexp(log_terms, axis=1))
-    return np.minimum(np.logaddexp(0, log_sums) / (_ORDERS - 1), without_sampling)
+    return np.minimum(np.logaddexp(0, log_sums) / (_RENYI_ORDERS - 1), without_sampling)
 
 
 def _log_even_moments(multiplier: float, powers: np.ndarray) -> np.ndarray:

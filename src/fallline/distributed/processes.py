@@ -19,13 +19,13 @@ from .._deprecated import serve_old_names
 from ..core.errors import FalllineError
 from .workers import mesh_of
 
-__all__ = ["Invitation", "join"]
+__all__ = ["LaunchSettings", "join"]
 
-_PREFIX = "FALLLINE_LAUNCH_"
-_WEEK = 7 * 24 * 3600  # seconds. The launcher detects processes that fail, so JAX's own timeouts are not needed
+_ENVIRONMENT_PREFIX = "FALLLINE_LAUNCH_"
+_WEEK_SECONDS = 7 * 24 * 3600  # seconds. The launcher detects processes that fail, so JAX's own timeouts are not needed
 
 
-class Invitation:
+class LaunchSettings:
     """What the launcher passes in environment variables: the run's folder, the number of processes, the rank."""
 
     def __init__(self, folder: str, processes: int, rank: int):
@@ -33,18 +33,18 @@ class Invitation:
         self.processes = processes
         self.rank = rank
 
-    def environment(self) -> dict[str, str]:
+    def to_environment(self) -> dict[str, str]:
         """Return the environment variables that pass this invitation to a process."""
-        return {f"{_PREFIX}{name.upper()}": str(value) for name, value in vars(self).items()}
+        return {f"{_ENVIRONMENT_PREFIX}{name.upper()}": str(value) for name, value in vars(self).items()}
 
     @staticmethod
-    def found() -> Invitation | None:
+    def from_environment() -> LaunchSettings | None:
         """Read the invitation from this process's environment, or return None if there is none."""
-        values = [os.environ.get(f"{_PREFIX}{name}") for name in ("FOLDER", "PROCESSES", "RANK")]
+        values = [os.environ.get(f"{_ENVIRONMENT_PREFIX}{name}") for name in ("FOLDER", "PROCESSES", "RANK")]
         if None in values:
             return None
         folder, processes, rank = map(str, values)
-        return Invitation(folder, int(processes), int(rank))
+        return LaunchSettings(folder, int(processes), int(rank))
 
 
 def join() -> Mesh | None:
@@ -53,7 +53,7 @@ def join() -> Mesh | None:
     Call it before any computation with JAX. If a cluster's launcher started the processes, call
     `jax.distributed.initialize()` first.
     """
-    invitation = Invitation.found()
+    invitation = LaunchSettings.from_environment()
     if invitation is not None and not jax.distributed.is_initialized():
         _connect(invitation)
     if jax.process_count() == 1:
@@ -64,7 +64,7 @@ def join() -> Mesh | None:
     return mesh_of()
 
 
-def _connect(invitation: Invitation) -> None:
+def _connect(settings: LaunchSettings) -> None:
     """Initialize JAX's distributed runtime for processes that `fallline launch` has started on this machine.
 
     The invitation has the folder of the run, the number of processes and the rank of this one. The timeouts are a week
@@ -74,24 +74,24 @@ def _connect(invitation: Invitation) -> None:
     jax.config.update("jax_enable_preemption_service", False)
 
     # This file tells the launcher that the process has called `join`.
-    Path(invitation.folder, f"{invitation.rank}.joined").touch()
+    Path(settings.folder, f"{settings.rank}.joined").touch()
 
     # A socket in a folder that only this user can access needs no free port, and nobody else can connect to it.
-    address = f"unix:{invitation.folder}/coordinator"
+    address = f"unix:{settings.folder}/coordinator"
     jax.distributed.initialize(
         address,
-        invitation.processes,
-        invitation.rank,
+        settings.processes,
+        settings.rank,
         cluster_detection_method="deactivate",
         coordinator_bind_address=address,
-        initialization_timeout=_WEEK,
-        heartbeat_timeout_seconds=_WEEK,
-        shutdown_timeout_seconds=_WEEK,
+        initialization_timeout=_WEEK_SECONDS,
+        heartbeat_timeout_seconds=_WEEK_SECONDS,
+        shutdown_timeout_seconds=_WEEK_SECONDS,
     )
     _stay_on_loopback()
 
 
-_UNKNOWN_JAX = (
+_UNKNOWN_JAX_MESSAGE = (
     "JAX {} has changed the private functions that keep local processes on the loopback interface ({}); "
     "upgrade fallline, or install an earlier JAX"
 )
@@ -110,13 +110,13 @@ def _stay_on_loopback() -> None:
         from jax._src.xla_bridge import make_cpu_client
         from jaxlib._jax import make_gloo_tcp_collectives
     except ImportError as error:
-        raise FalllineError(_UNKNOWN_JAX.format(jax.__version__, error)) from error
+        raise FalllineError(_UNKNOWN_JAX_MESSAGE.format(jax.__version__, error)) from error
 
     def make_loopback_client() -> object:
         try:
             return make_cpu_client(make_gloo_tcp_collectives(global_state.client, hostname="127.0.0.1"))  # type: ignore[arg-type]
         except (AttributeError, TypeError) as error:
-            raise FalllineError(_UNKNOWN_JAX.format(jax.__version__, error)) from error
+            raise FalllineError(_UNKNOWN_JAX_MESSAGE.format(jax.__version__, error)) from error
 
     if cpu_collectives_implementation.value == "gloo":
         register_backend_factory("cpu", make_loopback_client, priority=0, fail_quietly=False)

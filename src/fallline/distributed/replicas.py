@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import State
 from ..core.arrays import trees
 from ..core.errors import InputError
@@ -27,16 +28,16 @@ __all__ = [
     "OnGraph",
     "ReplicaState",
     "Replicated",
-    "arrivals",
-    "copies",
-    "curvatures",
+    "describe_nonfinite_workers",
+    "draw_arrivals",
+    "estimate_curvature_range",
+    "format_worker_list",
     "full_gradient",
     "lossy_mean",
-    "list_workers",
     "mean_model",
-    "naming",
     "replicate",
-    "stacked",
+    "stack_copies",
+    "unflatten_replicas",
 ]
 
 _LANCZOS_STEPS = 20  # enough for a rough estimate of an extreme eigenvalue
@@ -51,7 +52,7 @@ class ReplicaState(State):
     @property
     def models(self) -> PyTree:
         """The replicas in the form of `x`, with a leading axis of workers."""
-        return stacked(self.replicas, self.x)
+        return unflatten_replicas(self.replicas, self.x)
 
     @property
     def disagreement(self) -> Float[Array, ""]:
@@ -69,7 +70,7 @@ class Replicated(Method):
 
     def cause(self, problem: Problem, state: Any, *, key: Array | None) -> str:
         assert isinstance(problem, Sharded)
-        return naming(_have_finite_gradients(problem, state.replicas, state.x))
+        return describe_nonfinite_workers(_have_finite_gradients(problem, state.replicas, state.x))
 
 
 class OnGraph(Replicated):
@@ -83,10 +84,10 @@ class OnGraph(Replicated):
         assert isinstance(problem, Sharded)
         graph_for(problem.workers.count, self.graph)
         if problem.workers.mesh is not None and not self.runs_on_mesh:
-            raise InputError("mesh", "one", f"None: {self.name} simulates its graph on one device")
+            raise InputError("mesh", got="one", expected=f"None: {self.name} simulates its graph on one device")
 
 
-def copies(tree: PyTree, count: int) -> PyTree:
+def stack_copies(tree: PyTree, count: int) -> PyTree:
     """Repeat each array for so many workers, along a new leading axis."""
     return jax.tree.map(lambda a: jnp.broadcast_to(a, (count, *jnp.shape(a))), tree)
 
@@ -95,33 +96,33 @@ def replicate(workers: Workers, tree: PyTree) -> PyTree:
     """Give every worker a copy of the arrays, on the device that runs it."""
 
     def copy_on_device(_: PyTree, shared: PyTree) -> tuple[PyTree, None]:
-        return copies(shared, workers.local), None
+        return stack_copies(shared, workers.workers_per_device), None
 
-    replicas, _ = workers.spread(copy_on_device)((), tree)
+    replicas, _ = workers.run_on_devices(copy_on_device)((), tree)
     return replicas
 
 
-def stacked(replicas: Float[Array | np.ndarray, "workers d"], like: PyTree) -> PyTree:
-    """Reshape the workers' vectors to models such as `like`, with a leading axis of workers."""
-    return jax.vmap(lambda v: trees.unflatten(v, like))(replicas)
+def unflatten_replicas(replicas: Float[Array | np.ndarray, "workers d"], template: PyTree) -> PyTree:
+    """Reshape the workers' vectors to models such as `template`, with a leading axis of workers."""
+    return jax.vmap(lambda v: trees.unflatten(v, template))(replicas)
 
 
-def mean_model(replicas: Float[Array, "workers d"], like: PyTree) -> PyTree:
-    """Average the workers' vectors to a model such as `like`, by a product: XLA sums slowly over this axis."""
+def mean_model(replicas: Float[Array, "workers d"], template: PyTree) -> PyTree:
+    """Average the workers' vectors to a model such as `template`, by a product: XLA sums slowly over this axis."""
     total = jnp.matmul(jnp.ones(len(replicas), replicas.dtype), replicas, precision="highest")
-    return trees.unflatten(total / len(replicas), like)
+    return trees.unflatten(total / len(replicas), template)
 
 
-def full_gradient(problem: Sharded, own: PyTree, v: Float[Array, " d"], like: PyTree) -> Float[Array, " d"]:
-    """Compute a worker's gradient on all its data `own`, at the vector v of a model such as `like`.
+def full_gradient(problem: Sharded, local_data: PyTree, v: Float[Array, " d"], template: PyTree) -> Float[Array, " d"]:
+    """Compute a worker's gradient on all its data `local_data`, at the vector v of a model such as `template`.
 
     It counts as one `local_gradient`, and is NaN where the loss is not finite.
     """
-    value, gradient = problem.local_gradient(trees.unflatten(v, like), problem.all_of(own))
+    value, gradient = problem.local_gradient(trees.unflatten(v, template), problem.all_of(local_data))
     return jnp.where(jnp.isfinite(value), trees.flatten(gradient), jnp.nan)
 
 
-def curvatures(problem: Sharded, x: PyTree) -> tuple[Float[Array, ""], Float[Array, ""], Calls]:
+def estimate_curvature_range(problem: Sharded, x: PyTree) -> tuple[Float[Array, ""], Float[Array, ""], Calls]:
     """Estimate the extreme eigenvalues of the workers' Hessians at x.
 
     Return the smallest eigenvalue of any worker, the largest magnitude of any, and the oracle calls that this took. The
@@ -153,7 +154,7 @@ def curvatures(problem: Sharded, x: PyTree) -> tuple[Float[Array, ""], Float[Arr
 
 
 @eqx.filter_jit
-def _have_finite_gradients(problem: Sharded, replicas: Array, like: PyTree) -> Bool[Array, " workers"]:
+def _have_finite_gradients(problem: Sharded, replicas: Array, template: PyTree) -> Bool[Array, " workers"]:
     """Check for each worker whether its loss and its gradient are finite at its own model."""
 
     def on_device(local: PyTree, like: PyTree) -> tuple[None, Array]:
@@ -163,11 +164,11 @@ def _have_finite_gradients(problem: Sharded, replicas: Array, like: PyTree) -> B
 
         return None, problem.workers.gather(jax.lax.map(is_finite, local))
 
-    _, are_finite = problem.workers.spread(on_device)((problem.data, replicas), like)
+    _, are_finite = problem.workers.spread(on_device)((problem.data, replicas), template)
     return are_finite
 
 
-def list_workers(numbers: np.ndarray) -> str:
+def format_worker_list(numbers: np.ndarray) -> str:
     """Name workers for a message, as in "worker 3" or "workers 0, 2"."""
     noun = "workers" if len(numbers) > 1 else "worker"
     listed = [str(number) for number in numbers[:_MAX_LISTED_WORKERS]]
@@ -176,22 +177,22 @@ def list_workers(numbers: np.ndarray) -> str:
     return f"{noun} {', '.join(listed)}"
 
 
-def naming(are_sound: Bool[Array, " workers"]) -> str:
+def describe_nonfinite_workers(is_finite: Bool[Array, " workers"]) -> str:
     """Return a sentence that names the workers whose loss or gradient is not finite, or "" if there are none."""
-    failed = np.flatnonzero(~np.asarray(are_sound))
+    failed = np.flatnonzero(~np.asarray(is_finite))
     if not failed.size:
         return ""
-    return f"loss or gradient is not finite at {list_workers(failed)}"
+    return f"loss or gradient is not finite at {format_worker_list(failed)}"
 
 
 class Arrivals(NamedTuple):
-    """Whether a worker's block reaches the worker who averages it (`there`), and whether the mean comes `back`."""
+    """Whether a worker's block reaches the worker who averages it (`reaches_server`), and whether the mean comes `reaches_worker`."""
 
-    there: Bool[Array, "workers blocks"]
-    back: Bool[Array, "workers blocks"]
+    reaches_server: Bool[Array, "workers blocks"]
+    reaches_worker: Bool[Array, "workers blocks"]
 
 
-def arrivals(workers: int, blocks: int, loss_rate: Scalar | np.ndarray, key: Array) -> Arrivals:
+def draw_arrivals(workers: int, blocks: int, loss_rate: Scalar | np.ndarray, key: Array) -> Arrivals:
     """Draw a different server for each block, and the fate of each message. What a worker sends to itself arrives.
 
     **Arguments:** `loss_rate` — one probability, or one for each sender (row) and receiver (column).
@@ -202,18 +203,23 @@ def arrivals(workers: int, blocks: int, loss_rate: Scalar | np.ndarray, key: Arr
     rates = jnp.broadcast_to(loss_rate, (workers, workers))
     is_server = jnp.arange(workers)[:, None] == servers
     return Arrivals(
-        there=is_server | (draws[0, :, 1:] >= rates[:, servers]),
-        back=is_server | (draws[1, :, 1:] >= rates[servers].T),
+        reaches_server=is_server | (draws[0, :, 1:] >= rates[:, servers]),
+        reaches_worker=is_server | (draws[1, :, 1:] >= rates[servers].T),
     )
 
 
 def lossy_mean(vectors: Float[Array, "workers d"], arrived: Arrivals, fallback: Scalar) -> Float[Array, "workers d"]:
     """Give each worker, block by block, the mean of the copies that arrived, or `fallback` if that was lost."""
     workers, size = vectors.shape
-    block_count = arrived.there.shape[1]
+    block_count = arrived.reaches_server.shape[1]
     blocks = jnp.pad(vectors, ((0, 0), (0, -size % block_count))).reshape(workers, block_count, -1)
 
-    weights = (arrived.there / jnp.sum(arrived.there, axis=0, dtype=vectors.dtype)).astype(vectors.dtype)
+    weights = (arrived.reaches_server / jnp.sum(arrived.reaches_server, axis=0, dtype=vectors.dtype)).astype(
+        vectors.dtype
+    )
     means = jnp.einsum("wb,wbs->bs", weights, blocks, precision="highest").ravel()[:size]
-    has_mean = jnp.repeat(arrived.back, blocks.shape[2], axis=1)[:, :size]
+    has_mean = jnp.repeat(arrived.reaches_worker, blocks.shape[2], axis=1)[:, :size]
     return jnp.where(has_mean, means, fallback)
+
+
+serve_old_names(__name__)

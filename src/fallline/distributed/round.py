@@ -43,8 +43,8 @@ from .attacks import Attack, Place
 from .channels import Channel, Delays, StaleReads
 from .codecs import Codec, Plain
 from .feedback import ErrorFeedback
-from .replicas import copies, list_workers
-from .rules import Gradient, ServerRule, WorkerRule, scaled
+from .replicas import format_worker_list, stack_copies
+from .rules import Gradient, ServerRule, WorkerRule, scale_by_step_size
 from .sharded import Sharded
 from .wire import from_words, to_words
 
@@ -167,9 +167,11 @@ class Round(Solver):
         # the blocks, and sends its results to the others through the downlink.
         if not aggregator.coordinatewise and (blocks > 1 or exchange == "sliced"):
             expected = 'a coordinatewise one, for more than one block or exchange="sliced"'
-            raise InputError("aggregator", type(aggregator).__name__, expected)
+            raise InputError("aggregator", got=type(aggregator).__name__, expected=expected)
         if exchange == "sliced" and downlink is None:
-            raise InputError("downlink", None, 'a codec, for exchange="sliced": the aggregates are sent too')
+            raise InputError(
+                "downlink", got=None, expected='a codec, for exchange="sliced": the aggregates are sent too'
+            )
 
         self.worker = worker
         self.uplink = uplink
@@ -189,7 +191,7 @@ class Round(Solver):
 
     @property
     def random(self) -> bool:  # type: ignore[override]
-        links = [codec_of(link) for link in (self.uplink, self.downlink) if link is not None]
+        links = [get_codec(link) for link in (self.uplink, self.downlink) if link is not None]
         parts = [*links, self.channel, self.attack]
         return self.reads is not None or any(part is not None and part.random for part in parts)
 
@@ -209,34 +211,38 @@ class Round(Solver):
 
         # Messages are cut into `blocks` pieces. A sliced exchange gives each device an equal number of them.
         if self.blocks > size:
-            raise InputError("blocks", self.blocks, f"at most the size of the point, {size}")
-        if self.exchange == "sliced" and self.blocks % workers.devices:
-            raise InputError("blocks", self.blocks, f"a multiple of the {workers.devices} devices")
+            raise InputError("blocks", got=self.blocks, expected=f"at most the size of the point, {size}")
+        if self.exchange == "sliced" and self.blocks % workers.num_devices:
+            raise InputError("blocks", got=self.blocks, expected=f"a multiple of the {workers.num_devices} devices")
 
         # Counting the bytes raises an error if a codec does not fit the size of a block.
         block_size = self._block_size(size)
         for link in (self.uplink, self.downlink):
             if link is not None:
-                codec_of(link).nbytes(block_size, trees.real_dtype(x))
+                get_codec(link).nbytes(block_size, trees.real_dtype(x))
 
         # A delaying channel delivers encoded zeros until the first payload arrives, so they must decode to zeros.
         if isinstance(self.channel, Delays):
-            codec = codec_of(self.uplink)
+            codec = get_codec(self.uplink)
             decoded_zeros = codec.decode(codec.encode(jnp.zeros(block_size), key=jax.random.key(0)), block_size)
             if bool(jnp.any(decoded_zeros != 0)):
-                raise InputError("channel", "Delays", f"an uplink that can send zeros, which {codec} cannot")
+                raise InputError(
+                    "channel", got="Delays", expected=f"an uplink that can send zeros, which {codec} cannot"
+                )
 
     def _check_attack(self, attack: Attack, workers: int) -> None:
         """Refuse more Byzantine workers than the aggregator tolerates, unless the attack says that this is meant."""
         if attack.byzantine >= workers:
-            raise InputError("attack", f"{attack.byzantine} Byzantine workers", f"fewer than the {workers} workers")
+            raise InputError(
+                "attack", got=f"{attack.byzantine} Byzantine workers", expected=f"fewer than the {workers} workers"
+            )
         tolerance = self.aggregator.tolerates(workers)
         if tolerance is None or attack.beyond_tolerance:
             return
         max_byzantine, description = tolerance
         if attack.byzantine > max_byzantine:
             expected = f"{description}, which is what {type(self.aggregator).__name__} tolerates"
-            raise InputError("attack", f"{attack.byzantine} Byzantine workers of {workers}", expected)
+            raise InputError("attack", got=f"{attack.byzantine} Byzantine workers of {workers}", expected=expected)
 
     def account(self, problem: Sharded, x: PyTree, devices: int | None = None) -> Account:
         """Count the bytes of one round. `devices` is by default the problem's number of devices.
@@ -246,21 +252,21 @@ class Round(Solver):
         """
         workers = problem.workers
         if devices is None:
-            devices = workers.devices
+            devices = workers.num_devices
         size = trees.flat_size(x)
         dtype = trees.real_dtype(x)
         number_bytes = jnp.dtype(dtype).itemsize
         block_size = self._block_size(size)
 
         # A codec's `sent` is the fraction of its payloads that are not empty.
-        message_bytes = self.blocks * codec_of(self.uplink).nbytes(block_size, dtype)
-        up = message_bytes * codec_of(self.uplink).sent
+        message_bytes = self.blocks * get_codec(self.uplink).nbytes(block_size, dtype)
+        up = message_bytes * get_codec(self.uplink).sent
         if self.downlink is None:  # every worker receives the messages of all others
             aggregate_bytes = 0
             down = (workers.count - 1) * up
         else:
-            aggregate_bytes = self.blocks * codec_of(self.downlink).nbytes(block_size, dtype)
-            down = aggregate_bytes * codec_of(self.downlink).sent
+            aggregate_bytes = self.blocks * get_codec(self.downlink).nbytes(block_size, dtype)
+            down = aggregate_bytes * get_codec(self.downlink).sent
 
         # Between devices, each block travels with one more number, the worker's loss. In a sliced exchange, each other
         # device gets its share of the messages and this device's share of the aggregate; otherwise it gets all
@@ -296,11 +302,11 @@ class Round(Solver):
         def on_device(_: PyTree, x: PyTree) -> tuple[PyTree, PyTree]:
             uplink = _initial_errors(self.uplink, (self.blocks, block_size), dtype)
             channel = self._initial_channel(block_size, dtype)
-            memories = copies((self.worker.init(x), uplink, channel), workers.local)
+            memories = stack_copies((self.worker.init(x), uplink, channel), workers.local)
 
-            served_blocks = self.blocks // workers.devices if self.exchange == "sliced" else self.blocks
+            served_blocks = self.blocks // workers.num_devices if self.exchange == "sliced" else self.blocks
             downlink = _initial_errors(self.downlink, (served_blocks, block_size), dtype)
-            local_downlink, shared_downlink = self._place_downlink(downlink)
+            local_downlink, shared_downlink = self._split_downlink_memory(downlink)
             return (memories, local_downlink), (self.server.init(x), shared_downlink)
 
         ((worker, uplink, channel), local_downlink), (server, shared_downlink) = workers.spread(on_device)((), x)
@@ -324,11 +330,11 @@ class Round(Solver):
         """Return the channel's memory for each block of one worker, or None without a channel."""
         if self.channel is None:
             return None
-        codec = codec_of(self.uplink)
+        codec = get_codec(self.uplink)
         zero_payload = codec.encode(jnp.zeros(block_size, dtype), key=jax.random.key(0) if codec.random else None)
-        return copies(self.channel.init(zero_payload), self.blocks)
+        return stack_copies(self.channel.init(zero_payload), self.blocks)
 
-    def _place_downlink(self, memory: Array | None) -> tuple[Array | None, Array | None]:
+    def _split_downlink_memory(self, memory: Array | None) -> tuple[Array | None, Array | None]:
         """Return the downlink's memory as a pair (divided among the devices, shared by all), of which one is None."""
         return (memory, None) if self.exchange == "sliced" else (None, memory)
 
@@ -343,7 +349,7 @@ class Round(Solver):
         # `spread` runs the round on each device. `local` is divided among the devices, and `shared` is equal on all.
         # The downlink's memory is in the first for a sliced exchange, and otherwise in the second; its other place is
         # None.
-        local_downlink, shared_downlink = self._place_downlink(state.downlink)
+        local_downlink, shared_downlink = self._split_downlink_memory(state.downlink)
         local = problem.data, (state.worker, state.uplink, state.channel), local_downlink
         shared = _Broadcast(state.x, state.reads, state.rounds, key), state.server, shared_downlink
 
@@ -389,7 +395,7 @@ class Round(Solver):
         # Payloads have the leading axes (workers, blocks). A copy of each worker's loss travels with each of its
         # blocks.
         payloads, memories, losses = self._send_messages(problem, data, memories, broadcast)
-        (payloads, losses), first_block = self._exchange(problem, (payloads, copies(losses, self.blocks).T))
+        (payloads, losses), first_block = self._exchange(problem, (payloads, stack_copies(losses, self.blocks).T))
 
         # In a sliced exchange each device aggregates only its own blocks, so the results must then be gathered.
         is_sliced = self.exchange == "sliced"
@@ -400,7 +406,7 @@ class Round(Solver):
 
         x, server = self._update_model(encoded_aggregate, broadcast.x, server)
         mean_loss = self._mean_value(losses[:, 0])
-        local_downlink, shared_downlink = self._place_downlink(downlink)
+        local_downlink, shared_downlink = self._split_downlink_memory(downlink)
         return (memories, local_downlink), (x, server, shared_downlink, mean_loss)
 
     @property
@@ -421,7 +427,7 @@ class Round(Solver):
         assert isinstance(self.worker, Gradient)
         sample_keys = jax.vmap(lambda number: _worker_keys(broadcast.key, number)[0])(problem.workers.ids())
         value, gradient = problem.ask_pooled(broadcast.x, sample_keys)
-        message = scaled(self.worker.step_size, broadcast.round, trees.flatten(gradient))
+        message = scale_by_step_size(self.worker.step_size, broadcast.round, trees.flatten(gradient))
         x, server = self.server.apply(message, broadcast.x, server)
         return trees.cast_like(x, broadcast.x), server, value
 
@@ -469,7 +475,7 @@ class Round(Solver):
 
         payloads = _communicate_as_words(workers.transpose, payloads, leading_axes=2)
         device = workers.ids()[0] // workers.local
-        return payloads, device * (self.blocks // workers.devices)
+        return payloads, device * (self.blocks // workers.num_devices)
 
     def _aggregate(
         self, problem: Sharded, payloads: PyTree, errors: Array | None, broadcast: _Broadcast, first_block: Count
@@ -489,7 +495,7 @@ class Round(Solver):
             attack_key, codec_key = _server_keys(key, problem.workers.count, number)
             payloads = self._apply_attack(payloads, model_blocks, number, attack_key)
 
-            aggregate = self.aggregator.of_payloads(payloads, codec_of(self.uplink), model_blocks.shape[1])
+            aggregate = self.aggregator.of_payloads(payloads, get_codec(self.uplink), model_blocks.shape[1])
             aggregate = self._zero_padding(aggregate.astype(model_blocks.dtype), number, model.size)
             if self.downlink is None:
                 return aggregate, None
@@ -519,7 +525,7 @@ class Round(Solver):
         if self.attack is None or self.attack.byzantine == 0:
             return payloads
         byzantine = self.attack.byzantine
-        codec = codec_of(self.uplink)
+        codec = get_codec(self.uplink)
         block_size = model_blocks.shape[1]
 
         # The attack knows all decoded messages, and by `Place` this block of the model and the index at which it
@@ -550,7 +556,7 @@ class Round(Solver):
         if self.downlink is None:
             blocks = answer
         else:
-            codec = codec_of(self.downlink)
+            codec = get_codec(self.downlink)
             blocks = jax.vmap(lambda payload: codec.decode(payload, self._block_size(size)))(answer)
         new_x, server = self.server.apply(blocks.reshape(-1)[:size], x, server)
         return trees.cast_like(new_x, x), server
@@ -578,10 +584,10 @@ class Round(Solver):
         if len(failed) == 0:
             return ""
         if len(failed) == 1:
-            return f"{list_workers(failed)} sent a message that is not finite"
+            return f"{format_worker_list(failed)} sent a message that is not finite"
         if len(failed) == problem.workers.count:
             return "all workers sent messages that are not finite"
-        return f"{list_workers(failed)} sent messages that are not finite"
+        return f"{format_worker_list(failed)} sent messages that are not finite"
 
     def _check_messages(self, problem: Sharded, local: PyTree, broadcast: _Broadcast) -> tuple[None, Array]:
         """Repeat the sending of a round on one device, and find for every worker whether its message arrives finite.
@@ -594,7 +600,7 @@ class Round(Solver):
         payloads, _, _ = self._send_messages(problem, data, memories, broadcast)
         payloads = problem.workers.gather(payloads)  # with the leading axes (all workers, blocks)
         model_blocks = self._split_into_blocks(trees.flatten(broadcast.x))
-        decode = jax.vmap(lambda payload: codec_of(self.uplink).decode(payload, model_blocks.shape[1]))
+        decode = jax.vmap(lambda payload: get_codec(self.uplink).decode(payload, model_blocks.shape[1]))
 
         are_finite = jnp.bool_(True)
         for block in range(self.blocks):
@@ -605,7 +611,7 @@ class Round(Solver):
         return None, are_finite
 
 
-def codec_of(link: Link) -> Codec:
+def get_codec(link: Link) -> Codec:
     """Return the codec of a link, which may have error feedback."""
     return link.codec if isinstance(link, ErrorFeedback) else link
 
@@ -636,7 +642,7 @@ def _encode_blocks(
     link: Link, blocks: Float[Array, "b s"], errors: Array | None, key: Array | None
 ) -> tuple[PyTree, Array | None]:
     """Encode each block of a message separately."""
-    keys = _split_key(key, len(blocks)) if codec_of(link).random else None
+    keys = _split_key(key, len(blocks)) if get_codec(link).random else None
     return _map_blocks(functools.partial(_encode, link), blocks, errors, keys)
 
 
@@ -681,7 +687,7 @@ def _communicate_as_words(collective: Callable[[Array], Array], payloads: PyTree
     """Apply a collective operation to stacked payloads, which are packed into one buffer of words for it."""
     single_payload = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape[leading_axes:], a.dtype), payloads)
     pack = to_words
-    unpack = functools.partial(from_words, like=single_payload)
+    unpack = functools.partial(from_words, payload_template=single_payload)
     for _ in range(leading_axes):
         pack = jax.vmap(pack)
         unpack = jax.vmap(unpack)

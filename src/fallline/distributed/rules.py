@@ -27,13 +27,13 @@ import optax
 from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.algorithms.optimizer import Optimizer, optimizer
-from ..core.algorithms.solver import GRADIENT, MINIBATCH
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_fraction, check_positive
 from ..core.results.calls import Calls
 from ..parts._number_types import Scalar
 from ._schedules import ScalarOrSchedule, Schedule
-from .client import at_round
+from .client import evaluate_schedule
 from .sharded import Sharded
 
 __all__ = ["Adopt", "Gradient", "LocalSteps", "Momentum", "ServerRule", "Step", "WorkerRule"]
@@ -57,7 +57,7 @@ class WorkerRule(eqx.Module):
 
     def calls(self, problem: Sharded) -> Calls:
         """Count the oracle calls of a round. One minibatch consists of a sample from every worker."""
-        return MINIBATCH if problem.random else GRADIENT
+        return ONE_MINIBATCH_CALL if problem.random else ONE_GRADIENT_CALL
 
 
 class Gradient(WorkerRule):
@@ -78,14 +78,14 @@ class Gradient(WorkerRule):
         self, problem: Sharded, x: PyTree, own: PyTree, memory: PyTree, round_: Array, key: Array | None
     ) -> tuple[Array, PyTree, Array]:
         value, gradient = problem.ask(x, own, key)
-        return scaled(self.step_size, round_, trees.flatten(gradient)), memory, value
+        return scale_by_step_size(self.step_size, round_, trees.flatten(gradient)), memory, value
 
 
-def scaled(step_size: ScalarOrSchedule | None, round_: Array, v: Array) -> Array:
+def scale_by_step_size(step_size: ScalarOrSchedule | None, round_: Array, v: Array) -> Array:
     """Multiply a vector by the step size of a round. None leaves it as it is."""
     if step_size is None:
         return v
-    return at_round(step_size, round_) * v
+    return evaluate_schedule(step_size, round_) * v
 
 
 class Momentum(WorkerRule):
@@ -184,7 +184,9 @@ class Step(ServerRule):
             jax.eval_shape(lambda x: self.apply(trees.flatten(x), x, self.init(x)), x)
         except (TypeError, InputError) as error:  # `update` needs a further argument
             reason = f"{self.optimizer.name}, which fails with: {error}"
-            raise InputError("server", reason, "an Optax optimizer that needs only the gradient") from error
+            raise InputError(
+                "server", got=reason, expected="an Optax optimizer that needs only the gradient"
+            ) from error
 
 
 class Adopt(ServerRule):

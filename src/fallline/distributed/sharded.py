@@ -23,16 +23,16 @@ from ..core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
 from ..core.errors import InputError, check_count, check_finite_number, check_flag
 from ..core.objectives import model_state
 from ..core.objectives._row_blocks import (
-    block_size,
+    choose_block_size,
+    choose_subsample_size,
+    evenly_spread_rows,
     gradient_in_blocks,
     losses_in_blocks,
     row_count,
-    scattered_rows,
-    subsample_size,
 )
 from ..core.objectives.problem import Problem
-from ..core.results.calls import COST, Calls
-from ..core.running.placement import taken_rows
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
+from ..core.running.placement import take_rows_aligned
 from ..parts._number_types import Count, Scalar
 from .workers import Workers
 
@@ -98,18 +98,22 @@ class Sharded(Problem):
         if lower_bound is not None:
             check_finite_number("lower_bound", lower_bound)
         if not callable(loss):
-            raise InputError("loss", type(loss).__name__, "a callable loss(x, batch) -> per-example losses")
+            raise InputError(
+                "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
+            )
 
         data = as_arrays(data)
         shape = _common_leading_shape(data, axes=2)
         if shape is None or 0 in shape:
             expected = "arrays (workers, examples, …) that share both axes, of equal shards"
-            raise InputError("data", _describe_leaves(data), expected)
+            raise InputError("data", got=_describe_leaves(data), expected=expected)
         worker_count, example_count = shape
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
             if batch_size > example_count:
-                raise InputError("batch_size", batch_size, f"at most the examples of a worker, {example_count}")
+                raise InputError(
+                    "batch_size", got=batch_size, expected=f"at most the examples of a worker, {example_count}"
+                )
             batch_size = int(batch_size)
         self.loss = loss
         self.batch_size = batch_size
@@ -125,7 +129,7 @@ class Sharded(Problem):
     @property
     def draws(self) -> bool:
         """Whether the loss itself is random in training, as with dropout."""
-        return model_state.draws(self.loss, self.rebuild)
+        return model_state.uses_randomness(self.loss, self.rebuild)
 
     @property
     def size(self) -> int:
@@ -152,9 +156,9 @@ class Sharded(Problem):
         """The common prices, and those of a single worker's gradient on a batch and of its value on all its rows."""
         batch_fraction = (self.batch_size or self.size) / self.size
         return {
-            **COST,
+            **DEFAULT_ORACLE_COSTS,
             "local_gradient": batch_fraction / self.workers.count,
-            "local_value": COST["value"] / self.workers.count,
+            "local_value": DEFAULT_ORACLE_COSTS["value"] / self.workers.count,
         }
 
     @property
@@ -212,10 +216,10 @@ class Sharded(Problem):
         dropout_key, _ = self.mode or (None, None)
         if self.batch_size is None or dropout_key is not None:
             return row_count(rows)
-        return block_size(rows, x, self.batch_size, parallel=self._side_by_side)
+        return choose_block_size(rows, x, self.batch_size, num_parallel_blocks=self._max_concurrent_workers)
 
     @property
-    def _side_by_side(self) -> int:
+    def _max_concurrent_workers(self) -> int:
         """The largest number of workers whose losses are evaluated at the same time."""
         return self.workers.count
 
@@ -227,7 +231,9 @@ class Sharded(Problem):
         rows = jnp.shape(jax.tree.leaves(batch)[0])[0]
         if jnp.shape(losses) != (rows,) or not jnp.issubdtype(losses.dtype, jnp.floating):
             raise InputError(
-                "loss", f"{trees.describe(losses)} from {rows} rows", f"one real loss a row: float[{rows}]"
+                "loss",
+                got=f"{trees.describe_array(losses)} from {rows} rows",
+                expected=f"one real loss a row: float[{rows}]",
             )
         return losses
 
@@ -257,18 +263,18 @@ class Sharded(Problem):
         value, gradient = jax.value_and_grad(self._sample_value)(x, own, key)
         return value, jax.tree.map(lambda g: jnp.conj(g) if jnp.iscomplexobj(g) else g, gradient)
 
-    def _sample_value(self, x: PyTree, own: PyTree, key: Array | None) -> Float[Array, ""]:
+    def _sample_value(self, x: PyTree, local_data: PyTree, key: Array | None) -> Float[Array, ""]:
         """Compute the mean loss on a random sample of a worker's data, or on all of them if `key` is None."""
         is_key_only_for_dropout = self.batch_size is None and self.draws
         if key is not None and not is_key_only_for_dropout:
-            indices = jax.random.randint(key, (self.batch_size or self.size,), 0, self.size_of(own))
-            own = self.rows_of(own, indices)
-        return self.in_mode(self.dropout_key(key)).mean_loss(x, own)
+            indices = jax.random.randint(key, (self.batch_size or self.size,), 0, self.size_of(local_data))
+            local_data = self.rows_of(local_data, indices)
+        return self.in_mode(self.dropout_key(key)).mean_loss(x, local_data)
 
     def can_pool(self, x: PyTree) -> bool:
         """Whether `ask_pooled` may stand for `ask` of each worker. A subclass may have its own, so it must opt in."""
         has_opted_in = vars(type(self)).get("pools", False)
-        is_vectorized = self.workers.mesh is None and self.workers.are_side_by_side(x)
+        is_vectorized = self.workers.mesh is None and self.workers.can_vectorize(x)
         has_full_precision = all(jnp.finfo(a.dtype).bits >= 32 for a in jax.tree.leaves(x))  # as a sum of messages has
         return has_opted_in and self.batch_size is not None and is_vectorized and has_full_precision
 
@@ -293,7 +299,7 @@ class Sharded(Problem):
             _, updated = model_state.call_loss(self.loss, self.rebuild, x, self.rows_of(own, indices), None, statistics)
             return updated
 
-        initial = model_state.statistics_of(self.rebuild(x))
+        initial = model_state.get_running_statistics(self.rebuild(x))
         return model_state.estimate_statistics(advance, initial, jax.random.key(0))
 
     @eqx.filter_jit
@@ -316,8 +322,8 @@ class Sharded(Problem):
         if type(self) is Sharded and self.batch_size is not None and not self.workers.exact:
             rows = self._worker_data_shapes()
             if self.rows_per_block(x, rows) < self.size:
-                return self._gradient_worker_by_worker(x, min(self.size, block_size(rows, x, self.batch_size)))
-        return self._ask_all(x, None)
+                return self._gradient_worker_by_worker(x, min(self.size, choose_block_size(rows, x, self.batch_size)))
+        return self._average_worker_gradients(x, None)
 
     def _worker_data_shapes(self) -> PyTree:
         """Return the shapes and dtypes of one worker's data."""
@@ -353,14 +359,14 @@ class Sharded(Problem):
 
         # The subsample consists of whole blocks, which are the rows that are evaluated at once.
         block_rows = self.rows_per_block(x, self._worker_data_shapes())
-        total_rows = subsample_size(worker_count * self.size, worker_count * block_rows)
+        total_rows = choose_subsample_size(worker_count * self.size, worker_count * block_rows)
         if total_rows is None:
             return None
         rows_per_worker = total_rows // worker_count
 
         # `spread` runs this on each device for its own workers, so that no data move.
         def on_device(data: PyTree, _: PyTree) -> tuple[PyTree, None]:
-            indices = scattered_rows(rows_per_worker, self.size)  # evenly spread, and the same for every worker
+            indices = evenly_spread_rows(rows_per_worker, self.size)  # evenly spread, and the same for every worker
             return jax.tree.map(lambda a: jnp.take(a, indices, axis=1), data), None
 
         subsample, _ = self.workers.spread(on_device)(self.data, ())
@@ -368,9 +374,9 @@ class Sharded(Problem):
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
         """Compute the mean of `ask` over the workers, each of whom draws its own sample."""
-        return self._ask_all(x, key)
+        return self._average_worker_gradients(x, key)
 
-    def _ask_all(self, x: PyTree, key: Array | None) -> tuple[Float[Array, ""], PyTree]:
+    def _average_worker_gradients(self, x: PyTree, key: Array | None) -> tuple[Float[Array, ""], PyTree]:
         """Average the workers' values and gradients, on samples or, without a key, on all their data."""
 
         def ask_worker(worker: PyTree, shared: PyTree) -> PyTree:
@@ -396,7 +402,7 @@ def _common_leading_shape(data: PyTree, axes: int) -> tuple[int, ...] | None:
 
 def _describe_leaves(data: PyTree) -> str:
     """List the different shapes and dtypes of the arrays, for an error message."""
-    descriptions = dict.fromkeys(trees.describe(a) for a in jax.tree.leaves(data))
+    descriptions = dict.fromkeys(trees.describe_array(a) for a in jax.tree.leaves(data))
     return ", ".join(descriptions) or "a pytree without leaves"
 
 
@@ -413,7 +419,7 @@ def shard(data: PyTree, workers: int, *, by: ArrayLike | None = None) -> PyTree:
     data = as_unrounded_arrays(data)
     shape = _common_leading_shape(data, axes=1)
     if shape is None:
-        raise InputError("data", _describe_leaves(data), "arrays that share one leading axis, of examples")
+        raise InputError("data", got=_describe_leaves(data), expected="arrays that share one leading axis, of examples")
     example_count = shape[0]
 
     sort_keys = None
@@ -421,15 +427,15 @@ def shard(data: PyTree, workers: int, *, by: ArrayLike | None = None) -> PyTree:
         expected = f"one number for each of {example_count} examples"
         sort_keys = np.asarray(as_floats("by", by, expected, ndim=1))
         if len(sort_keys) != example_count:
-            raise InputError("by", f"shape {sort_keys.shape}", expected)
+            raise InputError("by", got=f"shape {sort_keys.shape}", expected=expected)
 
     shard_size = example_count // workers
     if shard_size == 0:
-        raise InputError("workers", workers, f"at most the number of examples, {example_count}")
+        raise InputError("workers", got=workers, expected=f"at most the number of examples, {example_count}")
 
     # Row i of `indices` lists the examples of worker i.
     if sort_keys is None:
         indices = np.arange(shard_size * workers).reshape(shard_size, workers).T
     else:
         indices = np.argsort(sort_keys, kind="stable")[: shard_size * workers].reshape(workers, shard_size)
-    return jax.tree.map(lambda a: taken_rows(np.asarray(a), indices), data)
+    return jax.tree.map(lambda a: take_rows_aligned(np.asarray(a), indices), data)

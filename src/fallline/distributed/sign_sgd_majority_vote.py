@@ -130,6 +130,6 @@ def sign_failure_bound(s: Float[Array, ...]) -> Float[Array, ...]:
 
     It is 2/(9 S²) for S > 2/√3, else 1/2 − S/(2√3), by Gauss's inequality for unimodal and symmetric noise.
     """
-    s = jnp.asarray(as_floats("s", s, "real numbers", finite=False))
+    s = jnp.asarray(as_floats("s", s, "real numbers", requires_finite=False))
     is_small = s <= 2 / jnp.sqrt(3)
     return jnp.where(is_small, 0.5 - s / (2 * jnp.sqrt(3)), 2 / (9 * jnp.where(is_small, 1, s) ** 2))

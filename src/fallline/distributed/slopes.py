@@ -13,17 +13,24 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from .sharded import Sharded
 
-__all__ = ["MOST_DENSE", "differences", "example_gradients", "whitening", "with_mean_inputs"]
+__all__ = [
+    "MAX_DENSE_PARAMETERS",
+    "compute_row_differences",
+    "example_gradients",
+    "find_whitening_matrix",
+    "with_mean_inputs",
+]
 
-MOST_DENSE = 200  # up to so many parameters, a square matrix of that order is cheap to form and to decompose
+MAX_DENSE_PARAMETERS = 200  # up to so many parameters, a square matrix of that order is cheap to form and to decompose
 _RANK_TOLERANCE = 30  # in machine epsilons of the largest singular value; a smaller one is only rounding
 
 
-@one_off
+@jit_run_once
 def example_gradients(problem: Sharded, x: PyTree, rows: PyTree) -> tuple[Float[Array, " n"], Float[Array, "n d"]]:
     """Compute the loss of each row, and its gradient as a vector."""
 
@@ -34,8 +41,8 @@ def example_gradients(problem: Sharded, x: PyTree, rows: PyTree) -> tuple[Float[
     return values, jax.vmap(trees.flatten)(gradients)
 
 
-@one_off
-def differences(
+@jit_run_once
+def compute_row_differences(
     problem: Sharded, x: PyTree, rows: PyTree, steps: Float[np.ndarray, "d d"]
 ) -> tuple[Float[Array, " n"], Float[Array, "n d"]]:
     """Compute the loss of each row, and half its central difference along each of the d columns of `steps`."""
@@ -47,7 +54,7 @@ def differences(
     return values[0], (forward - backward).T / 2
 
 
-def whitening(gradients: Float[np.ndarray, "n d"], dtype: DTypeLike) -> Float[np.ndarray, "d d"]:
+def find_whitening_matrix(gradients: Float[np.ndarray, "n d"], dtype: DTypeLike) -> Float[np.ndarray, "d d"]:
     """Find a matrix P for which `gradients @ P` has orthonormal columns, without magnifying rounding errors.
 
     At least one gradient must differ from 0, and n must be at least d.
@@ -75,3 +82,6 @@ def with_mean_inputs(rows: PyTree, axes: int = 1) -> PyTree | None:
     mean = inputs.mean(axis=tuple(range(axes)), dtype=np.float64)
     leaves[input_index] = np.broadcast_to(mean.astype(inputs.dtype), inputs.shape)
     return jax.tree.unflatten(structure, leaves)
+
+
+serve_old_names(__name__)

@@ -25,7 +25,7 @@ __all__ = ["median", "network", "order_statistics", "trimmed_mean"]
 
 Comparison = tuple[int, int]
 
-_INTEGERS = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
+_INTEGER_DTYPES = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
 
 
 @functools.cache
@@ -95,7 +95,7 @@ def order_statistics(rows: Sequence[Array], ranks: Sequence[int], *, as_set: boo
 
 def _to_sort_keys(a: Array) -> Array:
     """Map floats to integers in the same order, with NaN last. XLA computes their minima and maxima much faster."""
-    integer = _INTEGERS[a.dtype.itemsize]
+    integer = _INTEGER_DTYPES[a.dtype.itemsize]
     bits = jax.lax.bitcast_convert_type(a, integer)
     return jnp.where(jnp.isnan(a), jnp.iinfo(integer).max, _reverse_negatives(bits))
 
@@ -124,6 +124,6 @@ def trimmed_mean(stacked: Float[Array, "n ..."], cut: int) -> Float[Array, ...]:
     n = stacked.shape[0]
     check_count("cut", cut, 0)
     if n <= 2 * cut:
-        raise InputError("cut", cut, f"less than half of the {n} rows")
+        raise InputError("cut", got=cut, expected=f"less than half of the {n} rows")
     middle = order_statistics([stacked[i] for i in range(n)], range(cut, n - cut), as_set=True)
     return sum(middle[1:], start=middle[0]) / len(middle)

@@ -64,7 +64,9 @@ class ShardedStream(Stream):
 
     def check_solver(self, solver: Solver) -> None:
         if not isinstance(solver, Round | CO2 | UnreliableNetwork):
-            raise InputError("solver", solver.name, "a Round, co2 or unreliable_network, for a ShardedStream")
+            raise InputError(
+                "solver", got=solver.name, expected="a Round, co2 or unreliable_network, for a ShardedStream"
+            )
 
     def placed(self, batch: PyTree) -> PyTree:
         data = shard(batch, self.workers.count)

@@ -49,7 +49,7 @@ from ._measured_round import MeasuredRound
 from ._schedules import Schedule
 from .aggregators import Mean
 from .codecs import Plain, TopK
-from .federation import STEP_SIZE
+from .federation import DEFAULT_STEP_SIZE
 from .feedback import ErrorFeedback
 from .round import Round, RoundOptions, RoundState
 from .rules import Adopt, Gradient, Step
@@ -98,7 +98,7 @@ def topk_sparsified(
     round_class = Round
     if step_size is None:
         round_class = MeasuredRound  # `minimize` replaces its step size by trials
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
     if not callable(step_size):
         check_positive("step_size", step_size)
     codec = _DEFAULT_CODEC if k is None and density is None else TopK(k, density=density)
@@ -133,7 +133,7 @@ def dense_shadow(solver: Round) -> DenseShadow:
     """
     if not isinstance(solver, Round) or not _is_plain_top_k(solver):
         got = getattr(solver, "name", type(solver).__name__)
-        raise InputError("solver", got, "a topk_sparsified without blocks, channel, attack and reads")
+        raise InputError("solver", got, expected="a topk_sparsified without blocks, channel, attack and reads")
     return DenseShadow(solver)
 
 

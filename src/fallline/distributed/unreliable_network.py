@@ -41,18 +41,18 @@ import optax
 from jaxtyping import Array, Int, PyTree
 from numpy.typing import ArrayLike
 
-from ..core.algorithms.solver import GRADIENT, MINIBATCH, Solver
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_choice, check_count, check_fraction
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..parts._number_types import Scalar
-from ._measured_round import tune_network
+from ._measured_round import tune_network_step_size
 from ._schedules import ScalarOrSchedule
-from .client import at_round, check_optimizer, check_step_size
-from .federation import STEP_SIZE, left_open
-from .replicas import Arrivals, ReplicaState, Replicated, arrivals, lossy_mean, mean_model, replicate
+from .client import check_optimizer, check_step_size, evaluate_schedule
+from .federation import DEFAULT_STEP_SIZE, choose_tunable_settings
+from .replicas import Arrivals, ReplicaState, Replicated, draw_arrivals, lossy_mean, mean_model, replicate
 from .sharded import Sharded
 from .workers import Workers
 
@@ -81,17 +81,23 @@ class UnreliableNetwork(Replicated):
         assert isinstance(problem, Sharded)
         n = problem.workers.count
         if np.shape(self.loss_rate) not in ((), (n, n)):
-            raise InputError("loss_rate", trees.describe(self.loss_rate), f"a number, or an array of shape ({n}, {n})")
+            raise InputError(
+                "loss_rate",
+                got=trees.describe_array(self.loss_rate),
+                expected=f"a number, or an array of shape ({n}, {n})",
+            )
         max_blocks = min(n, trees.flat_size(x))
         if (self.blocks or 1) > max_blocks:
-            raise InputError("blocks", self.blocks, f"at most {max_blocks}: each needs a worker and a coordinate")
+            raise InputError(
+                "blocks", got=self.blocks, expected=f"at most {max_blocks}: each needs a worker and a coordinate"
+            )
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        return tune_network(self, problem, x)
+        return tune_network_step_size(self, problem, x)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> UnreliableState:
         assert isinstance(problem, Sharded)
-        optimizer_state = self.optimizer(at_round(self.step_size, 0)).init(x)
+        optimizer_state = self.optimizer(evaluate_schedule(self.step_size, 0)).init(x)
         replicas, inner = replicate(problem.workers, (trees.flatten(x), optimizer_state))
         return UnreliableState(x=x, calls=Calls(), replicas=replicas, rounds=jnp.int32(0), inner=inner)
 
@@ -124,11 +130,11 @@ class UnreliableNetwork(Replicated):
         # Draw which messages arrive. By default there is a block for each worker, but at most one for each coordinate.
         # The workers fold their own numbers into the key, so the network takes the next number.
         blocks = self.blocks or min(state.replicas.shape)
-        arrived = arrivals(workers.count, blocks, self.loss_rate, jax.random.fold_in(key, workers.count))
-        shared = state.x, at_round(self.step_size, state.rounds), arrived, key
+        arrived = draw_arrivals(workers.count, blocks, self.loss_rate, jax.random.fold_in(key, workers.count))
+        shared = state.x, evaluate_schedule(self.step_size, state.rounds), arrived, key
         (replicas, inner), x = workers.spread(on_device)((problem.data, state.replicas, state.inner), shared)
 
-        calls = state.calls + (MINIBATCH if problem.random else GRADIENT)
+        calls = state.calls + (ONE_MINIBATCH_CALL if problem.random else ONE_GRADIENT_CALL)
         return UnreliableState(x=x, calls=calls, replicas=replicas, rounds=state.rounds + 1, inner=inner)
 
     def _local_step(self, worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
@@ -144,7 +150,7 @@ class UnreliableNetwork(Replicated):
         """Average the vectors of all workers as far as they arrive, and return what this device's workers get."""
         vectors = workers.gather(local_vectors)
         fallback = 0 if self.average == "gradients or zero" else vectors
-        return lossy_mean(vectors, arrived, fallback)[workers.ids()]
+        return lossy_mean(vectors, arrived, fallback)[workers.local_worker_ids()]
 
 
 def _stochastic_gradient(problem: Sharded, worker: PyTree, shared: PyTree) -> Array:
@@ -244,9 +250,9 @@ def unreliable_network(
     ```
     """
     # `measured` says whether `train` may choose the step size from the data, as it may if the user gave none for SGD.
-    measured = left_open(step_size, is_plain=optimizer is optax.sgd)
+    measured = choose_tunable_settings(step_size, is_plain=optimizer is optax.sgd)
     if step_size is None:
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
     check_step_size("step_size", step_size)
     rates = _check_loss_rate(loss_rate)
     check_choice("average", average, ("models", "gradients", "gradients or zero"))

@@ -19,7 +19,9 @@ def majority(votes: UInt32[Array, "voters words"]) -> UInt32[Array, " words"]:
     **Raises:** `InputError` for no voters, or words that are not unsigned 32-bit integers of shape (voters, words).
     """
     if votes.ndim != 2 or votes.dtype != jnp.uint32 or not votes.shape[0]:
-        raise InputError("votes", f"{votes.dtype}{list(votes.shape)}", "uint32 of shape (voters, words), voters ≥ 1")
+        raise InputError(
+            "votes", got=f"{votes.dtype}{list(votes.shape)}", expected="uint32 of shape (voters, words), voters ≥ 1"
+        )
 
     count = votes.shape[0]
     planes: list[Array] = []  # plane k holds the binary digit k of all counts
@@ -34,10 +36,10 @@ def majority(votes: UInt32[Array, "voters words"]) -> UInt32[Array, " words"]:
         # The counts can now reach voter + 1, which may need one more digit.
         if (voter + 1).bit_length() > len(planes):
             planes.append(carry)
-    return _at_least(planes, (count + 1) // 2)
+    return _mark_counts_at_least(planes, (count + 1) // 2)
 
 
-def _at_least(planes: list[Array], number: int) -> UInt32[Array, " words"]:
+def _mark_counts_at_least(planes: list[Array], number: int) -> UInt32[Array, " words"]:
     """Set the bits whose counts are at least `number`, by comparing their binary digits from the highest on."""
     equal = ~jnp.zeros_like(planes[0])
     above = jnp.zeros_like(planes[0])

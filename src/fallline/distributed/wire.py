@@ -8,7 +8,9 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree, UInt32
 
-__all__ = ["from_words", "to_words", "words_of"]
+from .._deprecated import serve_old_names
+
+__all__ = ["count_words", "from_words", "to_words"]
 
 
 _WORD_BYTES = 4
@@ -25,7 +27,7 @@ def _array_to_words(array: Array) -> Array:
     return jax.lax.bitcast_convert_type(array, jnp.uint32).reshape(-1)
 
 
-def words_of(leaf: Array | jax.ShapeDtypeStruct) -> int:
+def count_words(leaf: Array | jax.ShapeDtypeStruct) -> int:
     """Count the words that an array takes."""
     return math.ceil(leaf.size * leaf.dtype.itemsize / _WORD_BYTES)
 
@@ -36,17 +38,17 @@ def to_words(payload: PyTree) -> UInt32[Array, " words"]:
     return parts[0] if len(parts) == 1 else jnp.concatenate(parts)
 
 
-def from_words(words: UInt32[Array, " words"], like: PyTree) -> PyTree:
-    """Convert words back to a payload with the shapes and dtypes of `like`. This is the inverse of `to_words`.
+def from_words(words: UInt32[Array, " words"], payload_template: PyTree) -> PyTree:
+    """Convert words back to a payload with the shapes and dtypes of `payload_template`. This is the inverse of `to_words`.
 
     The arrays follow one another, each padded to whole 32-bit words. Booleans are stored as bytes.
     """
-    templates, structure = jax.tree.flatten(like)
+    templates, structure = jax.tree.flatten(payload_template)
     leaves = []
     offset = 0
     for template in templates:
-        leaf_words = words[offset : offset + words_of(template)]
-        offset += words_of(template)
+        leaf_words = words[offset : offset + count_words(template)]
+        offset += count_words(template)
 
         stored_dtype = jnp.uint8 if template.dtype == jnp.bool_ else template.dtype
         itemsize = jnp.dtype(stored_dtype).itemsize
@@ -57,3 +59,6 @@ def from_words(words: UInt32[Array, " words"], like: PyTree) -> PyTree:
         numbers = jax.lax.bitcast_convert_type(leaf_words, stored_dtype).reshape(-1)[: template.size]
         leaves.append(numbers.reshape(template.shape).astype(template.dtype))
     return jax.tree.unflatten(structure, leaves)
+
+
+serve_old_names(__name__)

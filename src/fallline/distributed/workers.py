@@ -23,11 +23,12 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxtyping import Array, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_count
 
-__all__ = ["AXIS", "Workers", "mesh_of"]
+__all__ = ["WORKER_AXIS", "Workers", "mesh_of"]
 
-AXIS = "workers"
+WORKER_AXIS = "workers"
 _MAX_VECTORIZED_SIZE = 1 << 20  # of the shared arrays; with larger ones, `vmap` is slower than a loop over the workers
 _MAX_UNROLLED_ROWS = 64  # a longer sum is a loop, which keeps the compiled program small
 
@@ -37,8 +38,8 @@ def mesh_of(devices: list[Any] | None = None) -> Mesh:
     if devices is None:
         devices = jax.devices()
     elif not isinstance(devices, list | tuple) or not all(isinstance(device, jax.Device) for device in devices):
-        raise InputError("devices", repr(devices), "a list of devices of JAX, or None for all")
-    return Mesh(np.asarray(devices), (AXIS,))
+        raise InputError("devices", got=repr(devices), expected="a list of devices of JAX, or None for all")
+    return Mesh(np.asarray(devices), (WORKER_AXIS,))
 
 
 class Workers(eqx.Module):
@@ -59,38 +60,38 @@ class Workers(eqx.Module):
         """Check that the mesh has the one axis of workers, and that its devices get equally many."""
         check_count("count", count, 1)
         if mesh is not None:
-            expected = f"a mesh with one axis named {AXIS!r}: see mesh_of"
+            expected = f"a mesh with one axis named {WORKER_AXIS!r}: see mesh_of"
             if not isinstance(mesh, Mesh):
-                raise InputError("mesh", type(mesh).__name__, expected)
-            if mesh.axis_names != (AXIS,):
-                raise InputError("mesh", f"axes {mesh.axis_names}", expected)
+                raise InputError("mesh", got=type(mesh).__name__, expected=expected)
+            if mesh.axis_names != (WORKER_AXIS,):
+                raise InputError("mesh", got=f"axes {mesh.axis_names}", expected=expected)
             if count % mesh.size:
                 expected = f"a multiple of the {mesh.size} devices of the mesh, for equal shares"
-                raise InputError("workers", count, expected)
+                raise InputError("workers", got=count, expected=expected)
         self.count = int(count)
         self.mesh = mesh
         self.exact = exact
 
     @property
-    def devices(self) -> int:
+    def num_devices(self) -> int:
         """The number of devices."""
         return 1 if self.mesh is None else self.mesh.size
 
     @property
-    def local(self) -> int:
+    def workers_per_device(self) -> int:
         """The number of workers on each device."""
-        return self.count // self.devices
+        return self.count // self.num_devices
 
-    def ids(self) -> Int[Array, " local"]:
-        """Return the numbers of the workers on this device. Call it inside `spread`."""
-        first = 0 if self.mesh is None else jax.lax.axis_index(AXIS) * self.local
-        return first + jnp.arange(self.local)
+    def local_worker_ids(self) -> Int[Array, " local"]:
+        """Return the numbers of the workers on this device. Call it inside `run_on_devices`."""
+        first = 0 if self.mesh is None else jax.lax.axis_index(WORKER_AXIS) * self.workers_per_device
+        return first + jnp.arange(self.workers_per_device)
 
-    def put(self, stacked: PyTree) -> PyTree:
-        """Place arrays with a leading worker axis on the devices as `spread` needs them."""
+    def put_on_devices(self, stacked: PyTree) -> PyTree:
+        """Place arrays with a leading worker axis on the devices as `run_on_devices` needs them."""
         if self.mesh is None:
             return stacked
-        sharding = NamedSharding(self.mesh, PartitionSpec(AXIS))
+        sharding = NamedSharding(self.mesh, PartitionSpec(WORKER_AXIS))
 
         def place(leaf: Array | np.ndarray) -> Array:
             if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
@@ -100,37 +101,39 @@ class Workers(eqx.Module):
 
         return jax.tree.map(place, stacked)
 
-    def spread(self, stage: Callable[[PyTree, PyTree], tuple[PyTree, PyTree]]) -> Callable[..., tuple[PyTree, PyTree]]:
+    def run_on_devices(
+        self, stage: Callable[[PyTree, PyTree], tuple[PyTree, PyTree]]
+    ) -> Callable[..., tuple[PyTree, PyTree]]:
         """Run `stage(stacked, shared) -> (stacked, shared)` on every device. Shared results must be equal on all."""
         if self.mesh is None:
             return stage
-        specs = (PartitionSpec(AXIS), PartitionSpec())
+        specs = (PartitionSpec(WORKER_AXIS), PartitionSpec())
         return jax.shard_map(stage, mesh=self.mesh, in_specs=specs, out_specs=specs, check_vma=False)
 
-    def are_side_by_side(self, shared: PyTree) -> bool:
+    def can_vectorize(self, shared: PyTree) -> bool:
         """Whether workers who share these arrays run under `vmap`."""
         return not self.exact and sum(jnp.size(leaf) for leaf in jax.tree.leaves(shared)) <= _MAX_VECTORIZED_SIZE
 
-    def each(self, work: Callable[[PyTree, PyTree], PyTree], stacked: PyTree, shared: PyTree) -> PyTree:
+    def map_workers(self, work: Callable[[PyTree, PyTree], PyTree], stacked: PyTree, shared: PyTree) -> PyTree:
         """Call `work(entry, shared)` for each entry along the leading axis of `stacked`, and stack the results."""
-        results, _ = self.update(lambda entry, _, shared: (work(entry, shared), None), stacked, None, shared)
+        results, _ = self.map_with_memory(lambda entry, _, shared: (work(entry, shared), None), stacked, None, shared)
         return results
 
-    def update(
+    def map_with_memory(
         self,
         work: Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
         stacked: PyTree,
-        kept: PyTree,
+        stacked_memories: PyTree,
         shared: PyTree,
     ) -> tuple[PyTree, PyTree]:
         """Call `work(entry, memory, shared) -> (result, memory)` for each entry along the leading axis of `stacked`.
 
-        `kept` has the memories, stacked in the same way, and `shared` is the same for all calls. Return the stacked
+        `stacked_memories` has the memories, stacked in the same way, and `shared` is the same for all calls. Return the stacked
         results and the new memories. Small work runs under `vmap`. For large shared arrays, or with `exact`, the
         entries take turns in a loop, which overwrites their memories one at a time.
         """
-        if self.are_side_by_side(shared):
-            return jax.vmap(work, in_axes=(0, 0, None))(stacked, kept, shared)
+        if self.can_vectorize(shared):
+            return jax.vmap(work, in_axes=(0, 0, None))(stacked, stacked_memories, shared)
 
         def run_worker(carry: PyTree, item: PyTree) -> tuple[PyTree, PyTree]:
             memories, shared = carry
@@ -148,32 +151,32 @@ class Workers(eqx.Module):
             return (jax.tree.map(store, memories, memory), shared), result
 
         indices = jnp.arange(jax.tree.leaves(stacked)[0].shape[0])
-        (memories, _), results = jax.lax.scan(run_worker, (kept, shared), (indices, stacked))
+        (memories, _), results = jax.lax.scan(run_worker, (stacked_memories, shared), (indices, stacked))
         return results, memories
 
-    def gathered(self, work: Callable[..., PyTree], *stacked: PyTree) -> PyTree:
+    def map_and_gather(self, work: Callable[..., PyTree], *stacked: PyTree) -> PyTree:
         """Compute `vmap(work)(*stacked)`: each device does the work of its own workers, and all get the results."""
 
         def on_device(local: PyTree, _: PyTree) -> tuple[None, PyTree]:
             return None, self.gather(jax.vmap(work)(*local))
 
-        _, results = self.spread(on_device)(stacked, ())
+        _, results = self.run_on_devices(on_device)(stacked, ())
         return results
 
     def gather(self, stacked: PyTree) -> PyTree:
-        """Collect the entries of all workers, in order, on every device. Call it inside `spread`."""
+        """Collect the entries of all workers, in order, on every device. Call it inside `run_on_devices`."""
         if self.mesh is None:
             return stacked
-        return jax.tree.map(lambda a: jax.lax.all_gather(a, AXIS, tiled=True), stacked)
+        return jax.tree.map(lambda a: jax.lax.all_gather(a, WORKER_AXIS, tiled=True), stacked)
 
     def transpose(self, stacked: PyTree) -> PyTree:
-        """Exchange (local workers, all blocks, …) for (all workers, this device's blocks, …), inside `spread`."""
+        """Exchange (local workers, all blocks, …) for (all workers, this device's blocks, …), inside `run_on_devices`."""
         if self.mesh is None:
             return stacked
-        return jax.tree.map(lambda a: jax.lax.all_to_all(a, AXIS, 1, 0, tiled=True), stacked)
+        return jax.tree.map(lambda a: jax.lax.all_to_all(a, WORKER_AXIS, 1, 0, tiled=True), stacked)
 
     def mean(self, stacked: PyTree) -> PyTree:
-        """Average over all workers in their order, with the result on every device. Call it inside `spread`.
+        """Average over all workers in their order, with the result on every device. Call it inside `run_on_devices`.
 
         Each device sums its part of the coordinates, so that no device receives the arrays of all workers.
         """
@@ -181,16 +184,16 @@ class Workers(eqx.Module):
         def average(array: Array) -> Array:
             local_workers, *shape = array.shape
             size = int(np.prod(shape))
-            padded = jnp.pad(array.reshape(local_workers, size), ((0, 0), (0, -size % self.devices)))
-            local_slices = self.transpose(padded.reshape(local_workers, self.devices, -1))  # (workers, 1, slice)
-            total = jax.lax.optimization_barrier(in_order(local_slices))
+            padded = jnp.pad(array.reshape(local_workers, size), ((0, 0), (0, -size % self.num_devices)))
+            local_slices = self.transpose(padded.reshape(local_workers, self.num_devices, -1))  # (workers, 1, slice)
+            total = jax.lax.optimization_barrier(sum_in_fixed_order(local_slices))
             return self.gather(total).reshape(-1)[:size].reshape(shape) / self.count
 
         # The barrier keeps later computations from being fused with this sum, which could change its rounding.
         return jax.lax.optimization_barrier(jax.tree.map(average, stacked))
 
 
-def in_order(stacked: Array) -> Array:
+def sum_in_fixed_order(stacked: Array) -> Array:
     """Sum over the leading axis in a fixed order, so that the rounding does not depend on the other axes."""
     if stacked.shape[0] <= _MAX_UNROLLED_ROWS:
         total = stacked[0]
@@ -198,3 +201,6 @@ def in_order(stacked: Array) -> Array:
             total = total + stacked[row]
         return total
     return jax.lax.fori_loop(1, stacked.shape[0], lambda i, total: total + stacked[i], stacked[0])
+
+
+serve_old_names(__name__)

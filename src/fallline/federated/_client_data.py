@@ -16,10 +16,10 @@ from ..core.arrays import inputs
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import InputError
 from ..distributed.federation import Federation, Method
-from .clients import as_clients, divide_rows, is_finite, length, shares
+from .clients import convert_client_data, count_examples, is_finite, normalize_client_weights, split_train_test
 from .streams import Loaders, has_loaders
 
-DEFAULT_HELD_OUT = 0.2  # the fraction of each client's rows that is kept for testing
+DEFAULT_HELD_OUT_FRACTION = 0.2  # the fraction of each client's rows that is kept for testing
 
 
 class ClientData(NamedTuple):
@@ -39,9 +39,9 @@ class ClientData(NamedTuple):
     remarks: tuple[str, ...]
 
     @property
-    def is_tested(self) -> bool:
+    def has_test_rows(self) -> bool:
         """Whether any client has rows for testing."""
-        return any(length(rows) > 0 for rows in self.testing)
+        return any(count_examples(rows) > 0 for rows in self.testing)
 
     def finite_training_rows(self) -> list[PyTree]:
         """Return the rows for training, with zeros for a client whose data are not finite."""
@@ -71,25 +71,25 @@ def read_clients(
         loaders = Loaders(clients, method, checkpoint)
         clients = training = loaders.sample
         batch_size = loaders.rows
-        testing = loaders.held_out(held_out)
-        weights, remarks = loaders.weights(default_weights(method, weights), is_default=weights is None)
+        testing = loaders.read_held_out(held_out)
+        weights, remarks = loaders.resolve_weights(resolve_client_weights(method, weights), is_default=weights is None)
     else:
-        training, testing = divide_rows(clients, DEFAULT_HELD_OUT if held_out is None else held_out)
+        training, testing = split_train_test(clients, DEFAULT_HELD_OUT_FRACTION if held_out is None else held_out)
 
-    # `shares` turns the argument `weights` into numbers that sum to 1.
+    # `normalize_client_weights` turns the argument `weights` into numbers that sum to 1.
     are_finite = np.array([is_finite(rows) for rows in zip(training, testing, strict=True)])
-    sizes = np.array([length(rows) for rows in training])
-    weights = shares(default_weights(method, weights), sizes)
+    sizes = np.array([count_examples(rows) for rows in training])
+    weights = normalize_client_weights(resolve_client_weights(method, weights), sizes)
 
     # A method with a server can do without the clients whose data are not finite, if others have some weight.
     can_leave_out = isinstance(method, Federation) and weights[are_finite].any()
     if not can_leave_out:
-        inputs.check_finite("clients", as_clients(clients))
+        inputs.check_finite("clients", convert_client_data(clients))
         inputs.check_finite("held_out", testing)
     return ClientData(clients, training, testing, batch_size, weights, are_finite, loaders, remarks)
 
 
-def default_weights(method: Solver, weights: str | ArrayLike | None) -> str | ArrayLike:
+def resolve_client_weights(method: Solver, weights: str | ArrayLike | None) -> str | ArrayLike:
     """Return the argument `weights` of `train` as `Clients` takes it.
 
     **Raises:** `InputError` for weights that the method would ignore.
@@ -99,5 +99,7 @@ def default_weights(method: Solver, weights: str | ArrayLike | None) -> str | Ar
     if follows_weights:
         return "size" if weights is None else weights
     if weights is not None and not (isinstance(weights, str) and weights == "equal"):
-        raise InputError("weights", repr(weights), f'"equal": {method.name} gives all clients the same weight')
+        raise InputError(
+            "weights", got=repr(weights), expected=f'"equal": {method.name} gives all clients the same weight'
+        )
     return "equal"

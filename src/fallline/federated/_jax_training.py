@@ -11,17 +11,17 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..core.algorithms.solver import Solver, with_array_numbers
+from ..core.algorithms.solver import Solver, numbers_as_arrays
 from ..core.arrays import trees
-from ..core.arrays._keys import folded_key
-from ..core.compilation.compiling import one_off
-from ..core.errors import guard
+from ..core.arrays._keys import fold_into_key
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import call_or_raise_input_error
 from ..core.objectives.model_state import Statistics
 from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.results.status import Ending, Status
 from ..core.running import loop
-from ..core.running._job import map_points
+from ..core.running._job import using_point_transform
 from ..core.running._metric_log import MetricLog
 from ..core.running.options import LoopOptions
 from ..core.tracing._convolutions import with_fast_convolutions
@@ -31,11 +31,11 @@ from ..distributed.node_problems import LinearLoss
 from ..distributed.replicas import ReplicaState
 from ..parts.released_runs import first_format, stored_step_size
 from ._client_data import ClientData
-from ._modules.rounds import EVERY
-from ._result import Evaluation, find_doubts, mark_diverged, report_left_out
-from .assessment import shortfalls
-from .clients import Clients, SealedClients, length, take
-from .conditioning import Conditioned, Sample, conditioned, sample_of
+from ._modules.rounds import DEFAULT_RECORD_INTERVAL
+from ._result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
+from .assessment import find_failure_reasons
+from .clients import Clients, SealedClients, count_examples, take_rows
+from .conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample
 from .networks import UserModel
 from .trained import Trained
 from .variables import Variables
@@ -52,7 +52,7 @@ class _Plan(NamedTuple):
     problem: Problem
     start: PyTree
     solver: Solver
-    conditioning: Conditioned
+    conditioning: ConditionedSetup
     sample: Sample
 
 
@@ -66,7 +66,7 @@ class _Models(NamedTuple):
 
 
 def train_in_jax(
-    user: UserModel,
+    user_model: UserModel,
     data: ClientData,
     method: Solver,
     key: Array,
@@ -83,40 +83,42 @@ def train_in_jax(
     Losses are computed only if `is_evaluated`. With `has_local_statistics` each client keeps its own running
     statistics, such as those of batch normalization. `caveats` are remarks on the limits of the method's privacy.
     """
-    problem, buffer_warnings = _pose_problem(user, data, method, is_evaluated=is_evaluated)
-    plan = _plan_run(problem, user.x, method, rounds, options)
-    run = _run_rounds(plan, problem, user, data, key, rounds=rounds, metrics=metrics, options=options)
-    answer, status = _finish_run(plan, run, key, trees.real_dtype(user.x))
-    shortfall_messages = _find_shortfalls(plan, answer, status, is_evaluated=is_evaluated)
+    problem, buffer_warnings = _pose_problem(user_model, data, method, is_evaluated=is_evaluated)
+    plan = _plan_run(problem, user_model.x, method, rounds, options)
+    run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
+    answer, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
+    shortfall_messages = _find_failure_reasons(plan, answer, status, is_evaluated=is_evaluated)
 
     # The steps may have run in other variables, such as weights for standardized inputs. Map the models back.
     variables = plan.conditioning.variables
-    answer = _in_model_variables(answer, variables)
-    models = _add_statistics(problem, user, answer, is_local=has_local_statistics)
+    answer = _to_model_variables(answer, variables)
+    models = _add_statistics(problem, user_model, answer, is_local=has_local_statistics)
 
     # Test the models, and look in the data for reasons to doubt them.
     evaluation = Evaluation.unknown(len(data.training))
     if is_evaluated:
         advice = None if _handles_units(method, variables) else _SCALING_ADVICE
-        doubts = find_doubts(data.original, trees.real_dtype(user.x), advice, shortfall_messages, status)
-        evaluation = _test_models(user, data, models)._replace(doubts=doubts)
+        doubts = find_data_warnings(data.original, trees.real_dtype(user_model.x), advice, shortfall_messages, status)
+        evaluation = _test_models(user_model, data, models)._replace(doubts=doubts)
 
     # `missed` counts for each client the requests to which it gave no finite reply.
     missed = np.asarray(answer.state.missed) if isinstance(method, Federation) else np.zeros(len(data.training), int)
-    left_out = report_left_out(missed, data.is_finite, data.weights)
+    left_out = report_excluded_clients(missed, data.is_finite, data.weights)
 
     # PyTorch's modules cannot be stacked, so the personal ones are exported on demand.
     is_personal = models.personal is not None
-    exports_on_demand = bool(models.personal_statistics) or (is_personal and user.is_torch)
-    common = user.export(models.common, models.common_statistics)
+    exports_on_demand = bool(models.personal_statistics) or (is_personal and user_model.is_torch)
+    common = user_model.export(models.common, models.common_statistics)
     finishing_calls = jax.tree.map(np.subtract, answer.state.calls, run.state.calls)
     return Trained(
-        x=user.export(models.personal, models.personal_statistics) if is_personal and not user.is_torch else common,
+        x=user_model.export(models.personal, models.personal_statistics)
+        if is_personal and not user_model.is_torch
+        else common,
         common=common,
         is_personal=is_personal,
-        losses=evaluation.after,
-        losses_before=evaluation.before,
-        is_tested=data.is_tested,
+        losses=evaluation.final_losses,
+        losses_before=evaluation.initial_losses,
+        is_tested=data.has_test_rows,
         left_out=left_out,
         status=status,
         history=run.history | (metrics.columns(run.history["step"]) if metrics else {}),
@@ -124,11 +126,11 @@ def train_in_jax(
         state=answer.state,
         remarks=(*answer.remarks, *caveats, *plan.conditioning.remarks, *data.remarks),
         shortfalls=shortfall_messages,
-        doubts=(*answer.warnings, *evaluation.doubts, *buffer_warnings, *(run.warnings if data.loaders else ())),
+        doubts=(*answer.warnings, *evaluation.data_warnings, *buffer_warnings, *(run.warnings if data.loaders else ())),
         baseline=evaluation.baseline,
         variables=variables,
         is_evaluated=is_evaluated,
-        own_model=functools.partial(_export_client_model, user, models) if exports_on_demand else None,
+        own_model=functools.partial(_export_client_model, user_model, models) if exports_on_demand else None,
     )
 
 
@@ -136,19 +138,19 @@ def train_in_jax(
 
 
 def _pose_problem(
-    user: UserModel, data: ClientData, method: Solver, *, is_evaluated: bool
+    user_model: UserModel, data: ClientData, method: Solver, *, is_evaluated: bool
 ) -> tuple[Clients, tuple[str, ...]]:
     """Build the training problem, and check that the loss fits the data. Also return warnings on a module's buffers."""
     rows = data.finite_training_rows()
     problem_class = cast(type[Clients], Clients if is_evaluated else SealedClients)
-    problem = problem_class(user.loss, rows, data.batch_size, data.weights * data.is_finite)
-    problem = cast(Clients, problem.of_arrays(user.x, user.rebuild))
+    problem = problem_class(user_model.loss, rows, data.batch_size, data.weights * data.is_finite)
+    problem = cast(Clients, problem.of_arrays(user_model.x, user_model.rebuild))
 
-    guard("loss", problem.label, lambda: jax.eval_shape(problem.losses, user.x, rows[0]))
-    if isinstance(user.loss, LinearLoss):
-        user.loss.check_classes(problem.rows)
+    call_or_raise_input_error("loss", problem.label, lambda: jax.eval_shape(problem.losses, user_model.x, rows[0]))
+    if isinstance(user_model.loss, LinearLoss):
+        user_model.loss.check_classes(problem.rows)
     first_finite_client = int(np.argmax(data.is_finite))
-    return problem, user.check_buffers(rows[first_finite_client], is_private=method.is_private)
+    return problem, user_model.check_buffers(rows[first_finite_client], is_private=method.is_private)
 
 
 def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options: LoopOptions) -> _Plan:
@@ -157,12 +159,14 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
     Return the problem, the start and the solver for the loop, with the measurements and the sample of rows that they
     were made on. A run that resumes from a checkpoint keeps the choices with which it began.
     """
-    sample = sample_of(problem, trees.real_dtype(x))
+    sample = draw_row_sample(problem, trees.real_dtype(x))
 
     # The first release changed no variables, so a run from one of its checkpoints must not either.
     is_from_first_release = bool(first_format(options.get("checkpoint")))
     stored_step = stored_step_size(options.get("checkpoint"))
-    conditioning = conditioned(problem, x, method, sample, keep_variables=is_from_first_release, begun_with=stored_step)
+    conditioning = condition_problem(
+        problem, x, method, sample, keep_variables=is_from_first_release, stored_step_size=stored_step
+    )
 
     # Only a federated `Method` has hooks for preparation. Any other solver runs as it is.
     solver = conditioning.method
@@ -170,7 +174,7 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
         return _Plan(conditioning.problem, conditioning.start, solver, conditioning, sample)
     if isinstance(solver, NetworkLasso) and is_from_first_release:
         solver = dataclasses.replace(solver, preconditions=False)
-    prepared_problem, start, solver = solver.prepared(conditioning.problem, conditioning.start, rounds)
+    prepared_problem, start, solver = solver.prepare_run(conditioning.problem, conditioning.start, rounds)
 
     # A private method may not measure the data, but it can choose a step size from their sizes.
     step_size = solver.public_step_size(conditioning.problem, start)
@@ -188,7 +192,7 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
 def _run_rounds(
     plan: _Plan,
     problem: Clients,
-    user: UserModel,
+    user_model: UserModel,
     data: ClientData,
     key: Array,
     *,
@@ -202,22 +206,22 @@ def _run_rounds(
     that are estimated on `problem`.
     """
     solver = plan.solver
-    to_model_variables = solver.restored if isinstance(solver, NetworkLasso) else plan.conditioning.variables
-    has_statistics = user.statistics is not None and not isinstance(solver, NetworkLasso)
+    to_model_variables = solver.to_original_units if isinstance(solver, NetworkLasso) else plan.conditioning.variables
+    has_statistics = user_model.statistics is not None and not isinstance(solver, NetworkLasso)
 
     def export(point: PyTree) -> PyTree:
-        return user.export(point, problem.statistics(point) if has_statistics else None)
+        return user_model.export(point, problem.statistics(point) if has_statistics else None)
 
     # With loaders, the loop gets a stream that reads new batches for each round.
-    loop_problem = data.loaders.stream(plan.conditioning.problem) if data.loaders else plan.problem
-    with map_points(to_model_variables, export, metrics):
+    loop_problem = data.loaders.make_stream_problem(plan.conditioning.problem) if data.loaders else plan.problem
+    with using_point_transform(to_model_variables, export, metrics):
         return loop.run(
             loop_problem,
             plan.start,
             solver,
             steps=rounds,
             key=key,
-            default_every=EVERY,
+            default_every=DEFAULT_RECORD_INTERVAL,
             measures_result=False,
             **options,
         )
@@ -227,8 +231,8 @@ def _finish_run(plan: _Plan, run: Solution, key: Array, dtype: np.dtype) -> tupl
     """Let the method turn its last state into models. The status becomes a poor fit if it finds them wanting."""
     if not isinstance(plan.solver, Method):
         return Answer(run.state.x, None, run.state), run.status
-    method = with_array_numbers(plan.solver, dtype)
-    answer = method.answer(plan.problem, run.state, folded_key(key, int(run.steps) + 1))
+    method = numbers_as_arrays(plan.solver, dtype)
+    answer = method.answer(plan.problem, run.state, fold_into_key(key, int(run.steps) + 1))
     if answer.failure:
         return answer, dataclasses.replace(run.status, code=np.int32(Ending.POOR_FIT), cause=answer.failure)
     return answer, run.status
@@ -237,7 +241,7 @@ def _finish_run(plan: _Plan, run: Solution, key: Array, dtype: np.dtype) -> tupl
 # ---- after the rounds
 
 
-def _find_shortfalls(plan: _Plan, answer: Answer, status: Status, *, is_evaluated: bool) -> tuple[str, ...]:
+def _find_failure_reasons(plan: _Plan, answer: Answer, status: Status, *, is_evaluated: bool) -> tuple[str, ...]:
     """Say why the trained models cannot be used. Return nothing if they can."""
     if isinstance(plan.solver, NetworkLasso):  # it has its own test, of its own objective
         return () if status.converged else (f"the network lasso did not converge: {status}",)
@@ -245,18 +249,18 @@ def _find_shortfalls(plan: _Plan, answer: Answer, status: Status, *, is_evaluate
         return ()
     is_personal = answer.personal is not None
     models = answer.personal if is_personal else answer.common
-    return shortfalls(plan.conditioning, models, plan.sample, is_personal=is_personal)
+    return find_failure_reasons(plan.conditioning, models, plan.sample, is_personal=is_personal)
 
 
 def _handles_units(method: Solver, variables: Variables) -> bool:
     """Whether the training has dealt with the units of the columns, or would have if that had been needed."""
     measures_variables = getattr(method, "measured", "") == "variables"
-    return variables.are_changed or measures_variables or isinstance(method, NetworkLasso)
+    return variables.changes_variables or measures_variables or isinstance(method, NetworkLasso)
 
 
-def _in_model_variables(answer: Answer, variables: Variables) -> Answer:
+def _to_model_variables(answer: Answer, variables: Variables) -> Answer:
     """Map the models of an answer from the variables of the steps back to the model's own."""
-    if not variables.are_changed:
+    if not variables.changes_variables:
         return answer
     state = answer.state
     personal = None if answer.personal is None else jax.vmap(variables)(answer.personal)
@@ -266,9 +270,9 @@ def _in_model_variables(answer: Answer, variables: Variables) -> Answer:
     return answer._replace(common=variables(answer.common), personal=personal, state=state)
 
 
-def _add_statistics(problem: Clients, user: UserModel, answer: Answer, *, is_local: bool) -> _Models:
+def _add_statistics(problem: Clients, user_model: UserModel, answer: Answer, *, is_local: bool) -> _Models:
     """Estimate the running statistics of the common model, and those of each client if it has its own."""
-    if user.statistics is None:
+    if user_model.statistics is None:
         return _Models(answer.common, None, answer.personal, None)
     personal_statistics = None
     if is_local or answer.personal is not None:
@@ -276,7 +280,7 @@ def _add_statistics(problem: Clients, user: UserModel, answer: Answer, *, is_loc
     return _Models(answer.common, problem.statistics(answer.common), answer.personal, personal_statistics)
 
 
-@one_off
+@jit_run_once
 def _estimate_local_statistics(problem: Clients, common: PyTree, personal: PyTree) -> Statistics:
     """Estimate each client's running statistics, for its personal model or else for the common one."""
 
@@ -287,43 +291,45 @@ def _estimate_local_statistics(problem: Clients, common: PyTree, personal: PyTre
     return jax.lax.map(estimate, (personal, problem.data))
 
 
-def _export_client_model(user: UserModel, models: _Models, client: int) -> PyTree:
+def _export_client_model(user_model: UserModel, models: _Models, client: int) -> PyTree:
     """Return the model that one client uses, in the user's form."""
-    x = models.common if models.personal is None else take(models.personal, client)
-    return user.export(x, take(models.personal_statistics, client))
+    x = models.common if models.personal is None else take_rows(models.personal, client)
+    return user_model.export(x, take_rows(models.personal_statistics, client))
 
 
-def _test_models(user: UserModel, data: ClientData, models: _Models) -> Evaluation:
+def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Evaluation:
     """Compute each client's losses on its held-out rows, or on its training rows if nothing was held out.
 
-    The losses are those `before` and `after` the training, and that of a `constant` prediction. They stay NaN for a
+    The losses are those `before` and `after` the training, and that of a `constant_losses` prediction. They stay NaN for a
     client without such rows, or with data that are not finite.
     """
-    rows = data.testing if data.is_tested else data.training
+    rows = data.testing if data.has_test_rows else data.training
     evaluation = Evaluation.unknown(len(rows))
-    tested_clients = np.flatnonzero(data.is_finite & [length(client_rows) > 0 for client_rows in rows])
+    tested_clients = np.flatnonzero(data.is_finite & [count_examples(client_rows) > 0 for client_rows in rows])
     if len(tested_clients) == 0:
         return evaluation
 
-    problem = Clients(user.loss, [rows[client] for client in tested_clients], data.batch_size)
-    problem = cast(Clients, problem.of_arrays(user.x, user.rebuild))
-    personal, personal_statistics = take(jax.device_get((models.personal, models.personal_statistics)), tested_clients)
+    problem = Clients(user_model.loss, [rows[client] for client in tested_clients], data.batch_size)
+    problem = cast(Clients, problem.of_arrays(user_model.x, user_model.rebuild))
+    personal, personal_statistics = take_rows(
+        jax.device_get((models.personal, models.personal_statistics)), tested_clients
+    )
     models = models._replace(personal=personal, personal_statistics=personal_statistics)
 
     # `mark_diverged` makes a loss infinite if it has become NaN, since NaN stands for a client without a loss.
-    before, after = np.asarray(_compute_losses(problem, (user.x, user.statistics), models))
-    evaluation.before[tested_clients] = before
-    evaluation.after[tested_clients] = mark_diverged(after, before)
+    before, after = np.asarray(_compute_losses(problem, (user_model.x, user_model.statistics), models))
+    evaluation.initial_losses[tested_clients] = before
+    evaluation.final_losses[tested_clients] = mark_diverged(after, before)
 
     # A model predicts a constant if all its inputs are replaced by their mean.
     constant_problem = problem.with_mean_inputs()
     if constant_problem is not None:
         placeholders, constant_losses = np.asarray(_compute_losses(constant_problem, None, models))
-        evaluation.constant[tested_clients] = mark_diverged(constant_losses, placeholders)
+        evaluation.constant_losses[tested_clients] = mark_diverged(constant_losses, placeholders)
     return evaluation
 
 
-@one_off
+@jit_run_once
 @with_fast_convolutions
 def _compute_losses(
     problem: Clients, start: tuple[PyTree, Statistics | None] | None, models: _Models

@@ -11,14 +11,14 @@ from typing import NoReturn
 
 from jaxtyping import PyTree
 
-from ..core.errors import InputError, in_one_line
-from ..core.models.tensors import pytorch
+from ..core.errors import InputError, summarize_error
+from ..core.models.tensors import import_torch
 from ..distributed.client import check_optimizer
 
 OptimizerFactory = Callable[..., PyTree]
 
-_EXPECTED = "a class such as torch.optim.AdamW, a functools.partial of one, or a function of (parameters, lr)"
-_USUAL_RATE = 1e-3  # the default of most of PyTorch's optimizers, at which the trials begin
+_EXPECTED_OPTIMIZER = "a class such as torch.optim.AdamW, a functools.partial of one, or a function of (parameters, lr)"
+_DEFAULT_LEARNING_RATE = 1e-3  # the default of most of PyTorch's optimizers, at which the trials begin
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,17 +27,19 @@ class TorchOptimizer:
 
     factory: OptimizerFactory
     keyword: str | None
-    rate: float = _USUAL_RATE
+    rate: float = _DEFAULT_LEARNING_RATE
 
     @property
-    def has_own_rate(self) -> bool:
+    def has_user_learning_rate(self) -> bool:
         """Whether the user has given the factory a learning rate."""
         return self.keyword is None
 
     def choose_rate(self, step_size: PyTree) -> PyTree:
         """Return the method's step size: the user's if one is given, else the optimizer's learning rate."""
-        if step_size is not None and self.has_own_rate and step_size != self.rate:
-            raise InputError("step_size", step_size, f"None, since the optimizer has the learning rate {self.rate:g}")
+        if step_size is not None and self.has_user_learning_rate and step_size != self.rate:
+            raise InputError(
+                "step_size", got=step_size, expected=f"None, since the optimizer has the learning rate {self.rate:g}"
+            )
         return self.rate if step_size is None else step_size
 
     def make(self, parameters: list[PyTree], step_size: float) -> PyTree:
@@ -48,7 +50,7 @@ class TorchOptimizer:
 
     def __call__(self, step_size: PyTree) -> NoReturn:
         expected = "one of Optax, unless `train` or Flower gets a torch.nn.Module and a method that takes gradients"
-        raise InputError("optimizer", "one of PyTorch", expected)
+        raise InputError("optimizer", got="one of PyTorch", expected=expected)
 
 
 def read_optimizer(optimizer: OptimizerFactory) -> OptimizerFactory:
@@ -59,7 +61,7 @@ def read_optimizer(optimizer: OptimizerFactory) -> OptimizerFactory:
     torch = sys.modules.get("torch")  # unless the user has imported it, the optimizer cannot be PyTorch's
     if torch is not None and isinstance(optimizer, torch.optim.Optimizer):
         got = f"an instance of {type(optimizer).__name__}"
-        raise InputError("optimizer", got, f"{_EXPECTED}: each client makes one")
+        raise InputError("optimizer", got, expected=f"{_EXPECTED_OPTIMIZER}: each client makes one")
 
     # A function that fails the check for Optax may still be a factory of PyTorch's optimizers.
     try:
@@ -77,22 +79,24 @@ def _read_torch_factory(factory: OptimizerFactory, optax_error: InputError) -> T
     `optax_error` is the error from checking the factory as one of Optax. It is raised if the factory does not make a
     PyTorch optimizer either. Only an optimizer class of PyTorch that fails gets an error of its own.
     """
-    torch = pytorch()
+    torch = import_torch()
     function = factory.func if isinstance(factory, functools.partial) else factory
     is_optimizer_class = isinstance(function, type) and issubclass(function, torch.optim.Optimizer)
     try:
         wrapper = TorchOptimizer(factory, _find_rate_keyword(factory, is_optimizer_class))
-        trial_optimizer = wrapper.make([torch.zeros(2, 2, requires_grad=True)], _USUAL_RATE)
+        trial_optimizer = wrapper.make([torch.zeros(2, 2, requires_grad=True)], _DEFAULT_LEARNING_RATE)
     except Exception as error:
         if is_optimizer_class:
-            raise InputError("optimizer", f"one that fails with {in_one_line(error)}", _EXPECTED) from error
+            raise InputError(
+                "optimizer", got=f"one that fails with {summarize_error(error)}", expected=_EXPECTED_OPTIMIZER
+            ) from error
         raise optax_error from error
 
     if not isinstance(trial_optimizer, torch.optim.Optimizer):
         raise optax_error
 
     # If the user has fixed the learning rate inside the factory, read it from the optimizer that it made.
-    if wrapper.has_own_rate:
+    if wrapper.has_user_learning_rate:
         return dataclasses.replace(wrapper, rate=float(trial_optimizer.param_groups[0]["lr"]))
     return wrapper
 

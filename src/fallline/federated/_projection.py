@@ -21,11 +21,11 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
-from ..core.models.tensors import Tensor, as_array, as_tensor, pytorch
+from ..core.models.tensors import Tensor, as_array, as_tensor, import_torch
 from . import directions
 
-_CPU_PIECE = 2**18  # entries of a tensor that a CPU signs at a time, so that they stay in its cache
-_DEVICE_PIECE = 2**24  # the same on an accelerator, where each call has a cost
+_CPU_PIECE_SIZE = 2**18  # entries of a tensor that a CPU signs at a time, so that they stay in its cache
+_DEVICE_PIECE_SIZE = 2**24  # the same on an accelerator, where each call has a cost
 # The eight signs of each byte as one word, which is looked up faster than eight numbers.
 _SIGNS_OF_BYTE = (1 - 2 * (np.arange(256)[:, None] >> np.arange(8) & 1)).astype(np.int8).view(np.int64).ravel()
 
@@ -46,17 +46,17 @@ class Projection:
     count: int
     is_dense: bool = False
 
-    def split(self, tree: PyTree) -> list[list[PyTree]]:
+    def split_into_blocks(self, tree: PyTree) -> list[list[PyTree]]:
         """Group the arrays of a model into blocks."""
         leaves = jax.tree.leaves(tree)
         return [leaves] if len(self.sizes) == 1 else [[leaf] for leaf in leaves]
 
-    def norms(self, tree: PyTree) -> Float[Array, " blocks"]:
+    def block_norms(self, tree: PyTree) -> Float[Array, " blocks"]:
         """Compute the norm of each block."""
-        norms = [arrays.norm(block) for block in self.split(tree)]
-        return arrays.small_namespace(tree).array(norms, arrays.real_dtype(tree))
+        norms = [arrays.norm(block) for block in self.split_into_blocks(tree)]
+        return arrays.small_array_namespace(tree).array(norms, arrays.real_dtype(tree))
 
-    def allot(self, norms: Float[Array, " blocks"]) -> Int[Array, " blocks"]:
+    def allocate_directions(self, norms: Float[Array, " blocks"]) -> Int[Array, " blocks"]:
         """Divide the `count` random directions among the blocks of a model, whose changes have these norms.
 
         Each block gets one, and the spare ones go in proportion to its demand, √size times its norm. With sparse
@@ -105,7 +105,7 @@ class Projection:
             sums[columns] += signs.mul_(piece).sum(0).to(sums)
         return as_array(sums)
 
-    def add(self, tree: PyTree, sketches: Sketch) -> PyTree:
+    def add_decoded(self, tree: PyTree, sketches: Sketch) -> PyTree:
         """Decode stacked sketches, and return the model `tree` plus the sum of the changes that they estimate.
 
         A sketch has a seed, the number of directions of each block, and their coefficients. JAX arrays and dense
@@ -113,12 +113,12 @@ class Projection:
         random sign.
         """
         if not arrays.has_tensors(tree):
-            return _add(self, tree, sketches)
+            return _add_decoded(self, tree, sketches)
         if self.is_dense:
-            return arrays.cast_like(_add(self, arrays.to_numpy(tree), sketches), tree)
+            return arrays.cast_like(_add_decoded(self, arrays.to_numpy(tree), sketches), tree)
 
         device = jax.tree.leaves(tree)[0].device
-        total = jax.tree.map(lambda a: a.clone(memory_format=pytorch().contiguous_format), tree)
+        total = jax.tree.map(lambda a: a.clone(memory_format=import_torch().contiguous_format), tree)
         for seed, budget, coefficients in zip(*sketches, strict=True):
             if not coefficients.any():  # the client did not reply
                 continue
@@ -132,7 +132,7 @@ class Projection:
         xp = norms.__array_namespace__()
         entries = norms / xp.sqrt(xp.maximum(xp.array(self.sizes, norms.dtype), 1))
         sketch = Sketch(seed[None], xp.ones((1, len(norms)), xp.int32), entries[None])
-        return Projection(self.sizes, len(norms)).add(tree, sketch)
+        return Projection(self.sizes, len(norms)).add_decoded(tree, sketch)
 
     def _signed_pieces(self, tree: PyTree, seed: Array, budget: Array) -> Iterator[tuple[Tensor, Tensor, slice]]:
         """Cut a model's tensors into matrices, each of whose columns belongs to one of the sketch's sums.
@@ -144,13 +144,13 @@ class Projection:
         sign_bytes = as_tensor(np.asarray(_draw_bits(seed, sum(self.sizes)), "<u4").view(np.uint8))
         offset = 0  # the index of the piece's first entry within the whole model
         first_sum = 0  # the index of the block's first sum
-        for block, block_budget in zip(self.split(tree), budget.tolist(), strict=True):
+        for block, block_budget in zip(self.split_into_blocks(tree), budget.tolist(), strict=True):
             width = max(1, min(block_budget, self.count - first_sum))  # a node's budgets may be malformed
             column = 0
             for tensor in block:
                 remaining = tensor.reshape(-1)
                 sign_table = as_tensor(_SIGNS_OF_BYTE).to(tensor.device)
-                max_length = _CPU_PIECE if tensor.is_cpu else _DEVICE_PIECE
+                max_length = _CPU_PIECE_SIZE if tensor.is_cpu else _DEVICE_PIECE_SIZE
                 while len(remaining):
                     shape = _piece_shape(min(len(remaining), max_length), width, column)
                     length = shape[0] * shape[1]
@@ -174,7 +174,7 @@ def _piece_shape(max_length: int, width: int, column: int) -> tuple[int, int]:
 def _read_signs(sign_bytes: Tensor, sign_table: Tensor, offset: int, length: int) -> Tensor:
     """Expand `length` bits from the bit `offset` on to signs ±1, on the device of the table."""
     needed_bytes = sign_bytes[offset // 8 : (offset + length + 7) // 8].to(sign_table.device).int()
-    signs = sign_table.index_select(0, needed_bytes).view(pytorch().int8)
+    signs = sign_table.index_select(0, needed_bytes).view(import_torch().int8)
     return signs[offset % 8 :][:length]
 
 
@@ -191,7 +191,7 @@ def _apply_signs(vector: Array, seed: Array) -> Array:
     return jnp.where(bits.ravel()[: len(vector)] > 0, -vector, vector)
 
 
-def _find_sums(projection: Projection, budget: Array) -> Int[Array, " d"]:
+def _assign_coordinates_to_sums(projection: Projection, budget: Array) -> Int[Array, " d"]:
     """Return the index of the sum to which each coordinate belongs."""
     first_sums = jnp.cumsum(budget) - budget
     by_block = [first_sums[block] + jnp.arange(size) % budget[block] for block, size in enumerate(projection.sizes)]
@@ -208,13 +208,13 @@ def _encode(projection: Projection, tree: PyTree, seed: Array, budget: Array) ->
         return directions.encode(blocks, count, budget, jax.random.wrap_key_data(seed))
     signed = _apply_signs(vector, seed)
     if len(budget) > 1:
-        return jax.ops.segment_sum(signed, _find_sums(projection, budget), count)
+        return jax.ops.segment_sum(signed, _assign_coordinates_to_sums(projection, budget), count)
     rows = jnp.pad(signed, (0, -len(signed) % count)).reshape(-1, count)
     return jnp.matmul(jnp.ones(len(rows), rows.dtype), rows, precision="highest")  # XLA sums a leading axis slowly
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _add(projection: Projection, tree: PyTree, sketches: Sketch) -> PyTree:
+def _add_decoded(projection: Projection, tree: PyTree, sketches: Sketch) -> PyTree:
     """Decode stacked sketches in JAX, one after another, and return the model `tree` plus their changes.
 
     With dense directions a change is their combination. With sparse ones, each entry of the change is the coefficient
@@ -227,7 +227,7 @@ def _add(projection: Projection, tree: PyTree, sketches: Sketch) -> PyTree:
             blocks = directions.decode(coefficients, projection.sizes, budget, jax.random.wrap_key_data(seed))
             change = jnp.concatenate(blocks)
         elif len(budget) > 1:
-            change = _apply_signs(coefficients[_find_sums(projection, budget)], seed)
+            change = _apply_signs(coefficients[_assign_coordinates_to_sums(projection, budget)], seed)
         else:  # with a single block the coefficients simply repeat
             change = _apply_signs(jnp.resize(coefficients, total.shape), seed)
         return total + change.astype(total.dtype), None

@@ -16,12 +16,12 @@ from ..core.arrays._arrays import count_bytes
 from ..core.errors import InputError
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..distributed.client import at_round
+from ..distributed.client import evaluate_schedule
 from ..distributed.federation import Network, Reply, Task, UpdateLog
 from ..distributed.sharded import Batch, Sharded
 from ..parts._number_types import Count, Scalar
-from .directions import budgets, decode, direction, encode
-from .local import FedAvg, Visit
+from .directions import budgets, decode, encode, generate_direction
+from .local import ClientContext, FedAvg
 
 _SMALL_NOISE = 0.03  # noise of this fraction of the model's norm is always allowed
 _SMOOTHING = 0.7  # the weight of the past in the running means of slope and curvature
@@ -61,10 +61,10 @@ class Ferret(FedAvg):
 
     # ---- the server
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Server:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Server:
         dtype = trees.real_dtype(x)
         seed = jax.random.key_data(key)
-        norms = jnp.sqrt(jnp.array(self.sizes(x), dtype))
+        norms = jnp.sqrt(jnp.array(self.block_sizes(x), dtype))
         no_update = Update(
             seed, budgets(norms, self.directions), jnp.zeros(self.directions, dtype), jnp.zeros((), dtype)
         )
@@ -89,7 +89,7 @@ class Ferret(FedAvg):
         # (slope + curvature)/2.
         running_means = server.shape
         if slope_and_curvature is None:
-            step_size = at_round(self.server_step_size, network.round)
+            step_size = evaluate_schedule(self.server_step_size, network.round)
         else:
             running_means = _SMOOTHING * server.shape + (1 - _SMOOTHING) * slope_and_curvature
             slope, curvature = running_means
@@ -98,8 +98,8 @@ class Ferret(FedAvg):
 
         # Every client downloads this compact update, and repeats the server's step from it.
         update = Update(seed, budget, coefficients, jnp.asarray(step_size, coefficients.dtype))
-        network.count_download(network.was_answered * float(network.count * count_bytes(update)))
-        x, velocity = self.replay(x, server.velocity, update)
+        network.count_download(network.was_answered * float(network.num_clients * count_bytes(update)))
+        x, velocity = self.replay_update(x, server.velocity, update)
         if not self.blockwise:
             norms = server.norms
         return x, Server(server.seed, norms, velocity, running_means, server.version + 1, update)
@@ -108,52 +108,54 @@ class Ferret(FedAvg):
         return UpdateLog(server.version, server.update, server.velocity)
 
     @eqx.filter_jit
-    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
-        change = decode(update.coefficients, self.sizes(x), update.budget, jax.random.wrap_key_data(update.seed))
+    def replay_update(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+        change = decode(update.coefficients, self.block_sizes(x), update.budget, jax.random.wrap_key_data(update.seed))
         velocity = (self.momentum * carried + jnp.concatenate(change)).astype(carried.dtype)
         return trees.cast_like(optax.tree.add_scale(x, update.step_size, trees.unflatten(velocity, x)), x), velocity
 
     # ---- a client
 
-    def train(
-        self, visit: Visit, key: Array, order: Array | None = None, first: Count | None = None
+    def train_locally(
+        self, context: ClientContext, key: Array, order: Array | None = None, first: Count | None = None
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps, and return its reply and its last local model.
 
-        The reply's message is a pair: the change, as `report` gives it, and the slope and curvature from which the
+        The reply's message is a pair: the change, as `make_client_message` gives it, and the slope and curvature from which the
         server chooses its step size. The second is None if the user has set that step size.
         """
-        reply, y = super().train(visit, key, order, first)
+        reply, y = super().train_locally(context, key, order, first)
         if self.server_step_size is not None:
             return reply._replace(message=(reply.message, None)), y
 
         # Probe on the batch of the first local step, whose sampling noise is then in the slope as it is in the change.
-        client = visit.client
+        client = context.client
         batch_key, noise_key = jax.random.split(key)
-        batch = client.batches(self.most_steps(client.problem), batch_key, order, first)(jnp.int32(0))
+        batch = client.batches(self.max_local_steps(client.problem), batch_key, order, first)(jnp.int32(0))
         change_blocks, _ = reply.message
-        slope_and_curvature = self.probe(visit, change_blocks, batch, noise_key)
+        slope_and_curvature = self.measure_slope_and_curvature(context, change_blocks, batch, noise_key)
         calls = reply.calls + Calls(local_gradient=3)
         return reply._replace(message=(reply.message, slope_and_curvature), calls=calls), y
 
-    def probe(self, visit: Visit, blocks: list[Array], batch: Batch, key: Array) -> Float[Array, " 2"]:
+    def measure_slope_and_curvature(
+        self, context: ClientContext, blocks: list[Array], batch: Batch, key: Array
+    ) -> Float[Array, " 2"]:
         """Measure how fast the loss falls along the change `blocks`, and its curvature along the codec's noise.
 
         Return both as one array. The curvature is a central difference at the longest step that the server may take.
         The server's step size is slope / (slope + curvature), so the curvature is raised until that is no longer.
         """
-        x = visit.x
-        _, budget = visit.told
+        x = context.x
+        _, budget = context.server_extras
 
         # Simulate the codec's error for `count` directions by one random direction, whose entries have the variance
         # 1/3.
         scales = [trees.norm(block) * jnp.sqrt(3 / count) for block, count in zip(blocks, budget, strict=True)]
-        noise = jnp.concatenate([scale * direction(key, i, blocks[i]) for i, scale in enumerate(scales)])
-        length = self.longest_step(x, trees.norm(noise))
+        noise = jnp.concatenate([scale * generate_direction(key, i, blocks[i]) for i, scale in enumerate(scales)])
+        length = self.max_server_step_size(x, trees.norm(noise))
 
         def value_and_derivative(sign: Array) -> tuple[Array, Array]:
             point = trees.unflatten(trees.flatten(x) + sign * length * noise, x)
-            value, gradient = visit.client.gradient(point, batch)
+            value, gradient = context.client.gradient(point, batch)
             return value, jnp.vdot(trees.flatten(gradient), jnp.concatenate(blocks), precision="highest")
 
         # Evaluate at x itself, and at x ∓ length · noise.
@@ -162,14 +164,14 @@ class Ferret(FedAvg):
         curvature = (values[1] + values[2] - 2 * values[0]) / length**2
         return jnp.stack([slope, jnp.maximum(curvature, slope * (1 / length - 1))])
 
-    def longest_step(self, x: PyTree, noise: Array) -> Array:
+    def max_server_step_size(self, x: PyTree, noise: Array) -> Array:
         """Return the server's step size at which the noise is twice FedAvg's step, or small beside the model."""
         at_twice_the_step = 2 * math.sqrt(self.directions / (self.directions + trees.flat_size(x)))
         at_small_noise = _SMALL_NOISE * trees.norm(x) / jnp.where(noise > 0, noise, 1)
         return jnp.clip(at_small_noise, min(at_twice_the_step, 1), 1)
 
-    def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
-        blocks = self.blocks(optax.tree.sub(y, visit.x))
+    def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
+        blocks = self.flatten_to_blocks(optax.tree.sub(y, context.x))
         norms = jnp.stack([trees.norm(block) for block in blocks]) if self.blockwise else None
         return (blocks, norms), None
 
@@ -180,12 +182,12 @@ class Ferret(FedAvg):
         coefficients = encode(blocks, self.directions, budget, jax.random.wrap_key_data(seed))
         return (coefficients, norms), slope_and_curvature
 
-    def blocks(self, x: PyTree) -> list[Array]:
+    def flatten_to_blocks(self, x: PyTree) -> list[Array]:
         """Flatten a model to one vector for each block."""
         parts = jax.tree.leaves(x) if self.blockwise else [x]
         return [trees.flatten(part).astype(trees.real_dtype(x)) for part in parts]
 
-    def sizes(self, x: PyTree) -> list[int]:
+    def block_sizes(self, x: PyTree) -> list[int]:
         """Return the length of each block."""
         return [trees.flat_size(part) for part in (jax.tree.leaves(x) if self.blockwise else [x])]
 
@@ -193,4 +195,6 @@ class Ferret(FedAvg):
         super().check(problem, x)
         count = len(jax.tree.leaves(x))
         if self.blockwise and self.directions < count:
-            raise InputError("directions", self.directions, f"at least one for each of the model's {count} arrays")
+            raise InputError(
+                "directions", got=self.directions, expected=f"at least one for each of the model's {count} arrays"
+            )

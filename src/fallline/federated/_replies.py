@@ -10,12 +10,12 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..core.results.records import has_form
+from ..core.results.records import matches_schema
 from ._projection import Sketch
 
-__all__ = ["as_number", "as_text", "find_fault_in_greeting", "has_sound_budgets"]
+__all__ = ["as_number", "as_text", "find_fault_in_greeting", "has_valid_budgets"]
 
-_MAX_TEXT = 500  # characters of a node's words in the server's log
+_MAX_TEXT_LENGTH = 500  # characters of a node's words in the server's log
 _MAX_ROWS = 2**31  # rows are counted in 32 bits
 _MAX_ROW_BYTES = 2**28  # of one example, for which the server allocates zeros; a long video has less
 _MAX_DEPTH = 32  # of the containers around a node's arrays
@@ -36,25 +36,25 @@ def as_number(value: object) -> float | None:
 def as_text(value: object) -> str:
     """Return a value from JSON as one short line without control characters."""
     text = str(value)
-    line = "".join(character if character.isprintable() else " " for character in text[:_MAX_TEXT])
-    return line + " …" if len(text) > _MAX_TEXT else line
+    line = "".join(character if character.isprintable() else " " for character in text[:_MAX_TEXT_LENGTH])
+    return line + " …" if len(text) > _MAX_TEXT_LENGTH else line
 
 
-def find_fault_in_greeting(words: Mapping[str, object]) -> str:
+def find_fault_in_greeting(greeting: Mapping[str, object]) -> str:
     """Say why a node's description of its data cannot be used, or return "" if it can.
 
-    `words` is the JSON with which the node has answered the server's greeting. It states the node's number of rows
+    `greeting` is the JSON with which the node has answered the server's greeting. It states the node's number of rows
     ("size"), optionally its "place" in the order of the clients, and the containers, shapes and dtypes of a row
     ("form").
     """
-    size = words.get("size")
+    size = greeting.get("size")
     has_valid_size = type(size) is int and 0 < size < _MAX_ROWS
-    if not has_valid_size or not isinstance(words.get("place"), int | None):
+    if not has_valid_size or not isinstance(greeting.get("place"), int | None):
         return "it does not state its place and its number of rows as integers"
 
     # The lists of columns and layers are optional, but must have the right types of entries.
-    has_valid_lists = all(has_form(words.get(name, []), form) for name, form in _GREETING_LISTS.items())
-    row_bytes = _count_row_bytes(words.get("form"), _MAX_DEPTH)
+    has_valid_lists = all(matches_schema(greeting.get(name, []), form) for name, form in _GREETING_LISTS.items())
+    row_bytes = _count_row_bytes(greeting.get("form"), _MAX_DEPTH)
     if not has_valid_lists or row_bytes is None:
         return "it does not describe its data"
     if row_bytes > _MAX_ROW_BYTES:
@@ -99,7 +99,7 @@ def _count_array_bytes(shape: object, dtype_name: object) -> int | None:
     return math.prod(max(length, 1) for length in shape) * dtype.itemsize
 
 
-def has_sound_budgets(message: PyTree) -> bool:
+def has_valid_budgets(message: PyTree) -> bool:
     """Whether Ferret's sketches in a reply divide their directions properly. All parties loop over them."""
     for part in jax.tree.leaves(message, is_leaf=lambda part: isinstance(part, Sketch)):
         if isinstance(part, Sketch):

@@ -18,20 +18,22 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..core.errors import InputError, in_one_line
-from ..core.models.tensors import Module, Tensor, as_array, is_tensor, pytorch
-from ..core.models.torch_model import copy_with, parameters_of
-from ..core.models.torch_state import module_kept, random_state_kept
-from ..core.objectives.host_calls import call_back, reported
+from ..core.errors import InputError, summarize_error
+from ..core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
+from ..core.models.torch_model import copy_with_parameters, trainable_parameters
+from ..core.models.torch_state import preserving_module, preserving_random_state
+from ..core.objectives.host_calls import pure_host_callback, recording_callback_error
 from ..core.objectives.model_state import Buffers
-from ._modules.buffers import Buffers as CarriedBuffers
+from ._modules.buffers import CarriedBuffers as CarriedBuffers
 
 __all__ = ["TorchLoss", "TorchWeights"]
 
-_EXPECTED = "a function of the module and a batch of tensors that returns one loss for each row"
-_STATISTICS = ("running_mean", "running_var")
+_EXPECTED_LOSS = "a function of the module and a batch of tensors that returns one loss for each row"
+_STATISTIC_NAMES = ("running_mean", "running_var")
 _PROBED_ROWS = 8  # of the batch that shows which buffers change
-LOCK = threading.RLock()  # a call changes the module and PyTorch's generator, and XLA may make several at once
+TORCH_CALL_LOCK = (
+    threading.RLock()
+)  # a call changes the module and PyTorch's generator, and XLA may make several at once
 
 
 def find_statistics(module: Module) -> list[str]:
@@ -39,7 +41,7 @@ def find_statistics(module: Module) -> list[str]:
     return [
         f"{name}.{kind}".lstrip(".")
         for name, part in module.named_modules()
-        for kind in _STATISTICS
+        for kind in _STATISTIC_NAMES
         if part.training and is_tensor(getattr(part, kind, None))
     ]
 
@@ -61,34 +63,34 @@ class _ForwardPass(NamedTuple):
 
 
 class TorchLoss:
-    """`loss(module, batch)` as a function of `TorchWeights`, differentiable once. The module is never changed.
+    """`loss(export_module, batch)` as a function of `TorchWeights`, differentiable once. The module is never changed.
 
     **Raises:** `InputError` for a module without trainable parameters; at the first call, for a loss that fails.
     """
 
     def __init__(self, module: Module, loss: Callable[..., Tensor]):
         if not callable(loss):
-            raise InputError("loss", type(loss).__name__, _EXPECTED)
+            raise InputError("loss", got=type(loss).__name__, expected=_EXPECTED_LOSS)
         self._module = module
         self._loss = loss
-        self._parameters = parameters_of(module, "x0")
+        self._parameters = trainable_parameters(module, "x0")
         self._buffers = find_statistics(module)
         self._first_parameter = next(iter(self._parameters.values()))
         self._last_pass: _ForwardPass | None = None
         self.__name__ = getattr(loss, "__name__", type(loss).__name__)
 
     @property
-    def start(self) -> TorchWeights:
+    def initial_weights(self) -> TorchWeights:
         """The module's present weights."""
         parameters = {name: _as_float32(tensor).copy() for name, tensor in self._parameters.items()}
         statistics = {name: _as_float32(self._module.get_buffer(name)).copy() for name in self._buffers}
         return TorchWeights({**parameters}, Buffers(statistics))
 
-    def module(self, weights: TorchWeights) -> Module:
+    def export_module(self, weights: TorchWeights) -> Module:
         """Return a copy of the module with these weights."""
-        module = copy_with(self._module, {name: np.array(a) for name, a in weights.parameters.items()})
+        module = copy_with_parameters(self._module, {name: np.array(a) for name, a in weights.parameters.items()})
         for name, array in weights.buffers.arrays.items():
-            module.get_buffer(name).copy_(pytorch().tensor(np.asarray(array)))
+            module.get_buffer(name).copy_(import_torch().tensor(np.asarray(array)))
         return module
 
     def find_changing_buffers(self, rows: PyTree) -> list[str]:
@@ -100,20 +102,20 @@ class TorchLoss:
         buffers = CarriedBuffers(self._module, self._buffers)
         if not buffers.names:
             return []
-        start = self.start
+        start = self.initial_weights
         batch = jax.tree.map(lambda array: np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:])), rows)
 
         # At the initial weights a buffer may be at its fixed point, as a converged power iteration is. So they are
         # perturbed.
         random = np.random.default_rng(0)
-        with LOCK, self._borrow_module("training", start.buffers.arrays, seed=0), pytorch().no_grad():
+        with TORCH_CALL_LOCK, self._borrow_module("training", start.buffers.arrays, seed=0), import_torch().no_grad():
             weights = {}
             for name, array in start.parameters.items():
                 factors = random.uniform(0.9, 1.1, array.shape).astype(array.dtype)
                 weights[name] = self._to_tensor(np.asarray(array * factors), self._first_parameter.dtype)
             self._losses(weights, batch)
             changes = buffers.read_changes(self._module)
-        return [*(buffers.names[number] for number in changes), *sorted(buffers.resized)]
+        return [*(buffers.names[number] for number in changes), *sorted(buffers.resized_names)]
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         """Compute the rows' losses and the new running statistics by a differentiable callback into PyTorch.
@@ -155,19 +157,19 @@ class TorchLoss:
         return losses, Buffers(new_statistics)
 
     def run(
-        self, mode: str, keeps_graph: bool, parameters: PyTree, given: PyTree, cotangent: np.ndarray | None = None
+        self, mode: str, keeps_graph: bool, parameters: PyTree, inputs: PyTree, cotangent: np.ndarray | None = None
     ) -> PyTree:
         """Run the module on the host. Return the losses and the new running statistics, or with a `cotangent` the
         gradient.
 
-        `given` is (running statistics, batch, seed), and `cotangent` has a weight for each row's loss. With
+        `inputs` is (running statistics, batch, seed), and `cotangent` has a weight for each row's loss. With
         `keeps_graph` the forward pass is stored, so that a following call for the gradient at the same arguments can
         reuse it.
         """
-        torch = pytorch()
-        parameters, given = jax.tree.map(np.asarray, (parameters, given))
-        statistics, batch, seed = given
-        arguments = jax.tree.leaves((parameters, given))
+        torch = import_torch()
+        parameters, inputs = jax.tree.map(np.asarray, (parameters, inputs))
+        statistics, batch, seed = inputs
+        arguments = jax.tree.leaves((parameters, inputs))
         needs_gradient = cotangent is not None
 
         # A graph that cannot be reused is freed before the next one is built.
@@ -202,11 +204,11 @@ class TorchLoss:
         """Put the module into a mode, with these running statistics and this seed. Restore it afterward."""
         module = self._module
         with (
-            module_kept(module, evaluation=mode != "training"),
-            random_state_kept(seed, [self._first_parameter.device]),
+            preserving_module(module, in_eval_mode=mode != "training"),
+            preserving_random_state(seed, [self._first_parameter.device]),
         ):
             for name in self._buffers:
-                module.get_buffer(name).copy_(pytorch().tensor(buffers[name]))
+                module.get_buffer(name).copy_(import_torch().tensor(buffers[name]))
                 module.get_submodule(name.rpartition(".")[0]).training = mode != "testing"
             yield
 
@@ -216,12 +218,12 @@ class TorchLoss:
         if array.dtype.kind == "f":
             dtype = float_dtype
         elif array.dtype == np.int32:
-            dtype = pytorch().int64
-        return pytorch().tensor(array, dtype=dtype, device=self._first_parameter.device)
+            dtype = import_torch().int64
+        return import_torch().tensor(array, dtype=dtype, device=self._first_parameter.device)
 
     def _losses(self, parameters: dict[str, Tensor], batch: PyTree) -> Tensor:
         """Call the user's loss with these tensors in place of the module's parameters, and check what it returns."""
-        torch = pytorch()
+        torch = import_torch()
         tensors = jax.tree.map(lambda a: self._to_tensor(a, self._first_parameter.dtype), batch)
 
         # `functional_call` can only call a module. So the loss becomes the `forward` of one whose child "0" is the
@@ -232,13 +234,15 @@ class TorchLoss:
         try:
             losses = torch.func.functional_call(wrapper, wrapped_parameters, (tensors,))
         except Exception as error:
-            raise InputError("loss", f"a function that fails with {in_one_line(error)}", _EXPECTED) from error
+            raise InputError(
+                "loss", got=f"a function that fails with {summarize_error(error)}", expected=_EXPECTED_LOSS
+            ) from error
 
         row_count = len(jax.tree.leaves(batch)[0])
         if not is_tensor(losses) or tuple(losses.shape) != (row_count,):
             got = f"shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
             expected = 'one loss for each row, for this method: pass reduction="none"'
-            raise InputError("loss", f"{got} from {row_count} rows", expected)
+            raise InputError("loss", got=f"{got} from {row_count} rows", expected=expected)
         return losses
 
 
@@ -250,14 +254,14 @@ class _Callback:
         self.__wrapped__ = (loss._loss, str(loss._module), mode)  # pyright: ignore[reportPrivateUsage]
 
     def __call__(self, *arguments: PyTree) -> PyTree:
-        with LOCK, reported():
+        with TORCH_CALL_LOCK, recording_callback_error():
             return self._run(*arguments)
 
 
-def _call_on_host(callback: _Callback, like: PyTree, *arguments: PyTree) -> PyTree:
-    """Call back into Python from compiled code, for float32 results in the shapes of `like`."""
-    shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, jnp.float32), like)
-    return call_back(callback, shapes, *arguments, vmap_method="sequential")
+def _call_on_host(callback: _Callback, template: PyTree, *arguments: PyTree) -> PyTree:
+    """Call back into Python from compiled code, for float32 results in the shapes of `template`."""
+    shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, jnp.float32), template)
+    return pure_host_callback(callback, shapes, *arguments, vmap_method="sequential")
 
 
 def _as_float32(tensor: Tensor) -> np.ndarray:

@@ -18,73 +18,74 @@ import numpy as np
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
-from ..core.algorithms.solver import Solver, with_array_numbers
+from .._deprecated import serve_old_names
+from ..core.algorithms.solver import Solver, numbers_as_arrays
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
-from ..core.arrays._keys import folded_key
-from ..core.arrays.secret_keys import secret_key
-from ..core.checkpoints.checkpoint import restore
+from ..core.arrays._keys import fold_into_key
+from ..core.arrays.secret_keys import load_or_create_secret_key
+from ..core.checkpoints.checkpoint import restore_leaves
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction
 from ..core.models.tensors import is_tensor
 from ..core.results.calls import Calls
-from ..core.results.records import has_form
-from ..core.running.setup import check_key
+from ..core.results.records import matches_schema
+from ..core.running.setup import as_random_key
 from ..distributed.federation import Federation, FederationState, Network, Request
 from ..distributed.workers import Workers
-from ._client_data import default_weights
-from ._modules.buffers import Buffers, Changes
+from ._client_data import resolve_client_weights
+from ._modules.buffers import BufferChanges, CarriedBuffers
 from ._modules.loss import ModuleLoss
 from ._modules.methods import runs_in_pytorch
-from .clients import Clients, shares, take
+from .clients import Clients, normalize_client_weights, take_rows
 from .networks import UserModel
 
-__all__ = ["Agreement", "Letter", "Party", "form_of", "zeros_in"]
+__all__ = ["Agreement", "NodeMessage", "Party", "describe_data_layout", "make_zero_row"]
 
 
-class Letter(NamedTuple):
-    """A message between server and node: `words` that JSON can hold, and `arrays` as their bytes.
+class NodeMessage(NamedTuple):
+    """A message between server and node: `header` that JSON can hold, and `arrays` as their bytes.
 
     A letter whose words have the key `"error"` is a refusal.
     """
 
-    words: dict[str, Any]
+    header: dict[str, Any]
     arrays: Sequence[np.ndarray] = ()
 
     @staticmethod
-    def of(tree: PyTree, **words: Any) -> Letter:
+    def pack(tree: PyTree, **header: Any) -> NodeMessage:
         """Pack the leaves of a pytree into a letter with these words."""
         leaves = jax.tree.leaves(arrays.to_numpy(tree))
-        return Letter(words, [np.frombuffer(np.asarray(a).tobytes(), np.uint8) for a in leaves])
+        return NodeMessage(header, [np.frombuffer(np.asarray(a).tobytes(), np.uint8) for a in leaves])
 
-    def read(self, like: PyTree) -> PyTree:
-        """Unpack the arrays into a pytree such as `like`. Raise `ValueError` if their sizes do not fit."""
-        shapes, structure = jax.tree.flatten(like)
+    def unpack(self, template: PyTree) -> PyTree:
+        """Unpack the arrays into a pytree such as `template`. Raise `ValueError` if their sizes do not fit."""
+        shapes, structure = jax.tree.flatten(template)
         return jax.tree.unflatten(structure, [_read_array(*pair) for pair in zip(self.arrays, shapes, strict=True)])
 
-    def with_buffers(self, buffers: Changes) -> Letter:
+    def with_buffers(self, buffers: BufferChanges) -> NodeMessage:
         """Return the letter with a module's carried buffers behind its arrays."""
         if not buffers:
             return self
-        contents = Letter.of(list(buffers.values())).arrays
-        return Letter(self.words | {"buffers": list(buffers)}, [*self.arrays, *contents])
+        contents = NodeMessage.pack(list(buffers.values())).arrays
+        return NodeMessage(self.header | {"buffers": list(buffers)}, [*self.arrays, *contents])
 
-    def split_buffers(self, buffers: Buffers) -> tuple[Letter, Changes]:
+    def split_buffers(self, buffers: CarriedBuffers) -> tuple[NodeMessage, BufferChanges]:
         """Undo `with_buffers`. **Raises:** `ValueError` unless the arrays fit these buffers of the module."""
-        numbers = self.words.get("buffers", [])
-        if not has_form(numbers, [int]) or not all(0 <= number < len(buffers.names) for number in numbers):
+        numbers = self.header.get("buffers", [])
+        if not matches_schema(numbers, [int]) or not all(0 <= number < len(buffers.names) for number in numbers):
             raise ValueError("the letter names buffers that the module does not have")
         first = max(len(self.arrays) - len(numbers), 0)
-        values = Letter({}, self.arrays[first:]).read([buffers.like(number) for number in numbers])
-        return Letter(self.words, self.arrays[:first]), dict(zip(numbers, values, strict=True))
+        values = NodeMessage({}, self.arrays[first:]).unpack([buffers.current_value(number) for number in numbers])
+        return NodeMessage(self.header, self.arrays[:first]), dict(zip(numbers, values, strict=True))
 
 
-def _read_array(content: np.ndarray, like: PyTree) -> PyTree:
-    """Interpret bytes as an array or a tensor with the shape and the dtype of `like`."""
-    dtype = arrays.real_dtype(like) if is_tensor(like) else like.dtype
-    if content.nbytes != math.prod(like.shape) * np.dtype(dtype).itemsize:
-        raise ValueError(f"{content.nbytes} bytes do not fit the shape {tuple(like.shape)}")
-    array = np.frombuffer(content.tobytes(), dtype).reshape(tuple(like.shape))
-    return arrays.convert(array, like) if is_tensor(like) else array
+def _read_array(content: np.ndarray, template: PyTree) -> PyTree:
+    """Interpret bytes as an array or a tensor with the shape and the dtype of `template`."""
+    dtype = arrays.real_dtype(template) if is_tensor(template) else template.dtype
+    if content.nbytes != math.prod(template.shape) * np.dtype(dtype).itemsize:
+        raise ValueError(f"{content.nbytes} bytes do not fit the shape {tuple(template.shape)}")
+    array = np.frombuffer(content.tobytes(), dtype).reshape(tuple(template.shape))
+    return arrays.convert_like(array, template) if is_tensor(template) else array
 
 
 class Agreement:
@@ -109,10 +110,12 @@ class Agreement:
     ):
         """Check the arguments as `train` does, and convert the model and the loss."""
         if not isinstance(method, Federation):
-            got = getattr(method, "name", trees.describe(method))
-            raise InputError("method", got, "one with a server, such as fed_avg() or diff2()")
+            got = getattr(method, "name", trees.describe_array(method))
+            raise InputError("method", got, expected="one with a server, such as fed_avg() or diff2()")
         if not callable(loss):
-            raise InputError("loss", trees.describe(loss), "a callable loss(x, batch) -> per-example losses")
+            raise InputError(
+                "loss", got=trees.describe_array(loss), expected="a callable loss(x, batch) -> per-example losses"
+            )
         check_count("rounds", rounds, 1)
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
@@ -122,49 +125,49 @@ class Agreement:
         check_flag("evaluate", evaluate)
         check_choice("statistics", statistics, ("averaged", "local"))
 
-        # `deployed` gives the method in the form for real machines. `is_released` marks a run that continues a
+        # `for_deployment` gives the method in the form for real machines. `is_legacy_run` marks a run that continues a
         # checkpoint of release 0.3.0 or earlier, for which the original arguments are kept.
-        self.method = method.deployed()
+        self.method = method.for_deployment()
         self.rounds = int(rounds)
         self.batch_size = batch_size
         self.is_evaluated = evaluate
         self.statistics = statistics
-        self.is_released = False
+        self.is_legacy_run = False
         self._arguments = method, loss, x0
 
         # A PyTorch module is trained on tensors if the method allows it. Any other model is trained in JAX.
-        self._set_user(ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method))
+        self._set_user_model(ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method))
         self.held_out = held_out
-        self.weights = default_weights(method, weights)
-        self.key = None if key is None else check_key(key, "a federation")
+        self.weights = resolve_client_weights(method, weights)
+        self.key = None if key is None else as_random_key(key, "a federation")
 
-    def _set_user(self, user: ModuleLoss | UserModel) -> None:
-        self.user = user
+    def _set_user_model(self, user: ModuleLoss | UserModel) -> None:
+        self.user_model = user
         self.x = user.x
         if isinstance(user, UserModel):
             self.loss = user.loss
             self.rebuild = user.rebuild
 
     @functools.cached_property
-    def released(self) -> Agreement:
+    def for_legacy_run(self) -> Agreement:
         """The agreement of a stored run that began in release 0.3.0 or earlier."""
         method, loss, x0 = self._arguments
         agreement = copy.copy(self)
-        agreement.is_released = True
-        agreement.method = cast(Federation, method.as_released()).deployed()
-        agreement._set_user(UserModel(loss, x0, agreement.method))
+        agreement.is_legacy_run = True
+        agreement.method = cast(Federation, method.as_released()).for_deployment()
+        agreement._set_user_model(UserModel(loss, x0, agreement.method))
         return agreement
 
     def for_one_party(self) -> Agreement:
         """Return a copy whose module carries buffers of its own, since several parties may share a process."""
-        if not isinstance(self.user, ModuleLoss):
+        if not isinstance(self.user_model, ModuleLoss):
             return self
         forked = copy.copy(self)
-        forked.user = self.user.fork()
+        forked.user_model = self.user_model.fork()
         return forked
 
     @property
-    def terms(self) -> dict[str, str]:
+    def settings_fingerprint(self) -> dict[str, str]:
         """Short texts that are equal for equal agreements, so that the server and the nodes can compare theirs.
 
         They give the method's name, a hash of its settings, the shapes of the model, the number of rounds, and for a
@@ -177,16 +180,16 @@ class Agreement:
         terms = {
             "method": self.method.name,
             "settings": hashlib.sha256(settings.encode()).hexdigest()[:8],
-            "model": ", ".join(map(trees.describe, jax.tree.leaves(self.x))),
+            "model": ", ".join(map(trees.describe_array, jax.tree.leaves(self.x))),
             "rounds": str(self.rounds),
         }
-        if isinstance(self.user, ModuleLoss):
-            terms["frozen weights"] = self.user.hash_frozen()
+        if isinstance(self.user_model, ModuleLoss):
+            terms["frozen weights"] = self.user_model.hash_frozen_weights()
         return terms
 
-    def key_of(self, step: int) -> Array:
+    def key_for_step(self, step: int) -> Array:
         """Return the key that `minimize` gives a step, or a secret one if the agreement has no key."""
-        return secret_key() if self.key is None else folded_key(self.key, step)
+        return load_or_create_secret_key() if self.key is None else fold_into_key(self.key, step)
 
 
 class _OneOfMany(Clients):
@@ -195,51 +198,53 @@ class _OneOfMany(Clients):
     Its arrays are padded to the number of its own rows only, so that no other party's claim sets its work.
     """
 
-    def __init__(self, agreed: Agreement, rows: PyTree, sizes: Sequence[int]):
-        super().__init__(agreed.loss, [rows], agreed.batch_size)
+    def __init__(self, agreement: Agreement, rows: PyTree, sizes: Sequence[int]):
+        super().__init__(agreement.loss, [rows], agreement.batch_size)
         self.workers = Workers(len(sizes))
-        self.rebuild = agreed.rebuild
+        self.rebuild = agreement.rebuild
         row_counts = np.array(sizes, np.int32)
         self.data = np.zeros(len(sizes), np.int32), row_counts  # every client's rows begin at 0
-        self.shares = shares(agreed.weights, row_counts)
+        self.shares = normalize_client_weights(agreement.weights, row_counts)
 
 
 class Party:
-    """What server and nodes each derive from the agreement: the `problem`, the `method`, and the state's `shapes`.
+    """What server and nodes each derive from the agreement: the `problem`, the `method`, and the state's `state_template`.
 
-    `log` has the shapes of the method's `update_log`, or is None.
+    `update_log_template` has the shapes of the method's `update_log`, or is None.
     """
 
-    def __init__(self, agreed: Agreement, rows: PyTree, sizes: Sequence[int]):
-        self.problem = _OneOfMany(agreed, rows, sizes)
-        self.key = agreed.key_of(0)
-        _, _, method = agreed.method.prepared(self.problem, agreed.x, agreed.rounds)
-        self.method: Federation = with_array_numbers(method, trees.real_dtype(agreed.x))
-        self.method.check(self.problem, agreed.x)
-        self.shapes: FederationState = eqx.filter_eval_shape(self.method.init, self.problem, agreed.x, key=self.key)
-        self.log: Any = self.method.update_log(self.shapes.server)
-        self._start = agreed.x
-        self.requests = functools.cache(self._requests)
+    def __init__(self, agreement: Agreement, rows: PyTree, sizes: Sequence[int]):
+        self.problem = _OneOfMany(agreement, rows, sizes)
+        self.key = agreement.key_for_step(0)
+        _, _, method = agreement.method.prepared(self.problem, agreement.x, agreement.rounds)
+        self.method: Federation = numbers_as_arrays(method, trees.real_dtype(agreement.x))
+        self.method.check(self.problem, agreement.x)
+        self.state_template: FederationState = eqx.filter_eval_shape(
+            self.method.init, self.problem, agreement.x, key=self.key
+        )
+        self.update_log_template: Any = self.method.update_log(self.state_template.server)
+        self._start = agreement.x
+        self.requests = functools.cache(self._trace_requests)
 
-    def begin(self) -> FederationState:
+    def initial_state(self) -> FederationState:
         """Return the server's state before the first round."""
-        return _begin(self.method, self.problem, self._start, self.key)
+        return _init_state(self.method, self.problem, self._start, self.key)
 
-    def restore(self, stored: Mapping[str, np.ndarray], like: FederationState) -> FederationState:
+    def restore_state(self, stored: Mapping[str, np.ndarray], template: FederationState) -> FederationState:
         """Rebuild the server's state from the arrays of its checkpoint."""
-        return restore(stored, like)
+        return restore_leaves(stored, template)
 
     def find_request(self, part: str, number: int) -> Request:
         """For a node: return the request that a letter refers to, with the shapes of its message."""
         request, _ = self.requests(part)[number]
         return request
 
-    def expect(self, part: str, number: int, request: Request) -> tuple[PyTree, PyTree]:
+    def describe_exchange(self, part: str, number: int, request: Request) -> tuple[PyTree, PyTree]:
         """For the server: return a request's message as the nodes will read it, and the shapes of their replies."""
         expected, like = self.requests(part)[number]
         return trees.cast_like(request.message, expected.message), like
 
-    def _requests(self, part: str) -> list[tuple[Request, PyTree]]:
+    def _trace_requests(self, part: str) -> list[tuple[Request, PyTree]]:
         """Trace the method's `"round"` or `"finish"` without data, and list the requests that it makes.
 
         Each request has shapes in place of its message, and comes with the shapes of one client's reply.
@@ -251,7 +256,7 @@ class Party:
                 # One client is enough for the shapes of a sum. Stacked messages need all, since their number is an
                 # axis.
                 total, values, calls, memories = super().collect(request, chosen if request.is_stacked else chosen[:1])
-                one_message = take(total, 0) if request.is_stacked else total
+                one_message = take_rows(total, 0) if request.is_stacked else total
                 message_shapes, reply_shapes = jax.eval_shape(
                     lambda: (request.message, (one_message, values[0], calls))
                 )
@@ -259,32 +264,37 @@ class Party:
                 return total, values, calls, memories
 
         def play(problem: Clients, state: FederationState) -> FederationState:
-            return self.method.play(part, problem, state, self.key, Recorder)
+            return self.method.run_phase(part, problem, state, self.key, Recorder)
 
-        eqx.filter_eval_shape(play, self.problem, self.shapes)
+        eqx.filter_eval_shape(play, self.problem, self.state_template)
         return requests
 
 
 @eqx.filter_jit
-def _begin(method: Federation, problem: Clients, x: PyTree, key: Array) -> FederationState:
+def _init_state(method: Federation, problem: Clients, x: PyTree, key: Array) -> FederationState:
     return dataclasses.replace(method.init(problem, x, key=key), clients=None)
 
 
-def form_of(data: PyTree) -> dict[str, list]:
+def describe_data_layout(data: PyTree) -> dict[str, list]:
     """Describe the containers of some data, and the dtype and the shape of a row of each array, for JSON."""
     if isinstance(data, np.ndarray):
         return {"array": [data.shape[1:], data.dtype.name]}
     if type(data) not in (dict, list, tuple):
-        raise InputError("load", f"data in a {type(data).__name__}", "arrays in tuples, lists or dictionaries")
+        raise InputError(
+            "load", got=f"data in a {type(data).__name__}", expected="arrays in tuples, lists or dictionaries"
+        )
     parts = data.items() if isinstance(data, dict) else enumerate(data)
-    return {type(data).__name__: [(name, form_of(part)) for name, part in parts]}
+    return {type(data).__name__: [(name, describe_data_layout(part)) for name, part in parts]}
 
 
-def zeros_in(form: Mapping[str, Sequence]) -> PyTree:
-    """Build one row of zeros from a description that `form_of` has written."""
+def make_zero_row(form: Mapping[str, Sequence]) -> PyTree:
+    """Build one row of zeros from a description that `describe_data_layout` has written."""
     ((kind, parts),) = form.items()
     if kind == "array":
         shape, dtype = parts
         return np.zeros((1, *shape), jnp.dtype(dtype))
-    children = {name: zeros_in(part) for name, part in parts}
+    children = {name: make_zero_row(part) for name, part in parts}
     return {"dict": children, "list": list(children.values()), "tuple": tuple(children.values())}[kind]
+
+
+serve_old_names(__name__)

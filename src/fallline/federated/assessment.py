@@ -12,17 +12,18 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
-from ..core.errors import warn
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import warn_user
 from ..core.tracing._convolutions import with_fast_convolutions
 from ..distributed.federation import Method
 from ..parts.column_causes import Causes
 from .clients import Clients
-from .conditioning import NO_DERIVATIVE, Conditioned, Sample, is_small, whitened_gradients
+from .conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample, find_whitening_basis, is_small_model
 
-__all__ = ["shortfalls"]
+__all__ = ["find_failure_reasons"]
 
 _LOSS_TOLERANCE = 0.1  # a usable model's loss may exceed another model's by this fraction
 
@@ -41,7 +42,7 @@ _MAX_CLASSES = 100
 _MIN_ROWS_PER_CLASS = 10
 
 
-@one_off
+@jit_run_once
 @with_fast_convolutions
 def _training_loss(problem: Clients, z: PyTree, is_personal: bool) -> Float[Array, ""]:
     """Compute the weighted mean of the clients' losses, for one model or for their stacked personal ones."""
@@ -50,30 +51,30 @@ def _training_loss(problem: Clients, z: PyTree, is_personal: bool) -> Float[Arra
     return jnp.sum(jnp.where(problem.weights > 0, problem.weights * problem.personal_values(z), 0))
 
 
-def shortfalls(posed: Conditioned, z: PyTree, sample: Sample, *, is_personal: bool) -> tuple[str, ...]:
+def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, is_personal: bool) -> tuple[str, ...]:
     """Say why the final model z cannot be used, in at most one sentence. Return an empty tuple if it can.
 
-    `posed` has the problem and the start, in the same variables as z. The model is compared with the start, with a
+    `setup` has the problem and the start, in the same variables as z. The model is compared with the start, with a
     constant prediction and, if it is small, with points along a descent direction. With `is_personal`, z stacks the
     clients' own models.
     """
-    problem = posed.problem
+    problem = setup.problem
 
     # The direction is None if the model cannot be tested for a minimum. On large data, use a subsample of the rows.
     direction = None
     if not is_personal:
-        direction = _whitened_gradient(posed, z, sample)
+        direction = _whitened_gradient(setup, z, sample)
         subsample = problem.subsample_for_records(z)
         if subsample is not None:
             problem, _ = subsample
 
     value = float(_training_loss(problem, z, is_personal))
-    start_value = float(_training_loss(problem, posed.start, False))
+    start_value = float(_training_loss(problem, setup.start, False))
     constant_problem = problem.with_mean_inputs()
     constant_value = None if constant_problem is None else float(_training_loss(constant_problem, z, is_personal))
 
     # A model that can be tested for a minimum need not beat a constant: the inputs may predict nothing.
-    failures = compare_losses(value, start_value, constant_value, must_gain=direction is None)
+    failures = explain_loss_failure(value, start_value, constant_value, must_gain=direction is None)
     if failures or direction is None:
         return failures
 
@@ -84,33 +85,33 @@ def shortfalls(posed: Conditioned, z: PyTree, sample: Sample, *, is_personal: bo
     if constant_value is None:
         allowed_excess = _START_GAIN_TOLERANCE * (start_value - best_value)
     else:
-        allowed_excess = _gain_tolerance(posed.method, sample) * (constant_value - best_value)
-    if _is_above(value, best_value, allowed_excess):
+        allowed_excess = _gain_tolerance(setup.method, sample) * (constant_value - best_value)
+    if _is_clearly_above(value, best_value, allowed_excess):
         return (f"no minimum: one step on all clients' data lowers the training loss {value:.4g} to {best_value:.4g}",)
     return ()
 
 
-def _whitened_gradient(posed: Conditioned, z: PyTree, sample: Sample) -> np.ndarray | None:
+def _whitened_gradient(setup: ConditionedSetup, z: PyTree, sample: Sample) -> np.ndarray | None:
     """Return the gradient of the training loss at z, preconditioned by the second moment of the examples' gradients.
 
     Return None if the model is not to be tested for a minimum: if it is large or a network, if the method has neither
     derivatives nor leave to use differences, if it protects earlier tasks, or if the gradients cannot be computed.
     """
-    method = posed.method
+    method = setup.method
     differentiates = True
     if isinstance(method, Method):
         differentiates = method.differentiates
         may_use_differences = method.measured == "variables"
         if not (differentiates or may_use_differences):
             return None
-        if method.inherited():  # such a method stops short of a minimum on purpose
+        if method.inherited_variables():  # such a method stops short of a minimum on purpose
             return None
-    if not is_small(posed.problem, z, sample):
+    if not is_small_model(setup.problem, z, sample):
         return None
 
     try:
-        whitened = whitened_gradients(posed.problem, z, sample.pooled, differentiates)
-    except NO_DERIVATIVE:
+        whitened = find_whitening_basis(setup.problem, z, sample.pooled_batch, differentiates)
+    except NO_DERIVATIVE_ERRORS:
         return None
     if whitened is None:
         return None
@@ -123,10 +124,12 @@ def _whitened_gradient(posed: Conditioned, z: PyTree, sample: Sample) -> np.ndar
 def _gain_tolerance(method: Solver, sample: Sample) -> float:
     """Return the fraction of its gain over a constant prediction that a usable model may leave."""
     aims_elsewhere = isinstance(method, Method) and not method.minimizes
-    return _LOOSE_GAIN_TOLERANCE if aims_elsewhere or _has_classes(sample.pooled.rows) else _GAIN_TOLERANCE
+    return _LOOSE_GAIN_TOLERANCE if aims_elsewhere or _has_classes(sample.pooled_batch.rows) else _GAIN_TOLERANCE
 
 
-def compare_losses(value: float, start: float, constant: float | None, *, must_gain: bool = True) -> tuple[str, ...]:
+def explain_loss_failure(
+    value: float, start: float, constant: float | None, *, must_gain: bool = True
+) -> tuple[str, ...]:
     """Say why the final training loss `value` is a failure, in at most one sentence. Return an empty tuple if it is
     none.
 
@@ -137,7 +140,7 @@ def compare_losses(value: float, start: float, constant: float | None, *, must_g
         return ("the training loss is not finite",)
 
     allowed_rise = 0 if constant is None else _GAIN_TOLERANCE * (constant - start)
-    if _is_above(value, start, allowed_rise):
+    if _is_clearly_above(value, start, allowed_rise):
         return (f"the training loss rose from {start:.4g} to {value:.4g}: the step size may be too large",)
 
     if must_gain and constant is not None:
@@ -147,7 +150,7 @@ def compare_losses(value: float, start: float, constant: float | None, *, must_g
     return ()
 
 
-def name_doubts(causes: Causes, advice: str | None, *, has_failed: bool) -> tuple[str, ...]:
+def list_data_warnings(causes: Causes, advice: str | None, *, has_failed: bool) -> tuple[str, ...]:
     """List what in the data speaks against the result. If the training has failed, also issue these as warnings.
 
     `advice` is for columns in poor units; None if the method has dealt with them.
@@ -157,11 +160,11 @@ def name_doubts(causes: Causes, advice: str | None, *, has_failed: bool) -> tupl
         doubts += [f"{cause}: {advice}" for cause in causes.of_units]
     if has_failed:
         for doubt in doubts:
-            warn(f"clients: {doubt}")
+            warn_user(f"clients: {doubt}")
     return tuple(doubts)
 
 
-def _is_above(value: float, other: float, allowed: float) -> bool:
+def _is_clearly_above(value: float, other: float, allowed: float) -> bool:
     """Whether a loss exceeds another by more than both the relative tolerance and the amount `allowed`."""
     return value - other > np.fmax(_LOSS_TOLERANCE * abs(other), allowed)
 
@@ -175,3 +178,6 @@ def _has_classes(rows: PyTree) -> bool:
     are_integers = np.all(targets == np.round(1.0 * targets))
     max_classes = np.clip(len(targets) // _MIN_ROWS_PER_CLASS, 2, _MAX_CLASSES)
     return bool(are_integers and len(np.unique(targets)) <= max_classes)
+
+
+serve_old_names(__name__)

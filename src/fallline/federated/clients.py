@@ -18,13 +18,14 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays._columns import match_tables
+from ..core.arrays._columns import reorder_frame_columns
 from ..core.arrays.inputs import as_arrays, as_floats
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.models.tensors import without_tensors
-from ..core.objectives._row_blocks import scattered_rows, subsample_size
-from ..core.objectives.model_state import Statistics, has_statistics, mean_statistics
+from ..core.objectives._row_blocks import choose_subsample_size, evenly_spread_rows
+from ..core.objectives.model_state import Statistics, has_running_statistics, mean_statistics
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.placement import aligned_empty
@@ -39,19 +40,19 @@ from .variables import Changed, Variables
 __all__ = [
     "Clients",
     "SealedClients",
-    "as_clients",
-    "columns",
+    "compute_layer_inputs",
+    "convert_client_data",
+    "count_examples",
     "dirichlet_split",
-    "finite_mean",
-    "held_out_places",
-    "hold_out",
-    "inputs_of_layers",
+    "find_model_layers",
+    "held_out_indices",
     "is_finite",
-    "layers",
-    "length",
-    "pooled_rows",
-    "shares",
-    "take",
+    "list_column_names",
+    "normalize_client_weights",
+    "select_pooled_rows",
+    "split_held_out_rows",
+    "take_rows",
+    "weighted_finite_mean",
 ]
 
 _MAX_BLOCK_ROWS = 4096  # the losses of so many rows are computed at once
@@ -93,14 +94,16 @@ class Clients(Sharded):
         """Check the clients' data, and concatenate their rows on the device.
 
         `rows` then has the examples of all clients, and `data` has only each client's first index there and its size.
-        `shares` are the clients' weights, which sum to 1.
+        `normalize_client_weights` are the clients' weights, which sum to 1.
         """
         if not callable(loss):
-            raise InputError("loss", type(loss).__name__, "a callable loss(x, batch) -> per-example losses")
+            raise InputError(
+                "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
+            )
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
-        clients = as_clients(clients)
-        sizes = np.array([length(client) for client in clients], np.int32)
+        clients = convert_client_data(clients)
+        sizes = np.array([count_examples(client) for client in clients], np.int32)
         first_rows = np.cumsum(sizes, dtype=np.int32) - sizes
         self.loss = loss
         self.batch_size = None if batch_size is None else int(batch_size)
@@ -110,7 +113,7 @@ class Clients(Sharded):
         self.data = (first_rows, sizes)
         self.longest = int(sizes.max())
         self.rows = jax.device_put(jax.tree.map(_concatenate, *clients))
-        self.shares = shares(weights, sizes)
+        self.shares = normalize_client_weights(weights, sizes)
 
     @property
     def size(self) -> int:
@@ -151,7 +154,7 @@ class Clients(Sharded):
         return eqx.tree_at(lambda p: p.rows, self, rows)
 
     @property
-    def _side_by_side(self) -> int:
+    def _max_concurrent_workers(self) -> int:
         return 1  # only clients with small models are simulated side by side
 
     def subsample_for_records(self, x: PyTree) -> tuple[Clients, Calls] | None:
@@ -162,14 +165,14 @@ class Clients(Sharded):
         if type(self) is not Clients or self.batch_size is None:
             return None
         client_count = self.workers.count
-        total_rows = subsample_size(self._row_count, self.rows_per_block(x, self.rows))
+        total_rows = choose_subsample_size(self._row_count, self.rows_per_block(x, self.rows))
         if total_rows is None or total_rows < client_count:
             return None
 
         # `data` is each client's first index in `rows`, and its size. Take rows that are spread over that range.
         rows_per_client = total_rows // client_count
         first_rows, sizes = self.data
-        indices = first_rows[:, None] + scattered_rows(rows_per_client, sizes[:, None])
+        indices = first_rows[:, None] + evenly_spread_rows(rows_per_client, sizes[:, None])
         new_first_rows = rows_per_client * jnp.arange(client_count, dtype=jnp.int32)
         new_sizes = jnp.full(client_count, rows_per_client, jnp.int32)
 
@@ -226,7 +229,9 @@ class Clients(Sharded):
         The last block is padded with indices beyond the last row.
         """
         row_count = self._row_count
-        is_training_network = self.draws or has_statistics(self.rebuild)  # it has dropout or batch normalization
+        is_training_network = self.draws or has_running_statistics(
+            self.rebuild
+        )  # it has dropout or batch normalization
         max_rows = _MAX_NETWORK_BLOCK_ROWS if is_training_network else _MAX_BLOCK_ROWS
         if self.batch_size is not None:
             max_rows = min(max_rows, self.rows_per_block(x, self.rows))
@@ -238,10 +243,12 @@ class Clients(Sharded):
         indices = jnp.arange(padded_count).reshape(block_count, -1)
         owners = jnp.zeros(padded_count, jnp.int32).at[first_rows].set(1).cumsum().reshape(block_count, -1) - 1
 
-        if block_count > 1 and self.batch_size is not None and has_statistics(self.rebuild):
+        if block_count > 1 and self.batch_size is not None and has_running_statistics(self.rebuild):
             # Batch normalization needs mixed rows, but a client's may be sorted by class. So each client's are
             # shuffled.
-            indices = jnp.lexsort((scattered_rows(padded_count, row_count), owners.ravel())).reshape(block_count, -1)
+            indices = jnp.lexsort((evenly_spread_rows(padded_count, row_count), owners.ravel())).reshape(
+                block_count, -1
+            )
         return indices, owners
 
     def personal_values(self, models: PyTree, statistics: Statistics | None = None) -> Float[Array, " clients"]:
@@ -260,12 +267,12 @@ class Clients(Sharded):
         weights = self.weights
         if self.workers.count > _MAX_AVERAGED_CLIENTS:
             sampled = jax.random.choice(jax.random.key(0), self.workers.count, (_MAX_AVERAGED_CLIENTS,), p=weights)
-            data = take(data, sampled)
+            data = take_rows(data, sampled)
             weights = jnp.ones(_MAX_AVERAGED_CLIENTS)
         return mean_statistics(jax.lax.map(lambda own: self.local_statistics(x, own), data), weights)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
-        return finite_mean(self.values(x), self.weights)
+        return weighted_finite_mean(self.values(x), self.weights)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {"value": self.value(x)}
@@ -294,19 +301,19 @@ class SealedClients(Clients):
         return {"model_norm": trees.norm(x)}
 
 
-def pooled_rows(clients: Sequence[PyTree], places: Sequence[np.ndarray]) -> list[PyTree]:
-    """Select the rows `places` of each client, as consecutive views of one array that `Clients` need not copy."""
-    ends = np.cumsum([len(indices) for indices in places])
-    slices = [slice(end - len(indices), end) for indices, end in zip(places, ends, strict=True)]
+def select_pooled_rows(clients: Sequence[PyTree], row_indices: Sequence[np.ndarray]) -> list[PyTree]:
+    """Select the rows `row_indices` of each client, as consecutive views of one array that `Clients` need not copy."""
+    ends = np.cumsum([len(indices) for indices in row_indices])
+    slices = [slice(end - len(indices), end) for indices, end in zip(row_indices, ends, strict=True)]
 
     def pool(*arrays: np.ndarray) -> np.ndarray:
         pooled = aligned_empty((ends[-1], *arrays[0].shape[1:]), np.result_type(*{array.dtype for array in arrays}))
-        for array, indices, target in zip(arrays, places, slices, strict=True):
+        for array, indices, target in zip(arrays, row_indices, slices, strict=True):
             pooled[target] = array[indices]
         return pooled
 
     pooled = jax.tree.map(pool, *clients)
-    return [take(pooled, rows) for rows in slices]
+    return [take_rows(pooled, rows) for rows in slices]
 
 
 def _concatenate(*parts: np.ndarray) -> np.ndarray:
@@ -324,23 +331,25 @@ def _concatenate(*parts: np.ndarray) -> np.ndarray:
     return np.concatenate(parts, out=aligned_empty(shape, dtype))
 
 
-def finite_mean(values: Float[Array, " clients"], weights: Float[Array | np.ndarray, " clients"]) -> Float[Array, ""]:
+def weighted_finite_mean(
+    values: Float[Array, " clients"], weights: Float[Array | np.ndarray, " clients"]
+) -> Float[Array, ""]:
     """Compute the weighted mean of the finite values, or NaN if these have less than half of the weight."""
     weights = jnp.where(jnp.isfinite(values), weights, 0).astype(values.dtype)
     total = jnp.sum(weights * jnp.where(weights > 0, values, 0))
     return jnp.where(2 * jnp.sum(weights) >= 1, total / jnp.sum(weights), jnp.nan)
 
 
-def layers(problem: Sharded, x: PyTree) -> list[Layer]:
+def find_model_layers(problem: Sharded, x: PyTree) -> list[Layer]:
     """Find the dense and convolutional layers of the model in a problem's loss."""
     if not isinstance(problem, Sharded):  # the clients of a PyTorch module
         return problem.layers
-    row = jax.eval_shape(lambda data: problem.rows_of(take(data, 0), jnp.arange(1)), problem.data)
+    row = jax.eval_shape(lambda data: problem.rows_of(take_rows(data, 0), jnp.arange(1)), problem.data)
     original, _ = _undo_variables(problem)
     return layers_of(lambda x, rows: original.losses(x, rows), x, row)
 
 
-def inputs_of_layers(problem: Sharded, z: PyTree, rows: PyTree) -> list[Float[Array, "places inputs"]]:
+def compute_layer_inputs(problem: Sharded, z: PyTree, rows: PyTree) -> list[Float[Array, "places inputs"]]:
     """Compute for each layer the inputs that its weights multiply, in the problem's variables z."""
     original, variables = _undo_variables(problem)
     _, inputs = layer_inputs(lambda x, rows: original.without_blocks().losses(x, rows), variables(z), rows)
@@ -357,9 +366,9 @@ def _undo_variables(problem: Sharded) -> tuple[Sharded, Variables]:
     return eqx.tree_at(lambda p: p.rebuild, problem, changed.rebuild), changed.variables
 
 
-def length(own: PyTree) -> int:
+def count_examples(client_data: PyTree) -> int:
     """Count the examples in a pytree of arrays."""
-    return len(jax.tree.leaves(own)[0])
+    return len(jax.tree.leaves(client_data)[0])
 
 
 def is_finite(tree: PyTree) -> bool:
@@ -367,12 +376,12 @@ def is_finite(tree: PyTree) -> bool:
     return all(np.isfinite(a).all() for a in jax.tree.leaves(tree))
 
 
-def take(own: PyTree, places: ArrayLike | slice) -> PyTree:
+def take_rows(client_data: PyTree, indices: ArrayLike | slice) -> PyTree:
     """Index the leading axis of every array of a pytree."""
-    return jax.tree.map(lambda a: a[places], own)
+    return jax.tree.map(lambda a: a[indices], client_data)
 
 
-def shares(weights: str | ArrayLike, sizes: np.ndarray) -> np.ndarray:
+def normalize_client_weights(weights: str | ArrayLike, sizes: np.ndarray) -> np.ndarray:
     """Convert the argument `weights` of `Clients` to numbers that sum to 1."""
     if isinstance(weights, str):
         check_choice("weights", weights, ("size", "equal"))
@@ -380,14 +389,14 @@ def shares(weights: str | ArrayLike, sizes: np.ndarray) -> np.ndarray:
     expected = f'"size", "equal", or {len(sizes)} numbers of at least 0, not all of them 0'
     weights = np.asarray(as_floats("weights", weights, expected, ndim=1))
     if len(weights) != len(sizes) or weights.min() < 0 or not weights.any():
-        raise InputError("weights", np.array2string(weights, threshold=8), expected)
+        raise InputError("weights", got=np.array2string(weights, threshold=8), expected=expected)
     return weights / weights.sum()
 
 
-def as_clients(
-    clients: Sequence[PyTree], argument: str = "clients", like: PyTree = None, *, is_numbered: bool = True
+def convert_client_data(
+    clients: Sequence[PyTree], argument: str = "clients", template: PyTree = None, *, is_numbered: bool = True
 ) -> list[PyTree]:
-    """Convert the clients' data to NumPy arrays in the run's precision, in the form of the first client or of `like`.
+    """Convert the clients' data to NumPy arrays in the run's precision, in the form of the first client or of `template`.
 
     The form is the structure of the containers, the shape of a row, and the names of any columns. Errors name the
     `argument`, with a client's index if `is_numbered`.
@@ -395,30 +404,32 @@ def as_clients(
     **Raises:** `InputError` as `Clients`.
     """
     if not isinstance(clients, list | tuple) or not clients:
-        got = "none" if isinstance(clients, list | tuple) else trees.describe(clients)
-        raise InputError(argument, got, "a list with the arrays of each client, such as [(X1, y1), (X2, y2)]")
+        got = "none" if isinstance(clients, list | tuple) else trees.describe_array(clients)
+        raise InputError(argument, got, expected="a list with the arrays of each client, such as [(X1, y1), (X2, y2)]")
 
     # Tables such as those of pandas get the order of columns of the reference.
     labels = [f"{argument}[{i}]" if is_numbered else argument for i in range(len(clients))]
-    reference = clients[0] if like is None else like
-    matched = [match_tables(label, client, reference) for label, client in zip(labels, clients, strict=True)]
+    reference = clients[0] if template is None else template
+    matched = [reorder_frame_columns(label, client, reference) for label, client in zip(labels, clients, strict=True)]
     converted = [_as_examples(label, client) for label, client in zip(labels, matched, strict=True)]
 
-    reference_columns = columns(reference)
-    reference_arrays = converted[0] if like is None else _as_examples("clients[0]", like)
+    reference_columns = list_column_names(reference)
+    reference_arrays = converted[0] if template is None else _as_examples("clients[0]", template)
     for label, client, client_arrays in zip(labels, matched, converted, strict=True):
         if _row_shapes(client_arrays) != _row_shapes(reference_arrays):
             expected = f"the form of clients[0], {_describe_arrays(reference_arrays)}, with any number of rows"
-            raise InputError(label, _describe_arrays(client_arrays), expected)
-        client_columns = columns(client)
+            raise InputError(label, got=_describe_arrays(client_arrays), expected=expected)
+        client_columns = list_column_names(client)
         if reference_columns and client_columns and client_columns != reference_columns:
-            raise InputError(label, f"the columns {client_columns}", f"those of clients[0]: {reference_columns}")
+            raise InputError(
+                label, got=f"the columns {client_columns}", expected=f"those of clients[0]: {reference_columns}"
+            )
     return converted
 
 
-def columns(own: PyTree) -> list[str]:
+def list_column_names(client_data: PyTree) -> list[str]:
     """List the names of the columns of the tables, such as those of pandas, in a client's data."""
-    return [str(name) for table in jax.tree.leaves(own) for name in getattr(table, "columns", ())]
+    return [str(name) for table in jax.tree.leaves(client_data) for name in getattr(table, "columns", ())]
 
 
 def _as_examples(argument: str, data: PyTree) -> PyTree:
@@ -426,7 +437,9 @@ def _as_examples(argument: str, data: PyTree) -> PyTree:
     for leaf in jax.tree.leaves(data):
         if np.ma.isMaskedArray(leaf) and np.ma.is_masked(leaf):
             raise InputError(
-                argument, f"{trees.describe(leaf)} with masked entries", "none: fill them or drop the rows"
+                argument,
+                got=f"{trees.describe_array(leaf)} with masked entries",
+                expected="none: fill them or drop the rows",
             )
 
     data = jax.tree.map(np.asarray, as_arrays(without_tensors(data)))
@@ -436,52 +449,54 @@ def _as_examples(argument: str, data: PyTree) -> PyTree:
     are_numbers = not any(a.dtype.kind in "OSUMm" for a in leaves)  # objects, strings and times
     if not (have_rows and have_one_length and are_numbers):
         expected = "arrays of numbers that share a first axis of at least one example"
-        raise InputError(argument, _describe_arrays(data), expected)
+        raise InputError(argument, got=_describe_arrays(data), expected=expected)
     return data
 
 
-def _row_shapes(own: PyTree) -> tuple[object, list[tuple[int, ...]]]:
+def _row_shapes(client_data: PyTree) -> tuple[object, list[tuple[int, ...]]]:
     """Return the structure of a client's data and the shape of a row of each array, which all clients share."""
-    return jax.tree.structure(own), [a.shape[1:] for a in jax.tree.leaves(own)]
+    return jax.tree.structure(client_data), [a.shape[1:] for a in jax.tree.leaves(client_data)]
 
 
-def _describe_arrays(own: PyTree) -> str:
-    return str(jax.tree.map(trees.describe, own)).replace("'", "")
+def _describe_arrays(client_data: PyTree) -> str:
+    return str(jax.tree.map(trees.describe_array, client_data)).replace("'", "")
 
 
-def hold_out(own: PyTree, share: float, number: int) -> tuple[PyTree, PyTree]:
-    """Split the rows of the client `number`: at least one for training, and the random fraction `share` for testing.
+def split_held_out_rows(client_data: PyTree, fraction: float, number: int) -> tuple[PyTree, PyTree]:
+    """Split the rows of the client `number`: at least one for training, and the random fraction `fraction` for testing.
 
     They do not depend on the key of a run, so that all runs are tested on the same rows.
     """
-    training, testing = held_out_places(length(own), share, number)
-    return take(own, training), take(own, testing)
+    training, testing = held_out_indices(count_examples(client_data), fraction, number)
+    return take_rows(client_data, training), take_rows(client_data, testing)
 
 
-def divide_rows(clients: Sequence[PyTree], held_out: float | Sequence[PyTree]) -> tuple[list[PyTree], list[PyTree]]:
+def split_train_test(
+    clients: Sequence[PyTree], held_out: float | Sequence[PyTree]
+) -> tuple[list[PyTree], list[PyTree]]:
     """Return two lists, of each client's rows for training and for testing.
 
     `held_out` is the fraction of each client's rows that is split off at random, or a list with its test rows.
     """
-    converted = as_clients(clients)
+    converted = convert_client_data(clients)
     if isinstance(held_out, list | tuple):
-        testing = as_clients(held_out, "held_out", like=clients[0])
+        testing = convert_client_data(held_out, "held_out", template=clients[0])
         if len(testing) != len(converted):
             expected = f"a fraction, or rows of all {len(converted)}"
-            raise InputError("held_out", f"rows of {len(testing)} clients", expected)
+            raise InputError("held_out", got=f"rows of {len(testing)} clients", expected=expected)
         return converted, testing
 
     check_fraction("held_out", held_out)
-    splits = [held_out_places(length(client), cast(float, held_out), i) for i, client in enumerate(converted)]
+    splits = [held_out_indices(count_examples(client), cast(float, held_out), i) for i, client in enumerate(converted)]
     training_indices, testing_indices = zip(*splits, strict=True)
-    return pooled_rows(converted, training_indices), pooled_rows(converted, testing_indices)
+    return select_pooled_rows(converted, training_indices), select_pooled_rows(converted, testing_indices)
 
 
-def held_out_places(size: int, share: float, number: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the indices for training and for testing that `hold_out` uses for a client with `size` rows."""
+def held_out_indices(size: int, fraction: float, number: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the indices for training and for testing that `split_held_out_rows` uses for a client with `size` rows."""
     order = np.random.default_rng(number).permutation(size)
-    min_tested = 1 if share > 0 else 0
-    tested = min(max(round(share * size), min_tested), size - 1)
+    min_tested = 1 if fraction > 0 else 0
+    tested = min(max(round(fraction * size), min_tested), size - 1)
     return np.sort(order[tested:]), np.sort(order[:tested])
 
 
@@ -505,13 +520,15 @@ def dirichlet_split(
     check_count("least", least, 1)
     check_positive("concentration", concentration)
     data = _as_examples("data", data)
-    total = length(data)
+    total = count_examples(data)
     expected = f"a number for each of the {total} examples"
     labels = np.asarray(as_floats("labels", labels, expected, ndim=1))
     if len(labels) != total:
-        raise InputError("labels", trees.describe(labels), expected)
+        raise InputError("labels", got=trees.describe_array(labels), expected=expected)
     if clients * least > total:
-        raise InputError("clients", clients, f"at most {total // least}, so that each has {least} of {total} examples")
+        raise InputError(
+            "clients", got=clients, expected=f"at most {total // least}, so that each has {least} of {total} examples"
+        )
 
     # For each class, draw the clients' shares of it, and assign each of its examples to a client by these.
     rng = generator(key, "dirichlet_split")
@@ -527,4 +544,7 @@ def dirichlet_split(
         example = rng.choice(np.flatnonzero(owners == sizes.argmax()))
         owners[example] = sizes.argmin()
         sizes = np.bincount(owners, minlength=clients)
-    return [take(data, owners == i) for i in range(clients)]
+    return [take_rows(data, owners == i) for i in range(clients)]
+
+
+serve_old_names(__name__)

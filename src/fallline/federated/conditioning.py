@@ -25,9 +25,10 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError
 from ..core.objectives import model_state
 from ..core.objectives._row_blocks import row_count
@@ -36,16 +37,24 @@ from ..core.tracing._convolutions import with_fast_convolutions
 from ..core.tracing.layer_inputs import Layer, layer_inputs
 from ..distributed.federation import Method
 from ..distributed.sharded import Batch
-from ..distributed.slopes import MOST_DENSE, differences, example_gradients, whitening
+from ..distributed.slopes import MAX_DENSE_PARAMETERS, compute_row_differences, example_gradients, find_whitening_matrix
 from ..parts._power_iteration import power_iteration
-from ..parts.tuning._step_trial import WIDE, step_size_by_trial
+from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS, step_size_by_trial
 from ._torch_loss import TorchLoss
-from .clients import Clients, layers, take
+from .clients import Clients, find_model_layers, take_rows
 from .variables import Changed, StandardLayer, Variables, Whitened
 
-__all__ = ["NO_DERIVATIVE", "Conditioned", "Sample", "conditioned", "is_small", "sample_of", "whitened_gradients"]
+__all__ = [
+    "NO_DERIVATIVE_ERRORS",
+    "ConditionedSetup",
+    "Sample",
+    "condition_problem",
+    "draw_row_sample",
+    "find_whitening_basis",
+    "is_small_model",
+]
 
-NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
+NO_DERIVATIVE_ERRORS = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback or a custom rule
 
 # The sample is small enough to be cheap, and has enough rows of each of its clients to show their curvature.
 _MAX_SAMPLE_ROWS = 4096
@@ -73,18 +82,18 @@ class Sample(NamedTuple):
     """
 
     batches: Batch
-    shares: Float[np.ndarray, " clients"]
+    client_weights: Float[np.ndarray, " clients"]
 
     @property
-    def pooled(self) -> Batch:
+    def pooled_batch(self) -> Batch:
         """All its rows as one batch."""
         rows, weights, _ = self.batches
         is_real = weights > 0  # and not padding
-        pooled_weights = weights * self.shares[:, None].astype(weights.dtype)
-        return Batch(take(rows, is_real), pooled_weights[is_real])
+        pooled_weights = weights * self.client_weights[:, None].astype(weights.dtype)
+        return Batch(take_rows(rows, is_real), pooled_weights[is_real])
 
 
-def sample_of(problem: Clients, dtype: DTypeLike) -> Sample:
+def draw_row_sample(problem: Clients, dtype: DTypeLike) -> Sample:
     """Draw a fixed sample of rows from the clients who have a weight. It has all rows, unless they are many.
 
     Its arrays have the axes (clients, rows, …), and the weights of each client's rows sum to 1. The sample also has the
@@ -112,7 +121,7 @@ def sample_of(problem: Clients, dtype: DTypeLike) -> Sample:
     return Sample(Batch(rows, cast(Array, row_weights.astype(dtype))), client_weights / client_weights.sum())
 
 
-class Conditioned(NamedTuple):
+class ConditionedSetup(NamedTuple):
     """Problem and start in the variables z, the method with its measured step size, and the calls that this took."""
 
     problem: Clients
@@ -123,65 +132,69 @@ class Conditioned(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def conditioned(
+def condition_problem(
     problem: Clients,
     x: PyTree,
     method: Solver,
     sample: Sample,
     *,
     keep_variables: bool = False,
-    begun_with: float | None = None,
-) -> Conditioned:
+    stored_step_size: float | None = None,
+) -> ConditionedSetup:
     """Measure from a sample of the data what the user has left to the method: a change of variables and the step size.
 
     Return the problem and the start in the new variables, with the adapted method. With `keep_variables` only the step
-    size is measured. `begun_with` is the step size in the run's checkpoint, if it has one.
+    size is measured. `stored_step_size` is the step size in the run's checkpoint, if it has one.
     """
-    setup = Conditioned(problem, x, method, Variables(), Calls(), remarks=())
+    setup = ConditionedSetup(problem, x, method, Variables(), Calls(), remarks=())
     if not isinstance(method, Method):
         return setup
     is_torch = isinstance(problem.loss, TorchLoss)
-    may_change_variables = not (keep_variables or is_torch or model_state.has_statistics(problem.rebuild))
+    may_change_variables = not (keep_variables or is_torch or model_state.has_running_statistics(problem.rebuild))
 
     # A method that continues an earlier training keeps that training's variables. Otherwise, if the user's settings
     # allow it, standardize the first layer's inputs, and whiten a small model as a whole.
-    inherited = method.inherited()
+    inherited = method.inherited_variables()
     if inherited is not None:
         setup = _standardize(setup, inherited, sample, may_restart=False)
     elif method.measured == "variables" and may_change_variables:
         if len(_find_layers(problem, x)) >= method.least_layers:
             standard = _measure_first_layer(problem, x, method, sample)
             setup = _standardize(setup, Variables(standard), sample, may_restart=True)
-        if not method.needs_layers and is_small(problem, x, sample):
-            with contextlib.suppress(*NO_DERIVATIVE):
+        if not method.needs_layers and is_small_model(problem, x, sample):
+            with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
                 setup = _whiten(setup, method, sample)
 
     # `default_step_size` is None if the user has chosen one. A stage is skipped if JAX cannot differentiate the loss.
     if method.differentiates and not is_torch and method.default_step_size is not None:
-        with contextlib.suppress(*NO_DERIVATIVE):
-            setup = _choose_step_size(setup, method, sample, begun_with)
+        with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
+            setup = _choose_step_size(setup, method, sample, stored_step_size)
     return setup
 
 
-def is_small(problem: Clients, x: PyTree, sample: Sample) -> bool:
+def is_small_model(problem: Clients, x: PyTree, sample: Sample) -> bool:
     """Whether the model is no network, and has so few parameters that the sample determines a matrix of them."""
     is_real_and_wide = all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(x))
-    if not is_real_and_wide or model_state.has_statistics(problem.rebuild) or isinstance(problem.loss, TorchLoss):
+    if (
+        not is_real_and_wide
+        or model_state.has_running_statistics(problem.rebuild)
+        or isinstance(problem.loss, TorchLoss)
+    ):
         return False
     sample_rows = int(np.count_nonzero(sample.batches.weights))
-    max_parameters = min(MOST_DENSE, sample_rows // 2)
+    max_parameters = min(MAX_DENSE_PARAMETERS, sample_rows // 2)
     return trees.flat_size(x) <= max_parameters and len(_find_layers(problem, x)) <= 1
 
 
 def _find_layers(problem: Clients, x: PyTree) -> list[Layer]:
     """Find the model's dense and convolutional layers; there may be none."""
     try:
-        return layers(problem, x)
+        return find_model_layers(problem, x)
     except InputError:
         return []
 
 
-def _change_variables(setup: Conditioned, variables: Variables, start: PyTree) -> Conditioned:
+def _change_variables(setup: ConditionedSetup, variables: Variables, start: PyTree) -> ConditionedSetup:
     """Pose the problem in these variables, which replace any earlier ones, with a start that is given in them."""
     rebuild = setup.problem.rebuild
     if isinstance(rebuild, Changed):
@@ -193,8 +206,8 @@ def _change_variables(setup: Conditioned, variables: Variables, start: PyTree) -
 # ---- the first layer
 
 
-@one_off
-def _first_inputs(problem: Clients, x: PyTree, rows: PyTree) -> Float[Array, "places inputs"]:
+@jit_run_once
+def _first_layer_inputs(problem: Clients, x: PyTree, rows: PyTree) -> Float[Array, "places inputs"]:
     _, inputs = layer_inputs(lambda x, rows: problem.without_blocks().losses(x, rows), x, rows)
     return inputs[0]
 
@@ -209,7 +222,7 @@ def _measure_first_layer(problem: Clients, x: PyTree, method: Method, sample: Sa
     layer = _find_layers(problem, x)[0]
     has_bias = layer.bias is not None
     dtype = trees.real_dtype(x)
-    inputs = np.asarray(_first_inputs(problem, x, sample.pooled.rows))
+    inputs = np.asarray(_first_layer_inputs(problem, x, sample.pooled_batch.rows))
     if np.iscomplexobj(inputs) or not np.isfinite(inputs).all():
         return None
     if has_bias:
@@ -234,12 +247,14 @@ def _measure_first_layer(problem: Clients, x: PyTree, method: Method, sample: Sa
     return StandardLayer(layer, center.astype(dtype), scale.astype(dtype))
 
 
-@one_off
+@jit_run_once
 def _batch_loss(problem: Clients, x: PyTree, batch: Batch) -> Float[Array, ""]:
     return jnp.sum(batch.weights * problem.losses(x, batch.rows))
 
 
-def _standardize(setup: Conditioned, variables: Variables, sample: Sample, *, may_restart: bool) -> Conditioned:
+def _standardize(
+    setup: ConditionedSetup, variables: Variables, sample: Sample, *, may_restart: bool
+) -> ConditionedSetup:
     """Pose the problem in variables that standardize the inputs of the first layer, if `variables` has such a part.
 
     Random initial weights are meant for standardized inputs, and saturate a network on others. So with `may_restart`
@@ -256,8 +271,8 @@ def _standardize(setup: Conditioned, variables: Variables, sample: Sample, *, ma
     has_nonzero_weights = np.any(jax.tree.leaves(x)[variables.standard.layer.weights])
     if may_restart and has_nonzero_weights:
         # Compare that start with one that takes the same numbers as weights for the standardized inputs.
-        given_loss = float(_batch_loss(setup.problem, setup.start, sample.pooled))
-        reread_loss = float(_batch_loss(setup.problem, x, sample.pooled))
+        given_loss = float(_batch_loss(setup.problem, setup.start, sample.pooled_batch))
+        reread_loss = float(_batch_loss(setup.problem, x, sample.pooled_batch))
         setup = setup._replace(calls=setup.calls + Calls(value=2))
         is_pretrained = given_loss < reread_loss - abs(reread_loss) / 5  # lower by a fifth
         if np.isfinite(reread_loss) and not is_pretrained:
@@ -269,7 +284,7 @@ def _standardize(setup: Conditioned, variables: Variables, sample: Sample, *, ma
 # ---- a small model
 
 
-def whitened_gradients(
+def find_whitening_basis(
     problem: Clients, x: PyTree, batch: Batch, differentiates: bool
 ) -> tuple[Float[np.ndarray, "d d"], Float[np.ndarray, " d"], float, Calls] | None:
     """Find a basis of steps in the parameters that whitens the examples' gradients.
@@ -300,7 +315,7 @@ def whitened_gradients(
             losses, derivatives = example_gradients(problem, x, batch.rows)
         else:
             steps = _DIFFERENCE_STEP * steps
-            losses, derivatives = differences(problem, x, batch.rows, steps.astype(dtype))
+            losses, derivatives = compute_row_differences(problem, x, batch.rows, steps.astype(dtype))
 
         # `derivatives` has a row for each example, and a column for each of the current steps.
         derivatives = np.asarray(derivatives, np.float64)
@@ -308,13 +323,13 @@ def whitened_gradients(
         if not (0 < typical_loss < np.inf and np.isfinite(derivatives).all() and derivatives.any()):
             return None
 
-        transform = typical_loss * whitening(np.sqrt(weights)[:, None] * derivatives, dtype)
+        transform = typical_loss * find_whitening_matrix(np.sqrt(weights)[:, None] * derivatives, dtype)
         steps = steps @ transform
         mean_derivatives = weights @ derivatives @ transform
     return steps, mean_derivatives, typical_loss, calls
 
 
-def _hessian_product(problem: Clients, x: PyTree, batch: Batch) -> Callable[[Array], Array]:
+def _make_hessian_product(problem: Clients, x: PyTree, batch: Batch) -> Callable[[Array], Array]:
     """Return the function v ↦ Hv. It takes two reverse passes, which custom derivatives allow too."""
 
     def flat_gradient(v: Array) -> Array:
@@ -325,12 +340,12 @@ def _hessian_product(problem: Clients, x: PyTree, batch: Batch) -> Callable[[Arr
     return lambda v: pullback(v)[0]
 
 
-@one_off
+@jit_run_once
 def _hessian_times(problem: Clients, x: PyTree, batch: Batch, steps: Float[np.ndarray, "d d"]) -> Float[Array, "d d"]:
-    return jax.vmap(_hessian_product(problem, x, batch), in_axes=1, out_axes=1)(cast(Array, steps))
+    return jax.vmap(_make_hessian_product(problem, x, batch), in_axes=1, out_axes=1)(cast(Array, steps))
 
 
-def _whiten(setup: Conditioned, method: Method, sample: Sample) -> Conditioned:
+def _whiten(setup: ConditionedSetup, method: Method, sample: Sample) -> ConditionedSetup:
     """Pose a badly conditioned or badly scaled problem in variables in which its curvature is about 1.
 
     The new variables z give the parameters x + steps · z, so they start at 0. The columns of `steps` whiten the
@@ -339,9 +354,9 @@ def _whiten(setup: Conditioned, method: Method, sample: Sample) -> Conditioned:
     """
     problem = setup.problem
     x = setup.start
-    batch = sample.pooled
+    batch = sample.pooled_batch
     dtype = trees.real_dtype(x)
-    whitened = whitened_gradients(problem, x, batch, method.differentiates)
+    whitened = find_whitening_basis(problem, x, batch, method.differentiates)
     if whitened is None:
         return setup
     steps, _, typical_loss, calls = whitened
@@ -378,11 +393,13 @@ def _whiten(setup: Conditioned, method: Method, sample: Sample) -> Conditioned:
 # ---- the step size
 
 
-def _choose_step_size(setup: Conditioned, method: Method, sample: Sample, begun_with: float | None) -> Conditioned:
+def _choose_step_size(
+    setup: ConditionedSetup, method: Method, sample: Sample, stored_step_size: float | None
+) -> ConditionedSetup:
     """Cut the default step size to 1/L for the largest curvature L, unless trials on a wide network favor a longer one.
 
     Return `setup` with the adapted method, the oracle calls spent, and a remark for the user. A wide network that
-    resumes from a checkpoint keeps the step size `begun_with`.
+    resumes from a checkpoint keeps the step size `stored_step_size`.
     """
     problem = setup.problem
     start = setup.start
@@ -392,9 +409,9 @@ def _choose_step_size(setup: Conditioned, method: Method, sample: Sample, begun_
     step_size = 0.0  # stays 0 without trials
     reason = "by short trials"
 
-    is_wide = trees.flat_size(start) >= WIDE and len(_find_layers(problem, start)) > 1
+    is_wide = trees.flat_size(start) >= MIN_WIDE_NETWORK_PARAMETERS and len(_find_layers(problem, start)) > 1
     if is_wide:
-        rows = sample.pooled.rows
+        rows = sample.pooled_batch.rows
         step_size, tried_rows = step_size_by_trial(
             problem.without_blocks(), start, rows, problem.batch_size, default_step_size
         )
@@ -413,8 +430,8 @@ def _choose_step_size(setup: Conditioned, method: Method, sample: Sample, begun_
             reason = "by the largest curvature among the clients"
 
     # A checkpoint has only the digits of float32.
-    if is_wide and begun_with is not None and not math.isclose(begun_with, step_size, rel_tol=1e-6):
-        step_size = begun_with
+    if is_wide and stored_step_size is not None and not math.isclose(stored_step_size, step_size, rel_tol=1e-6):
+        step_size = stored_step_size
         reason = "as in the checkpoint"
 
     setup = setup._replace(calls=calls)
@@ -424,14 +441,17 @@ def _choose_step_size(setup: Conditioned, method: Method, sample: Sample, begun_
     return setup._replace(method=method.with_step_size(step_size), remarks=(*setup.remarks, remark))
 
 
-@one_off
+@jit_run_once
 @with_fast_convolutions
 def _largest_curvature(problem: Clients, x: PyTree, batches: Batch) -> Float[Array, ""]:
     """Estimate the largest curvature among the clients from below. Estimates that are not finite do not count."""
     start = jnp.sin(jnp.arange(1, trees.flat_size(x) + 1, dtype=trees.real_dtype(x)) ** 1.5)  # irregular, without a key
 
     def client_curvature(batch: Batch) -> Array:
-        return power_iteration(_hessian_product(problem, x, batch), start, _POWER_ITERATIONS)[1]
+        return power_iteration(_make_hessian_product(problem, x, batch), start, _POWER_ITERATIONS)[1]
 
     curvatures = jax.lax.map(client_curvature, batches)
     return jnp.max(jnp.where(jnp.isfinite(curvatures), curvatures, 0))
+
+
+serve_old_names(__name__)

@@ -20,9 +20,10 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..parts._number_types import Count
 
-__all__ = ["budgets", "decode", "direction", "encode", "relative_error"]
+__all__ = ["budgets", "decode", "encode", "generate_direction", "relative_error"]
 
 _VARIANCE = 1 / 3
 _KURTOSIS = 1.8
@@ -36,7 +37,7 @@ def encode(blocks: Sequence[Float[Array, " d"]], count: int, budget: Int[Array, 
     for index, block in enumerate(blocks):
 
         def project(k: Array, coefficients: Array, index: int = index, block: Array = block) -> Array:
-            product = jnp.vdot(direction(key, k, block), block, precision="highest")
+            product = jnp.vdot(generate_direction(key, k, block), block, precision="highest")
             return coefficients.at[k].set(product / _VARIANCE / budget[index])
 
         coefficients = jax.lax.fori_loop(ends[index] - budget[index], ends[index], project, coefficients)
@@ -48,7 +49,7 @@ def decode(coefficients: Array, sizes: Sequence[int], budget: Int[Array, " block
     ends = jnp.cumsum(budget)
 
     def add(k: Array, total: Array) -> Array:
-        return total + coefficients[k] * direction(key, k, total)
+        return total + coefficients[k] * generate_direction(key, k, total)
 
     zeros = [jnp.zeros(size, coefficients.dtype) for size in sizes]
     return [jax.lax.fori_loop(ends[i] - budget[i], ends[i], add, zero) for i, zero in enumerate(zeros)]
@@ -67,15 +68,18 @@ def relative_error(size: PyTree, count: PyTree) -> PyTree:
     return (size + _KURTOSIS - 2) / count
 
 
-def direction(key: Array, k: Count, like: Array) -> Array:
-    """Generate the random direction number k, in the shape and dtype of the vector `like`.
+def generate_direction(key: Array, k: Count, template: Array) -> Array:
+    """Generate the random direction number k, in the shape and dtype of the vector `template`.
 
     The entry j is the finalizer of MurmurHash3 at a j + b, for a random odd a and a random b. It is the same on every
     device, and many times faster than `jax.random`.
     """
     a, b = jax.random.bits(jax.random.fold_in(key, k), (2,), jnp.uint32)
-    h = jnp.arange(like.size, dtype=jnp.uint32) * (a | 1) + b
+    h = jnp.arange(template.size, dtype=jnp.uint32) * (a | 1) + b
     h = (h ^ (h >> 16)) * jnp.uint32(0x85EBCA6B)
     h = (h ^ (h >> 13)) * jnp.uint32(0xC2B2AE35)
     signed = jax.lax.bitcast_convert_type(h, jnp.int32) >> 9  # its last step would change only the lower bits
-    return (signed.astype(like.dtype) + 0.5) / 2**22
+    return (signed.astype(template.dtype) + 0.5) / 2**22
+
+
+serve_old_names(__name__)

@@ -41,22 +41,22 @@ from jaxtyping import Array, PyTree
 from .._deprecated import accepts_box
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
-from ..core.models.tensors import arrays_in, is_tensor, map_arrays
+from ..core.models.tensors import arrays_by_path, is_tensor, map_arrays
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..distributed._schedules import ScalarOrSchedule
 from ..distributed.federation import FederationState
 from ..distributed.sharded import Batch, Sharded
 from ..parts._number_types import Count
-from ..parts.attack import worst_inputs, worst_tensors
+from ..parts.attack import pgd_attack_torch, worst_inputs
 from ..parts.scaling import column_scales, unscaled
 from .clients import Clients
-from .conditioning import sample_of
-from .local import Box, FedAvg, LocalOptions, Visit, as_box, settings
+from .conditioning import draw_row_sample
+from .local import Box, ClientContext, FedAvg, LocalOptions, as_box, make_fed_avg_fields
 
 __all__ = ["fed_adversarial"]
 
-_NO_INPUT = re.compile(r"[\W_](labels?|targets?|mask)\W*$")  # the end of a path such as ['attention_mask']
+_LABEL_OR_MASK_PATTERN = re.compile(r"[\W_](labels?|targets?|mask)\W*$")  # the end of a path such as ['attention_mask']
 _DEFAULT_RADIUS = 0.1
 
 # If the largest standard deviation of the inputs is in this range, the default radius is in their own units.
@@ -88,7 +88,7 @@ class ProjectedAscent(eqx.Module):
         if is_tensor(inputs):
             if self.box is not None:  # widened, so that it contains the inputs
                 bounds = inputs.clip(max=self.box[0]), inputs.clip(min=self.box[1])
-            return worst_tensors(losses, inputs, self.radius, self.p, self.steps, self.step_size, bounds)
+            return pgd_attack_torch(losses, inputs, self.radius, self.p, self.steps, self.step_size, bounds)
 
         units = self.units
         if units is None:
@@ -125,7 +125,7 @@ class ProjectedAscent(eqx.Module):
 class FedAdversarial(FedAvg):
     """The method of `fed_adversarial`. One attack evaluates the loss `evaluations` times; these count as gradients.
 
-    With `has_default_attack`, `prepared` may measure the units of its radius.
+    With `has_default_attack`, `prepare_run` may measure the units of its radius.
     """
 
     minimizes: ClassVar[bool] = False
@@ -136,10 +136,10 @@ class FedAdversarial(FedAvg):
     evaluations: Count
     has_default_attack: bool = False
 
-    def deployed(self) -> FedAdversarial:
+    def for_deployment(self) -> FedAdversarial:
         return dataclasses.replace(self, has_default_attack=False)  # no party sees all inputs
 
-    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, FedAdversarial]:
+    def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, FedAdversarial]:
         """If the inputs are far from standardized, measure the default attack's radius in their standard deviations.
 
         Return the problem and x unchanged, with the adapted method. It stays as it is if the user has set the attack or
@@ -147,7 +147,7 @@ class FedAdversarial(FedAvg):
         """
         if not (self.has_default_attack and self.measured and isinstance(problem, Clients)):
             return problem, x, self
-        inputs, _ = _find_inputs(sample_of(problem, trees.real_dtype(x)).pooled.rows)
+        inputs, _ = _find_inputs(draw_row_sample(problem, trees.real_dtype(x)).pooled_batch.rows)
         inputs = np.asarray(inputs)
         scales = column_scales(inputs)
         deviations = np.where(scales.constant, 0, scales.scale)
@@ -166,15 +166,19 @@ class FedAdversarial(FedAvg):
             return (f"the radius of the attack is {_DEFAULT_RADIUS} standard deviations of each input",)
         return ()
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         """Attack the batch's inputs at the local model y, and return the loss and the gradient on the result."""
         inputs, with_inputs = _find_inputs(batch.rows)
-        worst = self.adversary(lambda z: visit.client.problem.local_losses(y, with_inputs(z)), inputs, key)
+        worst = self.adversary(lambda z: context.client.problem.local_losses(y, with_inputs(z)), inputs, key)
         if getattr(worst, "shape", None) != inputs.shape:
-            raise InputError("adversary", f"one that returns {trees.describe(worst)}", trees.describe(inputs))
-        return visit.client.gradient(y, batch._replace(rows=with_inputs(worst)))
+            raise InputError(
+                "adversary",
+                got=f"one that returns {trees.describe_array(worst)}",
+                expected=trees.describe_array(inputs),
+            )
+        return context.client.gradient(y, batch._replace(rows=with_inputs(worst)))
 
-    def calls(self, x: PyTree) -> Calls:
+    def calls_per_step(self, x: PyTree) -> Calls:
         return Calls(local_gradient=1 + self.evaluations)
 
 
@@ -184,7 +188,7 @@ def _find_inputs(rows: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
     Also return the function that builds the batch with other inputs in their place.
     """
     # The containers of PyTorch's tensors, such as a `BatchEncoding`, need not be pytrees.
-    tensors = dict(sorted((path, a) for path, a in arrays_in(rows).items() if is_tensor(a)))
+    tensors = dict(sorted((path, a) for path, a in arrays_by_path(rows).items() if is_tensor(a)))
     leaves, structure = jax.tree.flatten(tensors or rows)
     paths = list(tensors) or [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(rows)]
     index = _find_input_index(paths, leaves)
@@ -200,14 +204,16 @@ def _find_inputs(rows: PyTree) -> tuple[Array, Callable[[Array], PyTree]]:
 def _find_input_index(paths: list[str], leaves: list[PyTree]) -> int:
     """Return the index of the first floating array that is not named as a label or a mask, or raise `InputError`."""
     for index, (path, leaf) in enumerate(zip(paths, leaves, strict=True)):
-        if _NO_INPUT.search(path):
+        if _LABEL_OR_MASK_PATTERN.search(path):
             continue
         is_floating = leaf.is_floating_point() if is_tensor(leaf) else trees.is_floating(leaf)
         if is_floating:
             return index
         if math.prod(leaf.shape[1:]) > 1:  # the inputs are integers, such as tokens; a later array would be the labels
             break
-    raise InputError("clients", ", ".join(map(trees.describe, leaves)), "floating inputs, which can be attacked")
+    raise InputError(
+        "clients", got=", ".join(map(trees.describe_array, leaves)), expected="floating inputs, which can be attacked"
+    )
 
 
 @accepts_box
@@ -263,11 +269,11 @@ def fed_adversarial(
     check_nonnegative("radius", radius)
     check_count("attack_steps", attack_steps, 1)
     if not isinstance(p, int | float) or p not in (2, math.inf):
-        raise InputError("p", repr(p), "2 or infinity")
+        raise InputError("p", got=repr(p), expected="2 or infinity")
     if attack_step_size is not None:
         check_positive("attack_step_size", attack_step_size)
     if adversary is not None and not callable(adversary):
-        raise InputError("adversary", repr(adversary), "a function (losses, inputs, key) -> inputs")
+        raise InputError("adversary", got=repr(adversary), expected="a function (losses, inputs, key) -> inputs")
     box = as_box(lower, upper)
 
     # Count the evaluations of the loss in one attack, which are charged as gradients.
@@ -276,9 +282,9 @@ def fed_adversarial(
         adversary = ProjectedAscent(1.0 * radius, int(attack_steps), attack_step_size, box, p)
         evaluations += 2  # it also evaluates the given inputs and its last point
 
-    # `settings` checks the options that all methods with local steps share, and returns their fields.
+    # `make_fed_avg_fields` checks the options that all methods with local steps share, and returns their fields.
     return FedAdversarial(
-        **settings(step_size, options),
+        **make_fed_avg_fields(step_size, options),
         adversary=adversary,
         evaluations=evaluations,
         has_default_attack=has_default_attack,

@@ -47,17 +47,17 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_choice, check_count, check_positive, is_traced
 from ..core.models.tensors import is_torch_module
-from ..core.models.torch_model import parameters_of
+from ..core.models.torch_model import trainable_parameters
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..distributed.client import Client
 from ..distributed.federation import Federation, FederationState, Method, Network, Reply, UpdateLog
 from ..distributed.sharded import Sharded
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
 from ..parts.tuning.tuned import Default, are_defaults
 from .ferret import Ferret
-from .local import FedAvg, Visit, fed_avg
+from .local import ClientContext, FedAvg, fed_avg
 from .variables import Variables
 
 __all__ = ["fed_curricula"]
@@ -72,8 +72,8 @@ _PACINGS: dict[str, Callable[[Array], Array]] = {
 }
 _SCORERS = {"global": ("global",), "local": ("local",), "mix": ("global", "local"), "expert": ("expert",)}
 _ORDERS = ("curriculum", "anti", "random", "vanilla")
-_INITIAL = Default(0.6)
-_PAPERS_INITIAL = 0.2  # also the default up to release 0.3.0
+_DEFAULT_INITIAL_FRACTION = Default(0.6)
+_PAPER_INITIAL_FRACTION = 0.2  # also the default up to release 0.3.0
 _DEFAULT_UNTIL = 0.8
 _ORDER_TAG = 0x6F7264  # folded into a key, so that the base method draws what it would draw alone
 
@@ -104,18 +104,18 @@ class FedCurricula(Federation):
         choice_key, key = jax.random.split(key)
         sampled = self.base.sampled  # the number of clients in a round
         if self.client_order == "vanilla":
-            return self.base.exchange(network, self.work, network.sample(sampled, choice_key), x, server, key)
+            return self.base.exchange(network, self.work, network.sample_clients(sampled, choice_key), x, server, key)
 
         def score_clients() -> Array:
             return network.ask(self.score, x).values
 
         assert self.rounds is not None and sampled is not None
-        ranking = _rank(self.client_order, score_clients, network.count, None, choice_key)
-        admitted_count = self.exposed(network.round / self.rounds, network.count, sampled)
+        ranking = _rank_indices(self.client_order, score_clients, network.num_clients, None, choice_key)
+        admitted_count = self.count_admitted(network.round / self.rounds, network.num_clients, sampled)
 
         # The lowest random numbers are chosen. Clients who are not yet admitted get 2, which is above all of them.
-        is_admitted = jnp.arange(network.count) < admitted_count
-        draws = jnp.where(is_admitted, jax.random.uniform(choice_key, (network.count,)), 2)
+        is_admitted = jnp.arange(network.num_clients) < admitted_count
+        draws = jnp.where(is_admitted, jax.random.uniform(choice_key, (network.num_clients,)), 2)
         chosen = ranking[jnp.argsort(draws)[:sampled]]
         return self.base.exchange(network, self.work, chosen, x, server, key)
 
@@ -132,7 +132,7 @@ class FedCurricula(Federation):
         method, and its last local model if that is a judge, or else None.
         """
         base_memory, last_model = memory
-        visit = Visit(client, base_memory, *message)
+        visit = ClientContext(client, base_memory, *message)
         problem = client.problem
         ranking = admitted_counts = None
         if self.order != "vanilla":
@@ -142,23 +142,23 @@ class FedCurricula(Federation):
                 return cast(Array, sum(client.losses(models[judge]) for judge in self.judges))
 
             # If all examples are admitted from the start, their order is left as it is, as in the base method.
-            ranking = _rank(self.order, score_examples, problem.largest, client.size, key)
+            ranking = _rank_indices(self.order, score_examples, problem.largest, client.size, key)
             ranking = jnp.where(self.initial < 1, ranking, jnp.arange(problem.largest))
-            progress = jnp.arange(self.base.most_steps(problem), dtype=float) / self.base.steps(client)
-            admitted_counts = self.exposed(progress, client.size, problem.batch_size or 1)
+            progress = jnp.arange(self.base.max_local_steps(problem), dtype=float) / self.base.steps(client)
+            admitted_counts = self.count_admitted(progress, client.size, problem.batch_size or 1)
 
         reply, local_model = self.base.train(visit, key, ranking, admitted_counts)
         calls = reply.calls + Calls(local_value=len(self.judges))
         return reply._replace(memory=(reply.memory, None if last_model is None else local_model), calls=calls)
 
-    def exposed(self, progress: Array, count: Count, min_count: int) -> Int[Array, ...]:
+    def count_admitted(self, progress: Array, count: Count, min_count: int) -> Int[Array, ...]:
         """Count how many of `count` examples or clients are admitted after the fraction `progress` of the steps."""
         pace = _PACINGS[self.pacing](jnp.minimum(progress / self.until, 1))
         fraction = self.initial + (1 - self.initial) * pace
         admitted = jnp.ceil(count * fraction * (1 - 1e-6))  # so that 20.000001 is 20
         return jnp.clip(admitted.astype(jnp.int32), min_count, count)
 
-    def prepared(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
+    def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         if self.client_order != "vanilla" and self.rounds is None:
             return problem, x, dataclasses.replace(self, rounds=rounds)
         return problem, x, self
@@ -166,13 +166,15 @@ class FedCurricula(Federation):
     def check(self, problem: Problem, x: PyTree) -> None:
         self.base.check(problem, x)
         if self.client_order != "vanilla" and self.rounds is None:
-            raise InputError("rounds", None, "the length of the run, over which the clients are paced")
+            raise InputError("rounds", got=None, expected="the length of the run, over which the clients are paced")
         if self.expert is None:
             return
         expert_shapes = [tuple(leaf.shape) for leaf in jax.tree.leaves(self.expert)]
         model_shapes = [tuple(leaf.shape) for leaf in jax.tree.leaves(x)]
         if jax.tree.structure(self.expert) != jax.tree.structure(x) or expert_shapes != model_shapes:
-            raise InputError("expert", f"arrays of shapes {expert_shapes}", f"a model like x0: {model_shapes}")
+            raise InputError(
+                "expert", got=f"arrays of shapes {expert_shapes}", expected=f"a model like x0: {model_shapes}"
+            )
 
     # ---- all else is the base method's
 
@@ -193,36 +195,36 @@ class FedCurricula(Federation):
         initial = self.initial if self.released_initial is None else self.released_initial
         return dataclasses.replace(self, base=self.base.as_released(), initial=initial, released_initial=None)
 
-    def deployed(self) -> Federation:
-        return dataclasses.replace(self, base=self.base.deployed()) if isinstance(self.base, Ferret) else self
+    def for_deployment(self) -> Federation:
+        return dataclasses.replace(self, base=self.base.for_deployment()) if isinstance(self.base, Ferret) else self
 
-    def inherited(self) -> Variables | None:
-        return self.base.inherited()
+    def inherited_variables(self) -> Variables | None:
+        return self.base.inherited_variables()
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
-        return self.base.server_memory(problem, x, key)
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
+        return self.base.init_server_memory(problem, x, key)
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         last_model = x if "local" in self.judges else None
-        return self.base.client_memory(client, x, key), last_model
+        return self.base.init_client_memory(client, x, key), last_model
 
     def update_log(self, server: PyTree) -> UpdateLog | None:
         return self.base.update_log(server)
 
-    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+    def replay_update(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
         return self.base.replay(x, carried, update)
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         return self.base.finish(network, x, server, key)
 
-    def personal(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
+    def personal_model(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
         return self.base.personal(client, memory[0], x, server)
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         return self.base.remarks(problem, state)
 
 
-def _rank(
+def _rank_indices(
     order: str, scores: Callable[[], Float[Array, " n"]], n: int, size: Count | None, key: Array
 ) -> Int[Array, " n"]:
     """Sort the indices below n by their `scores()`, or at random. Those from `size` on, and NaN scores, come last."""
@@ -240,8 +242,8 @@ def _rank(
 def _read_expert(expert: PyTree) -> PyTree:
     """Return the parameters of a trained model, which may be a PyTorch module."""
     if is_torch_module(expert):
-        return {name: p.detach() for name, p in parameters_of(expert, "expert", frozen=True).items()}
-    parameters, _ = inputs.split(expert, name="expert")
+        return {name: p.detach() for name, p in trainable_parameters(expert, "expert", includes_frozen=True).items()}
+    parameters, _ = inputs.split_parameters(expert, name="expert")
     return parameters
 
 
@@ -252,7 +254,7 @@ def fed_curricula(
     order: str = "curriculum",
     pacing: str = "linear",
     until: float = _DEFAULT_UNTIL,
-    initial: float = _INITIAL,
+    initial: float = _DEFAULT_INITIAL_FRACTION,
     expert: PyTree = None,
     client_order: str = "vanilla",
     rounds: int | None = None,
@@ -289,7 +291,11 @@ def fed_curricula(
     """
     base = fed_avg() if base is None else base
     if not isinstance(base, FedAvg):
-        raise InputError("base", trees.describe(base), "a method with local steps on batches, such as fed_avg(0.1)")
+        raise InputError(
+            "base",
+            got=trees.describe_array(base),
+            expected="a method with local steps on batches, such as fed_avg(0.1)",
+        )
     check_choice("scorer", scorer, _SCORERS)
     check_choice("order", order, _ORDERS)
     check_choice("client_order", client_order, _ORDERS)
@@ -299,21 +305,26 @@ def fed_curricula(
     if rounds is not None:
         check_count("rounds", rounds, 1)
     if not is_traced(initial) and initial > 1:
-        raise InputError("initial", initial, "a fraction above 0 and at most 1")
+        raise InputError("initial", got=initial, expected="a fraction above 0 and at most 1")
     if (scorer == "expert") != (expert is not None):
-        raise InputError("expert", trees.describe(expert), 'a model for scorer="expert", and None for the others')
+        raise InputError(
+            "expert", got=trees.describe_array(expert), expected='a model for scorer="expert", and None for the others'
+        )
 
-    warn_ignored("without a `client_order`", rounds=client_order == "vanilla" and rounds is not None)
+    warn_of_ignored_options("without a `client_order`", rounds=client_order == "vanilla" and rounds is not None)
     if order == client_order == "vanilla":
-        warn_ignored(
+        warn_of_ignored_options(
             'with order="vanilla"',
             scorer=scorer != "global",
             pacing=pacing != "linear",
-            until=differs(until, _DEFAULT_UNTIL),
-            initial=differs(initial, _INITIAL) and differs(initial, _PAPERS_INITIAL),
+            until=differs_from_default(until, _DEFAULT_UNTIL),
+            initial=differs_from_default(initial, _DEFAULT_INITIAL_FRACTION)
+            and differs_from_default(initial, _PAPER_INITIAL_FRACTION),
         )
     if client_order != "vanilla" and base.sampled is None:
-        raise InputError("client_order", repr(client_order), '"vanilla", or a base such as fed_avg(sampled=5)')
+        raise InputError(
+            "client_order", got=repr(client_order), expected='"vanilla", or a base such as fed_avg(sampled=5)'
+        )
 
     measured = base.measured
     if expert is not None:
@@ -322,7 +333,7 @@ def fed_curricula(
             measured = "step"
 
     # Release 0.3.0 had the paper's default, which an order of clients still has.
-    released_initial = _PAPERS_INITIAL if are_defaults(initial) else 1.0 * initial
+    released_initial = _PAPER_INITIAL_FRACTION if are_defaults(initial) else 1.0 * initial
     if client_order != "vanilla":
         initial = released_initial
     return FedCurricula(

@@ -48,23 +48,23 @@ from jaxtyping import Array, Float, PyTree
 from ..core.arrays import _arrays as arrays
 from ..core.errors import InputError, check_count, check_flag, check_fraction, check_positive
 from ..core.results.calls import Calls
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..core.tracing.layer_inputs import Layer
 from ..distributed._schedules import ScalarOrSchedule
-from ..distributed.client import Client, descend
+from ..distributed.client import Client, run_optimizer_steps
 from ..distributed.federation import Method, Network, Reply
 from ..distributed.sharded import Batch, Sharded
 from ..parts._number_types import Count, Scalar
 from ..parts.tuning.tuned import Default, are_defaults
-from .clients import layers
-from .local import FedAvg, LocalOptions, Visit, settings
+from .clients import find_model_layers
+from .local import ClientContext, FedAvg, LocalOptions, make_fed_avg_fields
 
 __all__ = ["fed_loge", "sparse_classifier"]
 
 _UNSEEN_PENALTY = 30.0  # subtracted from the bias of an unseen class: its probability is negligible, its loss finite
 _REFINEMENT_RATE = 1e-4  # of Adam on the sparse classifier
 _MAX_COSINE = 1 - 1e-5  # at ±1 the derivative of the arc cosine is infinite
-_NORM = Default(1.0)
+_DEFAULT_NORM = Default(1.0)
 _ALIGNED_NORM = Default(1.7)
 _HEAD_RATE = 0.5  # slower heads lag behind the features; on digits 1 is no better
 _CAUTIOUS_HEAD_RATE = 0.1  # where heads begin at random or a small γ makes the features large; and up to release 0.3.0
@@ -99,31 +99,31 @@ class FedLoGe(FedAvg):
         rate = self.head_rate if self.released_rate is None else self.released_rate
         return dataclasses.replace(self, head_rate=rate, keeps_bias=True, released_rate=None)
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Heads:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Heads:
         head = _find_head(problem, x).matrix(x)
         weights = sparse_classifier(len(head) - 1, head.shape[1], self.sparsity, self.norm, key=key)
         with_zero_bias = jnp.pad(weights, ((0, 1), (0, 0)))
-        return Heads(fixed=arrays.convert(with_zero_bias, head), trained=head)
+        return Heads(fixed=arrays.convert_like(with_zero_bias, head), trained=head)
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         head = _find_head(client.problem, x).matrix(x)
         return arrays.zeros_like(head) if self.warm_start else head
 
-    def tell(self, server: PyTree) -> PyTree:
+    def make_server_extras(self, server: PyTree) -> PyTree:
         return server.fixed
 
-    def start(self, visit: Visit) -> PyTree:
+    def local_start(self, context: ClientContext) -> PyTree:
         if not self.warm_start:
-            return visit.x, visit.memory
-        head = _find_head(visit.client.problem, visit.x)
-        common = arrays.choose(visit.client.round == 0, visit.told, head.matrix(visit.x))
-        return head.replaced(visit.x, common), _personal_head(visit.memory, common)
+            return context.x, context.memory
+        head = _find_head(context.client.problem, context.x)
+        common = arrays.select_tree(context.client.round == 0, context.server_extras, head.matrix(context.x))
+        return head.replaced(context.x, common), _personal_head(context.memory, common)
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         """Differentiate the features under the fixed head, and the two other heads under their own losses."""
         model, personal_head = y
-        fixed_head = visit.told
-        client = visit.client
+        fixed_head = context.server_extras
+        client = context.client
         layer = _find_head(client.problem, model)
 
         # JAX's compiler computes the features once, and drops the parts of these gradients that are not used.
@@ -133,17 +133,17 @@ class FedLoGe(FedAvg):
         model_gradient = layer.replaced(feature_gradient, self.head_rate * common_gradient)
         return value, (model_gradient, self.head_rate * personal_gradient)
 
-    def calls(self, x: PyTree) -> Calls:
+    def calls_per_step(self, x: PyTree) -> Calls:
         return Calls(local_gradient=3)
 
-    def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
+    def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
         model, personal_head = y
-        return optax.tree.sub(model, visit.x), personal_head
+        return optax.tree.sub(model, context.x), personal_head
 
-    def train(
-        self, visit: Visit, key: Array, order: Array | None = None, first: Count | None = None
+    def train_locally(
+        self, context: ClientContext, key: Array, order: Array | None = None, first: Count | None = None
     ) -> tuple[Reply, PyTree]:
-        reply, (model, _) = super().train(visit, key, order, first)
+        reply, (model, _) = super().train_locally(context, key, order, first)
         return reply, model
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
@@ -152,17 +152,17 @@ class FedLoGe(FedAvg):
         trained = layer.matrix(x)
         aligned = _with_column_norms(trained, self.aligned_norm)
         if not self.keeps_bias:
-            aligned = arrays.namespace(aligned).vstack([aligned[:-1], arrays.zeros_like(aligned[-1])])
+            aligned = arrays.array_namespace(aligned).vstack([aligned[:-1], arrays.zeros_like(aligned[-1])])
         return layer.replaced(x, aligned), Heads(server.fixed, trained)
 
-    def personal(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
+    def personal_model(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
         """Build a client's own classifier: the model x with a personal head in place of its last layer.
 
         A head is a matrix with a column for each class, whose last row is the bias. `memory` is the client's head and
         `server.trained` the common one. The result is their sum, after the common columns are rescaled to the norms of
         the client's. Classes that the client has never seen get a very low bias.
         """
-        xp = arrays.namespace(x)
+        xp = arrays.array_namespace(x)
         layer = _find_head(client.problem, x)
         personal_head = _personal_head(memory, server.trained) if self.warm_start else memory
         head = _with_column_norms(server.trained, xp.linalg.norm(personal_head[:-1], axis=0)) + personal_head
@@ -172,7 +172,7 @@ class FedLoGe(FedAvg):
         def bias_gradient(predicted_class: int) -> Array:
             constant_head = np.zeros(memory.shape)
             constant_head[-1, predicted_class] = _UNSEEN_PENALTY
-            return client.layer_gradient(layer.replaced(x, arrays.convert(constant_head, memory)), layer)[-1]
+            return client.layer_gradient(layer.replaced(x, arrays.convert_like(constant_head, memory)), layer)[-1]
 
         # Predicting class 0 shows all others, and predicting class 1 shows class 0. Only the sign counts, since a row
         # may have any number of labels, such as one for each token.
@@ -184,24 +184,26 @@ class FedLoGe(FedAvg):
 
 def _find_head(problem: Sharded, x: PyTree) -> Layer:
     """Return the model's last layer. Raise `InputError` unless it can be the head of a classifier."""
-    head = layers(problem, x)[-1]
+    head = find_model_layers(problem, x)[-1]
     rows, classes = head.matrix(x).shape
     if head.bias is None or not 2 <= classes < rows:
         got = "a last layer without a bias" if head.bias is None else f"a last layer of {rows - 1} × {classes} weights"
-        raise InputError("x0", got, "one with a bias, an output for each of 2 or more classes, and no fewer inputs")
+        raise InputError(
+            "x0", got, expected="one with a bias, an output for each of 2 or more classes, and no fewer inputs"
+        )
     return head
 
 
 def _personal_head(memory: Array, common: Array) -> Array:
     """Return a client's head, which is the common one until the client has taken part in a round."""
-    return arrays.choose((memory != 0).any(), memory, common)
+    return arrays.select_tree((memory != 0).any(), memory, common)
 
 
 def _with_column_norms(head: Array, norms: Scalar) -> Array:
     """Rescale the weights of each class of a head to these norms. The bias stays the same."""
-    xp = arrays.namespace(head)
+    xp = arrays.array_namespace(head)
     old_norms = xp.linalg.norm(head[:-1], axis=0)
-    return xp.vstack([head[:-1] * arrays.convert(norms / xp.where(old_norms > 0, old_norms, 1), head), head[-1]])
+    return xp.vstack([head[:-1] * arrays.convert_like(norms / xp.where(old_norms > 0, old_norms, 1), head), head[-1]])
 
 
 def sparse_classifier(
@@ -221,8 +223,10 @@ def sparse_classifier(
     check_positive("norm", norm)
     zero_count = int(sparsity * features * classes)
     if zero_count > (features - 2) * classes:
-        raise InputError("sparsity", sparsity, f"at most {1 - 2 / features:.3g}, which leaves 2 of {features} weights")
-    key = check_key(key, "sparse_classifier")
+        raise InputError(
+            "sparsity", got=sparsity, expected=f"at most {1 - 2 / features:.3g}, which leaves 2 of {features} weights"
+        )
+    key = as_random_key(key, "sparse_classifier")
     return _fit_sparse_simplex((int(features), int(classes)), zero_count, 1.0 * norm, int(steps), key)
 
 
@@ -251,7 +255,9 @@ def _fit_sparse_simplex(shape: tuple[int, int], zero_count: Count, norm: Scalar,
         nearest_cosines = jnp.clip(jnp.max(cosines, axis=0), -_MAX_COSINE, _MAX_COSINE)
         return jnp.sum((norms - norm) ** 2) - jnp.mean(jnp.arccos(nearest_cosines))
 
-    weights, _, _ = descend(jax.value_and_grad(objective), simplex * mask, optax.adam(_REFINEMENT_RATE), steps)
+    weights, _, _ = run_optimizer_steps(
+        jax.value_and_grad(objective), simplex * mask, optax.adam(_REFINEMENT_RATE), steps
+    )
     return weights
 
 
@@ -259,7 +265,7 @@ def fed_loge(
     step_size: ScalarOrSchedule | None = None,
     *,
     sparsity: float = 0.6,
-    norm: float = _NORM,
+    norm: float = _DEFAULT_NORM,
     aligned_norm: float = _ALIGNED_NORM,
     head_rate: float | None = None,
     warm_start: bool = True,
@@ -312,9 +318,9 @@ def fed_loge(
     check_positive("aligned_norm", aligned_norm)
     check_positive("head_rate", head_rate)
 
-    # `settings` checks the options that all methods with local steps share. Multiplying by 1.0 makes floats.
+    # `make_fed_avg_fields` checks the options that all methods with local steps share. Multiplying by 1.0 makes floats.
     return FedLoGe(
-        **settings(step_size, options),
+        **make_fed_avg_fields(step_size, options),
         norm=1.0 * norm,
         aligned_norm=1.0 * aligned_norm,
         head_rate=1.0 * head_rate,

@@ -40,14 +40,22 @@ from jax.typing import ArrayLike
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import _arrays as arrays
-from ..core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, check_rate, is_traced
+from ..core.errors import (
+    InputError,
+    check_choice,
+    check_flag,
+    check_nonnegative,
+    check_positive,
+    check_rate_or_schedule,
+    is_traced,
+)
 from ..core.results.calls import Calls
 from ..distributed._schedules import ScalarOrSchedule
-from ..distributed.client import Client, at_round
-from ..distributed.federation import Heard
+from ..distributed.client import Client, evaluate_schedule
+from ..distributed.federation import AggregatedReplies
 from ..distributed.sharded import Batch, Sharded
 from ..parts._number_types import Scalar
-from .local import FedAvg, LocalOptions, Visit, settings
+from .local import ClientContext, FedAvg, LocalOptions, make_fed_avg_fields
 
 __all__ = ["fed_speed"]
 
@@ -70,62 +78,62 @@ class FedSpeed(FedAvg):
     corrected: bool = eqx.field(static=True)
     over_all: bool = eqx.field(static=True)
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         return arrays.zeros_like(x) if self.corrected and self.over_all else None
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         correction = arrays.zeros_like(x) if self.corrected else None
         last_model = None if self.relaxation is None else x
         return correction, last_model
 
-    def start(self, visit: Visit) -> PyTree:
+    def local_start(self, context: ClientContext) -> PyTree:
         if self.relaxation is None:
-            return visit.x
-        _, last_model = visit.memory
-        start = arrays.add_scale(visit.x, self.relaxation, optax.tree.sub(visit.x, last_model))
-        return arrays.cast_like(start, visit.x)
+            return context.x
+        _, last_model = context.memory
+        start = arrays.add_scale(context.x, self.relaxation, optax.tree.sub(context.x, last_model))
+        return arrays.cast_like(start, context.x)
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         """Return the loss at the local model y, and the direction of a local step: (1 − α) g₁ + α g₂ + (y − x + h)/λ.
 
         g₁ is the batch's gradient at y, and g₂ that after an ascent of length `radius` along g₁. α is `mixing`, and λ
         is `proximal_step`. x is the server's model, and h the client's correction: the sum of its changes in earlier
         rounds.
         """
-        client = visit.client
+        client = context.client
         value, gradient = client.gradient(y, batch)
         if self.radius is not None:
             norm = arrays.norm(gradient)
             safe_norm = norm + (norm == 0)  # 1 for a zero gradient
-            uphill = arrays.add_scale(y, at_round(self.radius, client.round) / safe_norm, gradient)
+            uphill = arrays.add_scale(y, evaluate_schedule(self.radius, client.round) / safe_norm, gradient)
             _, uphill_gradient = client.gradient(arrays.cast_like(uphill, y), batch)
             gradient = jax.tree.map(lambda g1, g2: g1 + self.mixing * (g2 - g1), gradient, uphill_gradient)
 
-        offset = optax.tree.sub(y, visit.x)
+        offset = optax.tree.sub(y, context.x)
         if self.corrected:
-            correction, _ = visit.memory
+            correction, _ = context.memory
             offset = optax.tree.add(offset, correction)
         return value, arrays.add_scale(gradient, 1 / self.proximal_step, offset)
 
-    def calls(self, x: PyTree) -> Calls:
+    def calls_per_step(self, x: PyTree) -> Calls:
         return Calls(local_gradient=1 if self.radius is None else 2)
 
-    def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
-        change = optax.tree.sub(y, visit.x)
+    def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
+        change = optax.tree.sub(y, context.x)
         last_model = None if self.relaxation is None else y
         if not self.corrected:
             return change, (None, last_model)
 
         # A server that keeps no mean of all corrections gets this one with the change.
-        correction = optax.tree.add(visit.memory[0], change)
+        correction = optax.tree.add(context.memory[0], change)
         message = change if self.over_all else optax.tree.add(change, correction)
         return message, (correction, last_model)
 
-    def combine(self, heard: Heard, server: PyTree) -> tuple[PyTree, PyTree]:
+    def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
         if server is None:
-            return heard.mean, None
-        server = arrays.add_scale(server, heard.share, heard.mean)
-        return optax.tree.add(heard.mean, server), server
+            return replies.mean, None
+        server = arrays.add_scale(server, replies.total_weight, replies.mean)
+        return optax.tree.add(replies.mean, server), server
 
 
 def fed_speed(
@@ -171,7 +179,7 @@ def fed_speed(
     """
     # A radius of 0 is the same in any units, so it still allows a change of variables.
     has_zero_radius = isinstance(radius, int | float) and radius == 0
-    fields = settings(step_size, options, with_units=(proximal_step, None if has_zero_radius else radius))
+    fields = make_fed_avg_fields(step_size, options, with_units=(proximal_step, None if has_zero_radius else radius))
     if proximal_step is None:
         proximal_step = _DEFAULT_PROXIMAL_STEP
     if radius is None:
@@ -181,18 +189,18 @@ def fed_speed(
     is_infinite = isinstance(proximal_step, float) and proximal_step == math.inf
     if corrected or not is_infinite:  # without the correction, infinity switches the proximal term off
         check_positive("proximal_step", proximal_step)
-    check_rate("radius", radius)
+    check_rate_or_schedule("radius", radius)
     check_nonnegative("mixing", mixing)
     check_nonnegative("relaxation", relaxation)
     check_choice("server", server, ("all", "sampled"))
     if not is_traced(mixing) and mixing > 1:
-        raise InputError("mixing", mixing, "a number from 0 to 1")
+        raise InputError("mixing", got=mixing, expected="a number from 0 to 1")
 
     # A local step shrinks y − x by the factor 1 − step_size / proximal_step, which must stay positive.
-    first_step_size = at_round(fields["step_size"], 0)
+    first_step_size = evaluate_schedule(fields["step_size"], 0)
     if not is_traced((first_step_size, proximal_step)) and first_step_size >= proximal_step:
         expected = f"less than proximal_step, {proximal_step}: or the local steps overshoot"
-        raise InputError("step_size", first_step_size, expected)
+        raise InputError("step_size", got=first_step_size, expected=expected)
 
     return FedSpeed(
         **fields,

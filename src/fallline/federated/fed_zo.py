@@ -14,10 +14,10 @@ from ..core.arrays import trees
 from ..core.errors import check_count, check_positive
 from ..core.results.calls import Calls
 from ..distributed._schedules import ScalarOrSchedule
-from ..distributed.federation import left_open
+from ..distributed.federation import choose_tunable_settings
 from ..distributed.sharded import Batch
 from ..parts._number_types import Scalar
-from .local import FedAvg, LocalOptions, Visit, settings
+from .local import ClientContext, FedAvg, LocalOptions, make_fed_avg_fields
 
 __all__ = ["fed_zo"]
 
@@ -34,7 +34,7 @@ class FedZO(FedAvg):
     radius: Scalar
     directions: int = eqx.field(static=True)
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         """Estimate the gradient at y by forward differences along random orthonormal directions."""
         center = trees.flatten(y)
         size = len(center)
@@ -42,13 +42,13 @@ class FedZO(FedAvg):
         directions = jax.random.orthogonal(key, size, m=count, dtype=center.dtype).T
 
         def batch_loss(point: Array) -> Array:
-            return jnp.sum(batch.weights * visit.client.problem.local_losses(trees.unflatten(point, y), batch.rows))
+            return jnp.sum(batch.weights * context.client.problem.local_losses(trees.unflatten(point, y), batch.rows))
 
         values = jax.lax.map(batch_loss, jnp.vstack([center, center + self.radius * directions]))
         coefficients = size / count * (values[1:] - values[0]) / self.radius  # the first factor removes the bias
         return values[0], trees.unflatten(coefficients @ directions, y)
 
-    def calls(self, x: PyTree) -> Calls:
+    def calls_per_step(self, x: PyTree) -> Calls:
         return Calls(local_value=1 + min(self.directions, trees.flat_size(x)))
 
 
@@ -73,13 +73,13 @@ def fed_zo(
     Learning*, 2022 (arXiv 2201.09531), with the directions and the optimizer that the authors of FZooS gave it.
     """
     check_count("directions", directions, 1)
-    measured = left_open(step_size, radius, is_plain="optimizer" not in options)
+    measured = choose_tunable_settings(step_size, radius, is_plain="optimizer" not in options)
     if step_size is None:
         step_size = _DEFAULT_STEP_SIZE
     if radius is None:
         radius = _DEFAULT_RADIUS
     check_positive("radius", radius)
 
-    fields = settings(step_size, {"optimizer": optax.adam, **options})
+    fields = make_fed_avg_fields(step_size, {"optimizer": optax.adam, **options})
     fields["measured"] = measured
     return FedZO(**fields, radius=1.0 * radius, directions=int(directions))

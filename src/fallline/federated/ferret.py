@@ -41,18 +41,18 @@ import jax
 from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.arrays import _arrays as arrays
-from ..core.arrays._keys import folded_key, split_keys
+from ..core.arrays._keys import fold_into_key, split_keys
 from ..core.errors import InputError, check_count, check_flag, check_fraction
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..distributed._schedules import ScalarOrSchedule
-from ..distributed.client import Client, at_round
-from ..distributed.federation import Heard, Method, Network, Reply, Task, UpdateLog
+from ..distributed.client import Client, evaluate_schedule
+from ..distributed.federation import AggregatedReplies, Method, Network, Reply, Task, UpdateLog
 from ..distributed.sharded import Batch, Sharded
 from ..parts._number_types import Count, Scalar
 from . import _released_ferret
 from ._projection import Projection, Sketch
-from .local import ClientOptions, FedAvg, Visit, settings
+from .local import ClientContext, ClientOptions, FedAvg, make_fed_avg_fields
 
 __all__ = ["ferret"]
 
@@ -63,8 +63,8 @@ _SMALL_NOISE = 0.03  # noise of this fraction of the model's norm is always allo
 _SMOOTHING = 0.7  # the weight of the past in the running means of slope and curvature
 
 # Measuring slope and curvature costs about two local steps, so a large model does it only every few rounds.
-_LARGE_MODEL = 10**6
-_PROBE_EVERY = 4
+_LARGE_MODEL_PARAMETERS = 10**6
+_PROBE_INTERVAL = 4
 
 # The slope is a secant over this fraction of the change: long beside rounding errors, and within 13% for a quadratic.
 _SECANT_LENGTH = 0.25
@@ -99,7 +99,7 @@ class Ferret(FedAvg):
     shared: bool = eqx.field(static=True)
     dense: bool = eqx.field(static=True)
 
-    def projection(self, x: PyTree) -> Projection:
+    def make_projection(self, x: PyTree) -> Projection:
         """Build the codec for this model."""
         sizes = tuple(arrays.flat_size(block) for block in (jax.tree.leaves(x) if self.blockwise else [x]))
         count = self.directions
@@ -116,7 +116,7 @@ class Ferret(FedAvg):
 
     # ---- the server
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Server:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Server:
         """Build the server's initial memory, with an update of zeros and the norms of a change that is 1 in every
         entry.
 
@@ -124,14 +124,14 @@ class Ferret(FedAvg):
         running means of the loss's slope and curvature. `version` counts the updates, and `known` has the version from
         which each client can replay them.
         """
-        xp = arrays.small_namespace(x)
+        xp = arrays.small_array_namespace(x)
         dtype = arrays.real_dtype(x)
-        projection = self.projection(x)
+        projection = self.make_projection(x)
         seed = xp.asarray(jax.random.key_data(key))
         norms = xp.sqrt(xp.array(projection.sizes, dtype))
 
         # One sketch gives the shapes. An update stacks one for each independent estimate of a round.
-        sketch = Sketch(seed, projection.allot(norms), xp.zeros(projection.count, dtype))
+        sketch = Sketch(seed, projection.allocate_directions(norms), xp.zeros(projection.count, dtype))
         sketches = jax.tree.map(lambda a: xp.zeros((self.count_sketches(problem), *a.shape), a.dtype), sketch)
         return Server(
             seed=seed,
@@ -156,17 +156,17 @@ class Ferret(FedAvg):
         norms = server.norms
         if self.shared:  # the server names the directions, and hears only the mean of the coefficients
             seed = xp.asarray(jax.random.key_data(key)) if self.redrawn else server.seed
-            budget = self.projection(x).allot(norms)
+            budget = self.make_projection(x).allocate_directions(norms)
             replies = network.ask(work, (x, (seed, budget)), chosen, self.project, is_replayed=True)
             (coefficients, norms), slope_and_curvature = replies.mean
             sketches = jax.tree.map(lambda a: a[None], Sketch(seed, budget, coefficients))
         else:  # each client draws its own directions, and the server keeps all sketches
             replies = network.ask(work, (x, None), chosen, is_replayed=True, is_stacked=True)
-            sketches, slope_and_curvature = _weigh(network, replies, xp.asarray(chosen))
+            sketches, slope_and_curvature = _weight_sketches(network, replies, xp.asarray(chosen))
 
         running_means = server.shape  # of the slope and the curvature
         if slope_and_curvature is None:
-            step_size = at_round(self.server_step_size, network.round)
+            step_size = evaluate_schedule(self.server_step_size, network.round)
         else:
             # This step size η minimizes −η slope + η² (slope + curvature)/2.
             running_means = _SMOOTHING * running_means + (1 - _SMOOTHING) * slope_and_curvature
@@ -177,18 +177,20 @@ class Ferret(FedAvg):
 
         # The server applies the update just as each client will replay it.
         update = Update(sketches, xp.asarray(step_size, sketches.coefficients.dtype))
-        known_versions = self.catch_up(network, chosen, x, server)
-        x, velocity = self.replay(x, server.velocity, update)
+        known_versions = self.sync_client_versions(network, chosen, x, server)
+        x, velocity = self.replay_update(x, server.velocity, update)
         return x, Server(server.seed, norms, velocity, running_means, server.version + 1, known_versions, update)
 
-    def catch_up(self, network: Network, chosen: Array, x: PyTree, server: Server) -> Int[Array, " clients"]:
+    def sync_client_versions(
+        self, network: Network, chosen: Array, x: PyTree, server: Server
+    ) -> Int[Array, " clients"]:
         """Count what the chosen clients download, and return the version from which each client can now replay updates.
 
         A client gets the updates that it has missed, or the model if that is shorter. The model comes without the
         velocity, so with momentum that client cannot replay later updates.
         """
         xp = network.xp
-        was_asked = network.mark(chosen)
+        was_asked = network.make_client_mask(chosen)
         model_bytes = float(arrays.count_bytes(x))
         missed_bytes = (server.version - server.known) * float(arrays.count_bytes(server.update))
         network.count_download(xp.sum(was_asked * xp.minimum(missed_bytes, model_bytes)))
@@ -199,23 +201,23 @@ class Ferret(FedAvg):
     def update_log(self, server: PyTree) -> UpdateLog:
         return UpdateLog(server.version, server.update, server.velocity)
 
-    def replay(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
+    def replay_update(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
         sketches, step_size = update
-        projection = self.projection(x)
+        projection = self.make_projection(x)
         if self.momentum is None:
-            return projection.add(x, sketches._replace(coefficients=step_size * sketches.coefficients)), None
-        velocity = arrays.cast_like(projection.add(arrays.scale(self.momentum, carried), sketches), carried)
+            return projection.add_decoded(x, sketches._replace(coefficients=step_size * sketches.coefficients)), None
+        velocity = arrays.cast_like(projection.add_decoded(arrays.scale(self.momentum, carried), sketches), carried)
         return arrays.cast_like(arrays.add_scale(x, step_size, velocity), x), velocity
 
     # ---- a client
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         if self.redrawn or self.shared:
             return None
-        return arrays.small_namespace(x).asarray(jax.random.key_data(key))
+        return arrays.small_array_namespace(x).asarray(jax.random.key_data(key))
 
-    def train(
-        self, visit: Visit, key: Array, order: Array | None = None, first: Count | None = None
+    def train_locally(
+        self, context: ClientContext, key: Array, order: Array | None = None, first: Count | None = None
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps and sketch their change. Return the reply and the last local model.
 
@@ -223,50 +225,54 @@ class Ferret(FedAvg):
         size. The second is None if the user has set that step size. With shared directions the first is still the
         change with its blocks' norms, which `project` encodes afterward.
         """
-        reply, y = super().train(visit, key, order, first)
-        xp = arrays.small_namespace(y)
+        reply, y = super().train_locally(context, key, order, first)
+        xp = arrays.small_array_namespace(y)
         change = reply.message
-        projection = self.projection(change)
-        norms = projection.norms(change)
+        projection = self.make_projection(change)
+        norms = projection.block_norms(change)
 
         # Fold in 2 and 3, since the local steps have used the numbers 0 and 1 of this key.
-        sketch_seed = xp.asarray(jax.random.key_data(folded_key(key, 2)))
-        noise_seed = xp.asarray(jax.random.key_data(folded_key(key, 3)))
+        sketch_seed = xp.asarray(jax.random.key_data(fold_into_key(key, 2)))
+        noise_seed = xp.asarray(jax.random.key_data(fold_into_key(key, 3)))
         if self.shared:  # `project` encodes the change
-            _, budget = visit.told
+            _, budget = context.server_extras
             message = change, norms
         else:
-            budget = projection.allot(norms)
-            seed = sketch_seed if self.redrawn else visit.memory
+            budget = projection.allocate_directions(norms)
+            seed = sketch_seed if self.redrawn else context.memory
             message = Sketch(seed, budget, projection.encode(change, seed, budget))
         if self.server_step_size is not None:
             return reply._replace(message=(message, None)), y
 
         # Probe on the batch of the first local step, whose sampling noise is then in the slope as it is in the change.
-        client = visit.client
+        client = context.client
         batch_key, _ = split_keys(key, 2)
-        batch = client.batches(self.most_steps(client.problem), batch_key, order, first)(xp.int32(0))
+        batch = client.batches(self.max_local_steps(client.problem), batch_key, order, first)(xp.int32(0))
 
         # These are the expected norms of the sketching error in each block, after the mean over all sketches.
         errors = norms * xp.sqrt(projection.relative_errors(budget) / self.count_sketches(client.problem))
-        probe = functools.partial(self.probe, visit, change, xp.linalg.norm(norms), errors, batch, noise_seed)
+        probe = functools.partial(
+            self.measure_slope_and_curvature, context, change, xp.linalg.norm(norms), errors, batch, noise_seed
+        )
 
         # A large model is probed only every few rounds. Zeros leave the ratio of the server's running means as it is.
         skip = functools.partial(xp.zeros, 2, norms.dtype)
 
-        is_due = sum(projection.sizes) < _LARGE_MODEL or client.round % _PROBE_EVERY == 0
-        slope_and_curvature = arrays.branch(is_due, probe, skip)
+        is_due = sum(projection.sizes) < _LARGE_MODEL_PARAMETERS or client.round % _PROBE_INTERVAL == 0
+        slope_and_curvature = arrays.call_if_else(is_due, probe, skip)
         calls = reply.calls + Calls(local_value=4 * is_due)
         return reply._replace(message=(message, slope_and_curvature), calls=calls), y
 
-    def probe(self, visit: Visit, change: PyTree, distance: Array, errors: Array, batch: Batch, seed: Array) -> Array:
+    def measure_slope_and_curvature(
+        self, context: ClientContext, change: PyTree, distance: Array, errors: Array, batch: Batch, seed: Array
+    ) -> Array:
         """Measure the rate at which the loss falls along the `change`, and its curvature along the noise of the sketch.
 
         Return both as one array. The noise is simulated by random signs, with the norms `errors` in the model's blocks.
         `distance` is the norm of the change.
         """
-        x = visit.x
-        xp = arrays.small_namespace(x)
+        x = context.x
+        xp = arrays.small_array_namespace(x)
 
         # The server's step may scale the noise to at most twice that distance, or to a small fraction of the model's
         # norm.
@@ -275,13 +281,13 @@ class Ferret(FedAvg):
         max_step = xp.where(noise_norm > max_noise, max_noise / (noise_norm + (noise_norm == 0)), 1)
 
         def batch_loss(point: PyTree) -> Array:
-            return visit.client.batch_value(arrays.cast_like(point, x), batch)
+            return context.client.batch_value(arrays.cast_like(point, x), batch)
 
         # The slope is a secant, and the curvature a central difference at the longest step.
         center_loss = batch_loss(x)
         slope = (center_loss - batch_loss(arrays.add_scale(x, _SECANT_LENGTH, change))) / _SECANT_LENGTH
 
-        projection = self.projection(x)
+        projection = self.make_projection(x)
         side_losses = sum(batch_loss(projection.add_noise(x, sign * max_step * errors, seed)) for sign in (-1, 1))
         curvature = (side_losses - 2 * center_loss) / max_step**2
 
@@ -293,7 +299,7 @@ class Ferret(FedAvg):
         """Replace the change in a client's reply by its coefficients along the shared directions."""
         (change, norms), slope_and_curvature = reply
         _, (seed, budget) = message
-        return (self.projection(change).encode(change, seed, budget), norms), slope_and_curvature
+        return (self.make_projection(change).encode(change, seed, budget), norms), slope_and_curvature
 
     # ---- before a run
 
@@ -301,9 +307,11 @@ class Ferret(FedAvg):
         super().check(problem, x)
         count = len(jax.tree.leaves(x))
         if self.blockwise and self.directions is not None and self.directions < count:
-            raise InputError("directions", self.directions, f"at least one for each of the model's {count} arrays")
+            raise InputError(
+                "directions", got=self.directions, expected=f"at least one for each of the model's {count} arrays"
+            )
 
-    def deployed(self) -> Ferret:
+    def for_deployment(self) -> Ferret:
         return self if self.momentum else dataclasses.replace(self, momentum=None)  # then nobody keeps a velocity
 
     def as_released(self) -> Method:
@@ -312,18 +320,20 @@ class Ferret(FedAvg):
         return _released_ferret.Ferret(**fields)
 
 
-def _weigh(network: Network, heard: Heard, chosen: Array) -> tuple[Sketch, Array | None]:
+def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array) -> tuple[Sketch, Array | None]:
     """Scale each chosen client's sketch by its weight, so that the sketches add up to the mean change.
 
-    `heard.mean` has the stacked messages here: the sketches, and rows (slope, curvature) or None. Also return the slope
+    `replies.mean` has the stacked messages here: the sketches, and rows (slope, curvature) or None. Also return the slope
     and the curvature of the sum, or None if they were not measured.
     """
     xp = network.xp
-    sketches, measurements = heard.mean
+    sketches, measurements = replies.mean
 
     # A client that did not reply has the value NaN, and gets no weight. The other weights are rescaled to sum to 1.
-    weights = xp.where(xp.isnan(heard.values), 0, network.problem.weights)[chosen]
-    weights = (weights / xp.where(heard.share > 0, heard.share, 1)).astype(sketches.coefficients.dtype)
+    weights = xp.where(xp.isnan(replies.values), 0, network.problem.weights)[chosen]
+    weights = (weights / xp.where(replies.total_weight > 0, replies.total_weight, 1)).astype(
+        sketches.coefficients.dtype
+    )
     weighted_sketches = sketches._replace(coefficients=weights[:, None] * sketches.coefficients)
     if measurements is None:
         return weighted_sketches, None
@@ -392,13 +402,13 @@ def ferret(
     check_flag("shared", shared)
     check_flag("dense", dense)
 
-    # `settings` checks the options as `fed_avg` does, which needs a server step size. Here None means that it is
+    # `make_fed_avg_fields` checks the options as `fed_avg` does, which needs a server step size. Here None means that it is
     # measured in each round, so it is filled in afterward.
     if server_step_size is None:
-        fields = settings(step_size, options)
+        fields = make_fed_avg_fields(step_size, options)
         fields["server_step_size"] = None
     else:
-        fields = settings(step_size, {**options, "server_step_size": server_step_size})
+        fields = make_fed_avg_fields(step_size, {**options, "server_step_size": server_step_size})
     return Ferret(
         **fields,
         momentum=1.0 * momentum,

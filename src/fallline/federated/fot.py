@@ -48,8 +48,8 @@ from ..distributed.client import Client
 from ..distributed.federation import FederationState, Network, Reply, Task
 from ..distributed.sharded import Sharded
 from ..parts._number_types import Count, Scalar
-from .clients import inputs_of_layers, layers
-from .local import FedAvg, LocalOptions, settings
+from .clients import compute_layer_inputs, find_model_layers
+from .local import FedAvg, LocalOptions, make_fed_avg_fields
 from .trained import Trained
 from .variables import Variables
 
@@ -86,18 +86,18 @@ class FOT(FedAvg):
     sketch_size: int | None = eqx.field(static=True)
     centered: bool
 
-    def inherited(self) -> Variables | None:
+    def inherited_variables(self) -> Variables | None:
         return self.variables
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Subspaces:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Subspaces:
         """Start with the protected subspaces of the earlier tasks (`self.known`), or with empty ones for the first
         task.
 
         Each layer has a square matrix whose first `rank` columns are an orthonormal basis of its protected inputs. The
         other columns are 0. Raise an `InputError` if the known bases do not fit the model's layers.
         """
-        xp = arrays.small_namespace(x)
-        matrices = [layer.matrix(x) for layer in layers(problem, x)]
+        xp = arrays.small_array_namespace(x)
+        matrices = [layer.matrix(x) for layer in find_model_layers(problem, x)]
         input_sizes = [len(matrix) for matrix in matrices]
         if self.known is None:
             bases = [xp.zeros((width, width), arrays.real_dtype(x)) for width in input_sizes]
@@ -108,7 +108,9 @@ class FOT(FedAvg):
         known_input_sizes = [len(basis) for basis in self.known.bases]
         if known_input_sizes != input_sizes:
             raise InputError(
-                "after", f"the training of layers with {known_input_sizes} inputs", f"one of this model: {input_sizes}"
+                "after",
+                got=f"the training of layers with {known_input_sizes} inputs",
+                expected=f"one of this model: {input_sizes}",
             )
         return self.known if arrays.has_tensors(x) else trees.copy_tree(self.known)
 
@@ -118,11 +120,11 @@ class FOT(FedAvg):
         """Average the clients' changes. After the first task, keep only their part outside the protected subspaces."""
         change = network.ask(work, (x, None), chosen).mean
         if self.known is None:
-            return self.moved(network, x, change), server
+            return self.apply_server_step(network, x, change), server
         allowed = arrays.zeros_like(change)
-        for layer, basis in zip(layers(network.problem, x), server.bases, strict=True):
+        for layer, basis in zip(find_model_layers(network.problem, x), server.bases, strict=True):
             allowed = layer.replaced(allowed, _project_out(basis, layer.matrix(change)))
-        return self.moved(network, x, allowed), server
+        return self.apply_server_step(network, x, allowed), server
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         """Extend each layer's protected subspace by the main directions of this task's inputs."""
@@ -150,7 +152,7 @@ class FOT(FedAvg):
         def add_inputs(sums: PyTree, layer: int, inputs: Array, inputs_per_row: float, draw: Array) -> PyTree:
             """Add a matrix of one layer's inputs to its four sums. A data row may give several, as to a convolution."""
             basis = bases[layer]
-            columns = arrays.convert(inputs.T, basis)
+            columns = arrays.convert_like(inputs.T, basis)
             outside = _project_out(basis, columns)
             sketch_size = sums[0].shape[1]
             mixing = arrays.draw_uniform(jax.random.fold_in(key, draw), (columns.shape[1], sketch_size), columns)
@@ -170,7 +172,7 @@ class FOT(FedAvg):
 
         # Normalize by the number of rows. The server takes a weighted mean of the replies, and with weights by size the
         # factor of the projections makes that a multiple of their plain sum.
-        xp = arrays.small_namespace(x)
+        xp = arrays.small_array_namespace(x)
         weight = xp.asarray(client.problem.weights)[client.number]
         sketches = []
         for projections, outside_energy, energy, total in sums:
@@ -203,7 +205,7 @@ def _sum_layer_inputs(
     def inputs_of_row(index: Array) -> list[Array]:
         """Return each layer's inputs for one row, or zeros for an index beyond the client's last row."""
         row = problem.rows_of(client.own, jnp.minimum(index, client.size - 1)[None])
-        return [inputs * (index < client.size) for inputs in inputs_of_layers(problem, x, row)]
+        return [inputs * (index < client.size) for inputs in compute_layer_inputs(problem, x, row)]
 
     def add_block(block: Array, sums: list[PyTree]) -> list[PyTree]:
         inputs_by_layer = jax.vmap(inputs_of_row)(block * block_size + jnp.arange(block_size))
@@ -234,9 +236,9 @@ def _extend_basis(
     parts outside it. `moments` has the inputs' energy (mean square) outside the basis, their total energy, and their
     mean. The basis gets the fewest vectors with which it holds the fraction `threshold` of the total energy.
     """
-    xp = arrays.namespace(basis)
-    small_xp = arrays.small_namespace(basis)  # NumPy beside PyTorch's tensors
-    vectors, singular_values, _ = xp.linalg.svd(arrays.convert(projections, basis), full_matrices=False)
+    xp = arrays.array_namespace(basis)
+    small_xp = arrays.small_array_namespace(basis)  # NumPy beside PyTorch's tensors
+    vectors, singular_values, _ = xp.linalg.svd(arrays.convert_like(projections, basis), full_matrices=False)
     singular_values, (outside_energy, total_energy, mean) = arrays.to_numpy((singular_values, moments))
 
     # Entry k is the energy that is still unprotected when k vectors have been added.
@@ -251,17 +253,19 @@ def _extend_basis(
     # Shapes are fixed: the new vectors are shifted behind the old ones, and columns beyond the new rank become zero.
     columns = small_xp.arange(len(basis))
     shifted_vectors = vectors[:, small_xp.clip(columns - rank, 0, len(singular_values) - 1)]
-    extended = xp.where(arrays.convert(columns < rank, basis) > 0, basis, shifted_vectors)
+    extended = xp.where(arrays.convert_like(columns < rank, basis) > 0, basis, shifted_vectors)
     new_rank = small_xp.minimum(rank + added_count, len(basis))
     orthonormal, _ = xp.linalg.qr(extended)
-    return orthonormal * arrays.convert(columns < new_rank, basis), new_rank
+    return orthonormal * arrays.convert_like(columns < new_rank, basis), new_rank
 
 
 def _read_subspaces(after: Trained) -> Subspaces:
     """Return the protected subspaces from the result of the last task, or raise `InputError` if it has none."""
     subspaces = getattr(getattr(after, "state", None), "server", None)
     if not (isinstance(subspaces, Subspaces) and subspaces.tasks > 0):
-        raise InputError("after", trees.describe(after), "what `train` returned for the last task with `fot`")
+        raise InputError(
+            "after", got=trees.describe_array(after), expected="what `train` returned for the last task with `fot`"
+        )
     return subspaces
 
 
@@ -305,7 +309,7 @@ def fot(
     [2. 0.] [ 2. -3.]
     ```
     """
-    fields = settings(step_size, options, with_units=(threshold,))
+    fields = make_fed_avg_fields(step_size, options, with_units=(threshold,))
 
     # A large mean would hold nearly all the energy, so the default measures it about the mean.
     is_centered = threshold is None
@@ -313,7 +317,7 @@ def fot(
         threshold = _DEFAULT_THRESHOLD
     check_positive("threshold", threshold)
     if not is_traced(threshold) and threshold > 1:
-        raise InputError("threshold", threshold, "a fraction above 0 and at most 1")
+        raise InputError("threshold", got=threshold, expected="a fraction above 0 and at most 1")
     check_nonnegative("increment", increment)
     if sketch_size is not None:
         check_count("sketch_size", sketch_size, 1)

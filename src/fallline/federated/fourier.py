@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import Array, Float
 
 from ..core.errors import check_count, check_positive
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts._number_types import Scalar
 
 __all__ = ["FourierFeatures", "fourier_features"]
@@ -44,6 +44,6 @@ def fourier_features(
     check_count("dimension", dimension, 1)
     check_count("count", count, 1)
     check_positive("length_scale", length_scale)
-    frequency_key, phase_key = jax.random.split(check_key(key, "fourier_features"))
+    frequency_key, phase_key = jax.random.split(as_random_key(key, "fourier_features"))
     frequencies = jax.random.normal(frequency_key, (int(dimension), int(count))) / length_scale
     return FourierFeatures(frequencies, jax.random.uniform(phase_key, (int(count),), maxval=2 * jnp.pi))

@@ -46,13 +46,13 @@ from ..core.errors import InputError, check_count, check_nonnegative, check_posi
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..distributed._schedules import ScalarOrSchedule
-from ..distributed.client import Client, at_round, check_step_size
-from ..distributed.federation import Federation, FederationState, Network, Reply, left_open
+from ..distributed.client import Client, check_step_size, evaluate_schedule
+from ..distributed.federation import Federation, FederationState, Network, Reply, choose_tunable_settings
 from ..distributed.sharded import Sharded
 from ..parts._number_types import Scalar
 from .fourier import FourierFeatures, fourier_features
 from .local import Box, as_box
-from .surrogate import Process, Queries, fit_features, fit_process
+from .surrogate import Process, Queries, fit_feature_weights, fit_gaussian_process
 
 __all__ = ["fzoos"]
 
@@ -109,12 +109,12 @@ class FZooS(Federation):
         """
         x, mean_weights, seed = message
         features = self.shared_features(x, seed)
-        adam = optax.adam(at_round(self.step_size, client.round), eps=1e-16)
+        adam = optax.adam(evaluate_schedule(self.step_size, client.round), eps=1e-16)
 
         def step(t: Array, carry: PyTree) -> PyTree:
             y, adam_state, queries = carry
             correction = jax.grad(lambda y: features(y) @ (mean_weights - memory.weights))(y)
-            gradient = self.fit_around(queries, y).gradient + self.correction / (t + 1) * correction
+            gradient = self.fit_local_process(queries, y).gradient + self.correction / (t + 1) * correction
             update, adam_state = adam.update(gradient, adam_state)
             y = self.clip_to_box(y + update).astype(y.dtype)
             queries = self.query(client, x, queries, y[None])
@@ -124,7 +124,7 @@ class FZooS(Federation):
             step_key = jax.random.fold_in(key, t)
 
             def explore() -> Queries:
-                return self.explore(
+                return self.query_uncertain_points(
                     client, x, queries, y, radius, self.active, candidates=20 * self.active, key=step_key
                 )
 
@@ -156,9 +156,11 @@ class FZooS(Federation):
         # Query the model itself, and the random points around it at which the gradient is least certain.
         query_count = 10 * self.active
         queries = self.query(client, x, memory.queries, flat_x[None])
-        queries = self.explore(client, x, queries, flat_x, radius, query_count, candidates=4 * query_count, key=key)
+        queries = self.query_uncertain_points(
+            client, x, queries, flat_x, radius, query_count, candidates=4 * query_count, key=key
+        )
 
-        weights = fit_features(queries, self.shared_features(x, seed))
+        weights = fit_feature_weights(queries, self.shared_features(x, seed))
         return Reply(
             weights,
             Memory(queries, weights, last=flat_x),
@@ -166,7 +168,7 @@ class FZooS(Federation):
             calls=Calls(local_value=1 + query_count),
         )
 
-    def explore(
+    def query_uncertain_points(
         self,
         client: Client,
         x: PyTree,
@@ -178,8 +180,8 @@ class FZooS(Federation):
         key: Array,
     ) -> Queries:
         """Draw random candidates around y, and query the `count` of them at which the gradient is least certain."""
-        points = self.draw_around(y, radius, candidates, key)
-        uncertainty = self.fit_around(queries, y).uncertainty(points - y)
+        points = self.draw_points_around(y, radius, candidates, key)
+        uncertainty = self.fit_local_process(queries, y).gradient_uncertainty(points - y)
         chosen = jnp.argsort(-uncertainty)[:count]
         return self.query(client, x, queries, points[chosen])
 
@@ -187,15 +189,17 @@ class FZooS(Federation):
         """Evaluate the client's loss at vectors that stand for models such as x, and add these to the queries."""
         return queries.add(points, jax.lax.map(lambda point: client.value(trees.unflatten(point, x)), points))
 
-    def fit_around(self, queries: Queries, y: Array) -> Process:
+    def fit_local_process(self, queries: Queries, y: Array) -> Process:
         """Fit a Gaussian process to the queries nearest to y."""
-        return fit_process(queries, y, self.nearest, jnp.array(_LENGTH_SCALES, y.dtype) * self.scale, self.noise)
+        return fit_gaussian_process(
+            queries, y, self.nearest, jnp.array(_LENGTH_SCALES, y.dtype) * self.scale, self.noise
+        )
 
     def shared_features(self, x: PyTree, seed: Array) -> FourierFeatures:
         """Draw the random Fourier features that all clients share."""
         return fourier_features(trees.flat_size(x), self.features, self.scale, key=jax.random.wrap_key_data(seed))
 
-    def draw_around(self, y: Array, radius: Scalar, count: int, key: Array) -> Array:
+    def draw_points_around(self, y: Array, radius: Scalar, count: int, key: Array) -> Array:
         """Draw random points from a cube around y, within the bounds."""
         return self.clip_to_box(y + radius * jax.random.uniform(key, (count, len(y)), y.dtype, -1, 1))
 
@@ -203,13 +207,13 @@ class FZooS(Federation):
         """Project points on the bounds, if there are any."""
         return points if self.box is None else jnp.clip(points, *self.box)
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         return jnp.zeros(self.features, trees.real_dtype(x)), jax.random.key_data(key)
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> Memory:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> Memory:
         y = trees.flatten(x)
         no_queries = Queries(jnp.zeros((_MAX_QUERIES, len(y)), y.dtype), jnp.zeros(_MAX_QUERIES, y.dtype), jnp.int32(0))
-        points = self.draw_around(y, _QUERY_RADIUS * self.scale, _INITIAL_QUERIES, key)
+        points = self.draw_points_around(y, _QUERY_RADIUS * self.scale, _INITIAL_QUERIES, key)
         queries = self.query(client, x, no_queries, points)
         return Memory(queries, weights=jnp.zeros(self.features, y.dtype), last=y)
 
@@ -269,7 +273,7 @@ def fzoos(
     box = as_box(lower, upper)
 
     # `train` may choose the step size and a change of variables, as far as the user has left them open.
-    measured = left_open(step_size, scale, box)
+    measured = choose_tunable_settings(step_size, scale, box)
     if scale is None:
         scale = 1.0
     if step_size is None:
@@ -283,10 +287,12 @@ def fzoos(
     check_positive("scale", scale)
     check_count("active", active, 1)
     if active > _MAX_ACTIVE:
-        raise InputError("active", active, f"at most {_MAX_ACTIVE}: a client keeps {_MAX_QUERIES} queries")
+        raise InputError("active", got=active, expected=f"at most {_MAX_ACTIVE}: a client keeps {_MAX_QUERIES} queries")
     check_count("nearest", nearest, 2)
     if nearest > _MAX_QUERIES:
-        raise InputError("nearest", nearest, f"at most {_MAX_QUERIES}: a client keeps {_MAX_QUERIES} queries")
+        raise InputError(
+            "nearest", got=nearest, expected=f"at most {_MAX_QUERIES}: a client keeps {_MAX_QUERIES} queries"
+        )
 
     return FZooS(
         step_size=step_size,

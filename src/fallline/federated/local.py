@@ -19,6 +19,7 @@ import jax
 import optax
 from jaxtyping import Array, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays._keys import split_keys
 from ..core.arrays.inputs import as_floats
@@ -26,14 +27,22 @@ from ..core.errors import InputError, check_choice, check_count, check_nonnegati
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..distributed._schedules import ScalarOrSchedule
-from ..distributed.client import Client, at_round, check_step_size
-from ..distributed.federation import STEP_SIZE, Federation, Heard, Network, Reply, Task, left_open
+from ..distributed.client import Client, check_step_size, evaluate_schedule
+from ..distributed.federation import (
+    DEFAULT_STEP_SIZE,
+    AggregatedReplies,
+    Federation,
+    Network,
+    Reply,
+    Task,
+    choose_tunable_settings,
+)
 from ..distributed.sharded import Batch, Sharded
 from ..parts._number_types import Count, Scalar
 from ..parts.attack import box_of
 from ._local_optimizer import OptimizerFactory, TorchOptimizer, read_optimizer
 
-__all__ = ["FedAvg", "Visit", "as_box", "fed_avg", "fed_nova", "fed_prox", "scaffold", "settings"]
+__all__ = ["ClientContext", "FedAvg", "as_box", "fed_avg", "fed_nova", "fed_prox", "make_fed_avg_fields", "scaffold"]
 
 
 Box = tuple[float, float]
@@ -42,13 +51,13 @@ Box = tuple[float, float]
 _DEFAULT_PROXIMAL = 0.1
 
 
-class Visit(NamedTuple):
-    """What a `client` has during a round: its `memory`, the server's model `x`, and what else it was `told`."""
+class ClientContext(NamedTuple):
+    """What a `client` has during a round: its `memory`, the server's model `x`, and what else it was `server_extras`."""
 
     client: Client
     memory: PyTree
     x: PyTree
-    told: PyTree
+    server_extras: PyTree
 
 
 class FedAvg(Federation):
@@ -65,96 +74,96 @@ class FedAvg(Federation):
         super().check(problem, x)
         count = cast(Sharded, problem).workers.count
         if self.sampled is not None and self.sampled > count:
-            raise InputError("sampled", self.sampled, f"at most the number of clients, {count}")
+            raise InputError("sampled", got=self.sampled, expected=f"at most the number of clients, {count}")
 
     # ---- the server
 
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         choice_key, key = split_keys(key, 2)
-        chosen = network.sample(self.sampled, choice_key)
+        chosen = network.sample_clients(self.sampled, choice_key)
         return self.exchange(network, self.work, chosen, x, server, key)
 
     def exchange(
         self, network: Network, work: Task, chosen: Array, x: PyTree, server: PyTree, key: Array
     ) -> tuple[PyTree, PyTree]:
         """Let the chosen clients run the task `work`. Return the next model and the server's new memory."""
-        replies = network.ask(work, (x, self.tell(server)), chosen)
-        change, server = self.combine(replies, server)
-        return self.moved(network, x, change), server
+        replies = network.ask(work, (x, self.make_server_extras(server)), chosen)
+        change, server = self.combine_replies(replies, server)
+        return self.apply_server_step(network, x, change), server
 
-    def tell(self, server: PyTree) -> PyTree:
-        """Return what the clients get besides the model. They find it in `Visit.told`."""
+    def make_server_extras(self, server: PyTree) -> PyTree:
+        """Return what the clients get besides the model. They find it in `ClientContext.told`."""
         return None
 
-    def combine(self, heard: Heard, server: PyTree) -> tuple[PyTree, PyTree]:
+    def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
         """Turn the clients' replies into a change of the model, and the server's new memory."""
-        return heard.mean, server
+        return replies.mean, server
 
-    def moved(self, network: Network, x: PyTree, change: PyTree) -> PyTree:
+    def apply_server_step(self, network: Network, x: PyTree, change: PyTree) -> PyTree:
         """Return the model after the server's step along a change."""
-        return arrays.add_scale(x, at_round(self.server_step_size, network.round), change)
+        return arrays.add_scale(x, evaluate_schedule(self.server_step_size, network.round), change)
 
     # ---- a client
 
     def work(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
         """Run a client's part of a round."""
         x, told = message
-        reply, _ = self.train(Visit(client, memory, x, told), key)
+        reply, _ = self.train_locally(ClientContext(client, memory, x, told), key)
         return reply
 
-    def train(
-        self, visit: Visit, key: Array, order: Array | None = None, first: Count | None = None
+    def train_locally(
+        self, context: ClientContext, key: Array, order: Array | None = None, first: Count | None = None
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps, and return its reply to the server and its last local model.
 
         `visit` has the client, its memory and what the server sent. Subclasses change the steps through the hooks
-        `start`, `direction` and `report`. With `order` and `first`, step k draws its batch from the first `first[k]`
+        `start`, `local_direction` and `make_client_message`. With `order` and `first`, step k draws its batch from the first `first[k]`
         examples in that order.
         """
-        client = visit.client
+        client = context.client
         batch_key, step_key = split_keys(key, 2)
 
         # Batches are prepared for the largest number of steps among the clients, so that their shapes agree.
-        batch_at = client.batches(self.most_steps(client.problem), batch_key, order, first)
-        steps = self.steps(client)
+        batch_at = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
+        steps = self.count_local_steps(client)
 
         def direction(local_model: PyTree, k: Array, key: Array) -> tuple[Array, PyTree]:
-            return self.direction(visit, local_model, batch_at(k), key)
+            return self.local_direction(context, local_model, batch_at(k), key)
 
-        start = self.start(visit)
-        step_size = at_round(self.step_size, client.round)
+        start = self.local_start(context)
+        step_size = evaluate_schedule(self.step_size, client.round)
         local_model, mean_value = client.descend(direction, start, self.optimizer, step_size, steps, step_key)
 
-        calls = jax.tree.map(lambda count: steps * count, self.calls(visit.x))
-        message, memory = self.report(visit, local_model)
+        calls = jax.tree.map(lambda count: steps * count, self.calls_per_step(context.x))
+        message, memory = self.make_client_message(context, local_model)
         return Reply(message, memory, mean_value, calls), local_model
 
-    def steps(self, client: Client) -> Int[Array, ""] | int:
+    def count_local_steps(self, client: Client) -> Int[Array, ""] | int:
         """Return the number of this client's local steps."""
-        max_steps = self.most_steps(client.problem)
+        max_steps = self.max_local_steps(client.problem)
         return max_steps if self.epochs is None else client.count_steps(self.epochs, max_steps)
 
-    def most_steps(self, problem: Sharded) -> int:
+    def max_local_steps(self, problem: Sharded) -> int:
         """Return the largest number of local steps among the clients."""
         if self.epochs is None:
             return self.local_steps
         return math.ceil(self.epochs * problem.largest / (problem.batch_size or problem.largest))
 
-    def calls(self, x: PyTree) -> Calls:
+    def calls_per_step(self, x: PyTree) -> Calls:
         """Count the oracle calls of one `direction`."""
         return Calls(local_gradient=1)
 
-    def start(self, visit: Visit) -> PyTree:
+    def local_start(self, context: ClientContext) -> PyTree:
         """Return the point at which the local steps begin."""
-        return visit.x
+        return context.x
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
         """Compute the loss at the local model y, and the direction that the optimizer takes for its gradient."""
-        return visit.client.gradient(y, batch)
+        return context.client.gradient(y, batch)
 
-    def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
+    def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
         """Turn the last local model y into the message to the server, and the client's new memory."""
-        return optax.tree.sub(y, visit.x), visit.memory
+        return optax.tree.sub(y, context.x), context.memory
 
 
 class FedProx(FedAvg):
@@ -162,52 +171,54 @@ class FedProx(FedAvg):
 
     proximal: Scalar
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
-        value, gradient = visit.client.gradient(y, batch)
-        return value, arrays.add_scale(gradient, self.proximal, optax.tree.sub(y, visit.x))
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+        value, gradient = context.client.gradient(y, batch)
+        return value, arrays.add_scale(gradient, self.proximal, optax.tree.sub(y, context.x))
 
 
 class Scaffold(FedAvg):
     """The method of `scaffold`. A client remembers its control variate c_i, and the server their mean c."""
 
-    def server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
+    def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         return arrays.zeros_like(x)
 
-    def client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+    def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         return arrays.zeros_like(x)
 
-    def tell(self, server: PyTree) -> PyTree:
+    def make_server_extras(self, server: PyTree) -> PyTree:
         return server
 
-    def direction(self, visit: Visit, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
-        value, gradient = visit.client.gradient(y, batch)
-        return value, optax.tree.add(gradient, optax.tree.sub(visit.told, visit.memory))
+    def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
+        value, gradient = context.client.gradient(y, batch)
+        return value, optax.tree.add(gradient, optax.tree.sub(context.server_extras, context.memory))
 
-    def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
+    def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
         """Send the change of the model and that of the control variate, which becomes the client's mean gradient."""
-        change = optax.tree.sub(y, visit.x)
-        total_step_size = self.steps(visit.client) * at_round(self.step_size, visit.client.round)
+        change = optax.tree.sub(y, context.x)
+        total_step_size = self.count_local_steps(context.client) * evaluate_schedule(
+            self.step_size, context.client.round
+        )
         mean_direction = arrays.scale(-1 / (total_step_size + (total_step_size == 0)), change)
-        variate_change = optax.tree.sub(mean_direction, visit.told)
+        variate_change = optax.tree.sub(mean_direction, context.server_extras)
 
         # If a schedule has reached 0, the steps say nothing about the gradient.
-        variate_change = arrays.choose(total_step_size > 0, variate_change, arrays.zeros_like(variate_change))
-        return (change, variate_change), optax.tree.add(visit.memory, variate_change)
+        variate_change = arrays.select_tree(total_step_size > 0, variate_change, arrays.zeros_like(variate_change))
+        return (change, variate_change), optax.tree.add(context.memory, variate_change)
 
-    def combine(self, heard: Heard, server: PyTree) -> tuple[PyTree, PyTree]:
-        change, variate_change = heard.mean
-        return change, arrays.add_scale(server, heard.share, variate_change)
+    def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
+        change, variate_change = replies.mean
+        return change, arrays.add_scale(server, replies.total_weight, variate_change)
 
 
 class FedNova(FedAvg):
     """The method of `fed_nova`."""
 
-    def report(self, visit: Visit, y: PyTree) -> tuple[PyTree, PyTree]:
-        steps = arrays.small_namespace(y).asarray(self.steps(visit.client), arrays.real_dtype(y))
-        return (arrays.scale(1 / steps, optax.tree.sub(y, visit.x)), steps), visit.memory
+    def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
+        steps = arrays.small_array_namespace(y).asarray(self.count_local_steps(context.client), arrays.real_dtype(y))
+        return (arrays.scale(1 / steps, optax.tree.sub(y, context.x)), steps), context.memory
 
-    def combine(self, heard: Heard, server: PyTree) -> tuple[PyTree, PyTree]:
-        change_per_step, steps = heard.mean
+    def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
+        change_per_step, steps = replies.mean
         return arrays.scale(steps, change_per_step), server
 
 
@@ -216,10 +227,10 @@ def as_box(lower: float | None, upper: float | None) -> Box | None:
     if lower is None and upper is None:
         return None
     lower_bound, upper_bound = box_of(lower, upper)
-    low = float(as_floats("lower", lower_bound, "a number", ndim=0, finite=False))
-    high = float(as_floats("upper", upper_bound, "a number", ndim=0, finite=False))
+    low = float(as_floats("lower", lower_bound, "a number", ndim=0, requires_finite=False))
+    high = float(as_floats("upper", upper_bound, "a number", ndim=0, requires_finite=False))
     if not low < high:
-        raise InputError("lower", low, f"a number below `upper`, {high}")
+        raise InputError("lower", got=low, expected=f"a number below `upper`, {high}")
     return low, high
 
 
@@ -296,12 +307,12 @@ def fed_avg(
 
     # `measured` says what `train` may still choose from the data: nothing if the user has set a learning rate.
     if isinstance(optimizer, TorchOptimizer):
-        measured = "" if optimizer.has_own_rate else left_open(step_size)
+        measured = "" if optimizer.has_user_learning_rate else choose_tunable_settings(step_size)
         step_size = optimizer.choose_rate(step_size)
     else:
-        measured = left_open(step_size, is_plain=optimizer is optax.sgd)
+        measured = choose_tunable_settings(step_size, is_plain=optimizer is optax.sgd)
     if step_size is None:
-        step_size = STEP_SIZE
+        step_size = DEFAULT_STEP_SIZE
 
     check_step_size("step_size", step_size)
     check_step_size("server_step_size", server_step_size)
@@ -323,21 +334,21 @@ def fed_avg(
     )
 
 
-def settings(
+def make_fed_avg_fields(
     step_size: ScalarOrSchedule | None,
     options: Mapping[str, Any],
-    without: tuple[str, ...] = (),
+    excluded: tuple[str, ...] = (),
     with_units: tuple[object, ...] = (),
 ) -> dict[str, Any]:
     """Check options as `fed_avg` takes them, and return the fields of `FedAvg` for the constructor of a subclass.
 
-    The options in `without` are refused. `with_units` has the subclass's own arguments, as for `left_open`.
+    The options in `excluded` are refused. `with_units` has the subclass's own arguments, as for `choose_tunable_settings`.
     """
-    allowed = inspect.signature(fed_avg).parameters.keys() - set(without)
+    allowed = inspect.signature(fed_avg).parameters.keys() - set(excluded)
     for name in options:
         check_choice("option", name, allowed)
     base = fed_avg(step_size, **options)
-    measured = left_open(None, *with_units) if base.measured else ""
+    measured = choose_tunable_settings(None, *with_units) if base.measured else ""
     return {**vars(base), "measured": measured}
 
 
@@ -351,7 +362,7 @@ def fed_prox(
 
     **Source:** T. Li and others, *Federated Optimization in Heterogeneous Networks*, MLSys 2020 (arXiv 1812.06127).
     """
-    fields = settings(step_size, options, with_units=(proximal,))
+    fields = make_fed_avg_fields(step_size, options, with_units=(proximal,))
     if proximal is None:
         proximal = _DEFAULT_PROXIMAL
     check_nonnegative("proximal", proximal)
@@ -366,7 +377,7 @@ def scaffold(step_size: ScalarOrSchedule | None = None, **options: Unpack[LocalO
     **Source:** S. P. Karimireddy and others, *SCAFFOLD: Stochastic Controlled Averaging for Federated Learning*, ICML
     2020 (arXiv 1910.06378), Algorithm 1 with option II.
     """
-    return Scaffold(**settings(step_size, options, without=("optimizer",)))
+    return Scaffold(**make_fed_avg_fields(step_size, options, excluded=("optimizer",)))
 
 
 def fed_nova(
@@ -379,4 +390,9 @@ def fed_nova(
     **Source:** J. Wang and others, *Tackling the Objective Inconsistency Problem in Heterogeneous Federated
     Optimization*, NeurIPS 2020 (arXiv 2007.07481).
     """
-    return FedNova(**settings(step_size, {**options, "epochs": epochs}, without=("optimizer", "local_steps")))
+    return FedNova(
+        **make_fed_avg_fields(step_size, {**options, "epochs": epochs}, excluded=("optimizer", "local_steps"))
+    )
+
+
+serve_old_names(__name__)

@@ -13,10 +13,10 @@ from jaxtyping import Array, PyTree
 
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.errors import InputError, warn
+from ..core.errors import InputError, warn_user
 from ..core.models.tensors import is_torch_module
 from ..core.objectives import model_state
-from ..core.objectives.host_calls import call_host
+from ..core.objectives.host_calls import call_on_host
 from ..distributed.federation import Method
 from ._torch_loss import TorchLoss
 
@@ -24,7 +24,7 @@ __all__ = ["UserModel"]
 
 
 @dataclasses.dataclass(frozen=True)
-class _JaxOrNumpy:
+class _JaxOrNumpyLoss:
     """A loss whose values alone are needed. If JAX cannot trace it, it is called on the host with NumPy arrays."""
 
     loss: Callable[..., PyTree]
@@ -49,11 +49,13 @@ class _JaxOrNumpy:
             arrays = [v.reshape(shape).astype(dtype) for v, (shape, dtype) in zip(vectors, forms, strict=True)]
             losses = np.atleast_1d(np.asarray(self.loss(*jax.tree.unflatten(structure, arrays)), np.float64))
             if losses.shape != (rows,):
-                raise InputError("loss", f"shape {losses.shape} from {rows} rows", "one real loss for each row")
+                raise InputError(
+                    "loss", got=f"shape {losses.shape} from {rows} rows", expected="one real loss for each row"
+                )
             return losses
 
         vectors = [jnp.ravel(a).astype(trees.real_dtype(x)) for a in leaves]
-        return call_host(on_host, rows, *vectors, written=(self.loss,))
+        return call_on_host(on_host, rows, *vectors, user_functions=(self.loss,))
 
 
 class UserModel:
@@ -77,18 +79,22 @@ class UserModel:
             needs_other_oracles = not method.needs <= {"workers", "gradient"}
             if needs_model_internals or needs_other_oracles:
                 expected = "one that needs only the gradients of the parameters, for a PyTorch module: such as fed_avg"
-                raise InputError("method", method.name, expected)
+                raise InputError("method", got=method.name, expected=expected)
             loss = TorchLoss(x0, loss)
-            x0 = loss.start
-        self.x, self.rebuild = model_state.split(x0)
+            x0 = loss.initial_weights
+        self.x, self.rebuild = model_state.split_model_state(x0)
 
         # A method without derivatives may have a loss in NumPy, if the model has neither a state nor dropout.
         is_derivative_free = isinstance(method, Method) and not method.differentiates
-        is_stateless = not isinstance(self.rebuild, model_state.Rebuild) and not model_state.draws(loss, self.rebuild)
+        is_stateless = not isinstance(self.rebuild, model_state.Rebuild) and not model_state.uses_randomness(
+            loss, self.rebuild
+        )
         if is_derivative_free and is_stateless and callable(loss):
-            loss = _JaxOrNumpy(loss)
+            loss = _JaxOrNumpyLoss(loss)
         self.loss: Any = loss
-        self.statistics = model_state.statistics_of(x0) if model_state.has_statistics(self.rebuild) else None
+        self.statistics = (
+            model_state.get_running_statistics(x0) if model_state.has_running_statistics(self.rebuild) else None
+        )
 
     def check_buffers(self, rows: PyTree, *, is_private: bool) -> tuple[str, ...]:
         """Return a warning if training on these rows changes buffers of a PyTorch module, which JAX does not carry.
@@ -98,11 +104,11 @@ class UserModel:
         names = ", ".join(self.loss.find_changing_buffers(rows)) if self.is_torch else ""
         if names and is_private:
             expected = "one without such buffers: they would reveal examples"
-            raise InputError("x0", f"a module whose training changes the buffers {names}", expected)
+            raise InputError("x0", got=f"a module whose training changes the buffers {names}", expected=expected)
         if not names:
             return ()
         warning = f"this method does not carry the buffers {names}, which keep their initial values; fed_avg does"
-        warn(warning)
+        warn_user(warning)
         return (warning,)
 
     def export(self, x: PyTree, statistics: model_state.Statistics | None = None) -> PyTree:

@@ -33,32 +33,33 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays._arrays import count_bytes, is_finite, to_numpy
-from ..core.checkpoints.array_file import decoding, read_arrays
+from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file
 from ..core.checkpoints.checkpoint import Checkpoint
-from ..core.checkpoints.saved_run import STAGED
+from ..core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ..core.errors import InputError
 from ..core.objectives.model_state import Statistics, mean_statistics
 from ..core.results.calls import Calls
 from ..core.results.result import warn_if_diverged
-from ..core.results.status import OWN_TEST, Ending, Status
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
 from ..core.running._metric_log import MetricLog
 from ..core.tracing.fingerprint import fingerprint
 from ..distributed.federation import FederationState, Request, UpdateLog
 from ..distributed.sharded import Sharded
-from ._modules.buffers import Changes, has_nan
+from ._modules.buffers import BufferChanges, has_nan
 from ._modules.loss import ModuleLoss
 from ._modules.party import ModuleParty
-from ._modules.rounds import EVERY
-from ._replies import as_number, as_text, has_sound_budgets
-from ._tally import HostNetwork, Tally
-from .agreement import Agreement, Letter, Party, zeros_in
+from ._modules.rounds import DEFAULT_RECORD_INTERVAL
+from ._replies import as_number, as_text, has_valid_budgets
+from ._tally import HostNetwork, ReplyAccumulator
+from .agreement import Agreement, NodeMessage, Party, make_zero_row
 from .clients import Clients
-from .node import answer
-from .roster import SILENCE, Post, Roster
+from .node import handle_message
+from .roster import NO_ANSWER, DeliverMessages, Roster
 from .trained import Trained, privacy_caveats
 
-__all__ = ["Agreement", "Letter", "Server", "answer"]
+__all__ = ["Agreement", "NodeMessage", "Server", "handle_message"]
 
 _POLL_SECONDS = 0.5  # seconds between two looks for nodes
 
@@ -67,8 +68,8 @@ class Server:
     """Runs the rounds.
 
     **Arguments:**
-    - `post`: takes a letter for each of some nodes, and returns the answers that came in time; `say`: takes sentences.
-    - `connected`: returns the nodes that can be reached now, by default `nodes`.
+    - `deliver_messages`: takes a letter for each of some nodes, and returns the answers that came in time; `log_line`: takes sentences.
+    - `list_connected_nodes`: returns the nodes that can be reached now, by default `nodes`.
     - `patience`: the seconds for which the run waits while no node answers.
     - `checkpoint`: a folder, in which the run is saved after every round, and from which it resumes.
     - `metrics`: the user's functions of the model, whose values make the history.
@@ -78,10 +79,10 @@ class Server:
 
     def __init__(
         self,
-        agreed: Agreement,
+        agreement: Agreement,
         nodes: Sequence[int],
-        post: Post,
-        say: Callable[[str], object],
+        deliver_messages: DeliverMessages,
+        log_line: Callable[[str], object],
         *,
         connected: Callable[[], Sequence[int]] | None = None,
         patience: float = 0.0,
@@ -89,70 +90,74 @@ class Server:
         metrics: MetricLog | None = None,
     ):
         """Greet the nodes and number them, and start a new run or resume that of the checkpoint."""
-        # `post` delivers letters to nodes and returns their answers, and `say` writes a line to the log.
-        self.agreed = agreed.for_one_party()
-        self.metrics = metrics or MetricLog({}, EVERY)
-        self.post = post
-        self.say = say
-        self.connected = connected or (lambda: nodes)
+        # `deliver_messages` delivers letters to nodes and returns their answers, and `log_line` writes a line to the log.
+        self.agreement = agreement.for_one_party()
+        self.metrics = metrics or MetricLog({}, DEFAULT_RECORD_INTERVAL)
+        self.deliver_messages = deliver_messages
+        self.log_line = log_line
+        self.list_connected_nodes = connected or (lambda: nodes)
         self.patience = patience
         self.checkpoint = None if checkpoint is None else Checkpoint.of(checkpoint)
 
         # The header is None for a new run. The roster knows each client's node, its size and the form of the data.
-        stored_arrays, header = self._load()
-        self.roster = Roster(self.agreed.terms, nodes, self._post, say, header, self._suits_model)
-        self.sizes = [size for _, size in self.roster.seats]
-        self.facts = {name: self.roster.table.get(name) for name in ("layers", "has_sizes")}
-        self.party = self._make_party(self.roster.table, self.sizes)
-        self.state = self.party.begin()
+        stored_arrays, header = self._load_checkpoint()
+        self.roster = Roster(
+            self.agreement.settings_fingerprint, nodes, self._post, log_line, header, self._is_compatible_with_model
+        )
+        self.sizes = [size for _, size in self.roster.client_identities]
+        self.node_info = {name: self.roster.data_description.get(name) for name in ("layers", "has_sizes")}
+        self.party = self._make_party(self.roster.data_description, self.sizes)
+        self.state = self.party.initial_state()
 
-        self.run = secrets.token_hex(8)  # tells the nodes which run a letter belongs to
+        self.run_id = secrets.token_hex(8)  # tells the nodes which run a letter belongs to
         self.step_size: float | None = None  # from the nodes' trials
-        self.before: list[float | None] = [None] * len(self.sizes)  # each client's loss at the start
-        self.taken = [0] * len(self.sizes)  # the number of replies that were accepted from each client
+        self.initial_losses: list[float | None] = [None] * len(self.sizes)  # each client's loss at the start
+        self.accepted_reply_counts = [0] * len(self.sizes)  # the number of replies that were accepted from each client
         if header is not None:
             self._resume(stored_arrays, header)
 
-        self.saved = list(self.taken)  # `taken` at the end of the last complete round
-        self.doubts = list[str]()
+        self.committed_reply_counts = list(
+            self.accepted_reply_counts
+        )  # `accepted_reply_counts` at the end of the last complete round
+        self.caveats = list[str]()
         self.has_nonfinite_reply = False  # whether the present round has had one
-        self.versions: dict[int, int] = {}  # the model's version that each started client is known to have
+        self.client_versions: dict[int, int] = {}  # the model's version that each started client is known to have
         self.updates: dict[int, PyTree] = {}  # compact updates, by the version to which they apply
 
     def _resume(self, stored_arrays: Mapping[str, np.ndarray], header: Mapping[str, Any]) -> None:
         """Continue from the arrays and the header of a checkpoint."""
-        self.state = self.party.restore(stored_arrays, self.state)
-        self.run = header["run"]
+        self.state = self.party.restore_state(stored_arrays, self.state)
+        self.run_id = header["run"]
         self.step_size = header.get("step_size")
-        self.taken = header["taken"]
-        self.before = header["before"]
+        self.accepted_reply_counts = header["taken"]
+        self.initial_losses = header["before"]
         self.metrics.restore(header)
         self._restore_buffers(header.get("buffers", {}))
-        self.say(f"resuming after round {int(self.state.rounds)}")
+        self.log_line(f"resuming after round {int(self.state.rounds)}")
         if header["is_open"]:  # replies of the next round may have left the clients
             self.state = _skip_round(self.state)
 
     def _make_party(self, table: Mapping[str, PyTree], sizes: Sequence[int]) -> Party | ModuleParty:
-        if isinstance(self.agreed.user, ModuleLoss):
-            return ModuleParty(self.agreed, sizes, {"has_sizes": True, **table})
-        return Party(self.agreed, zeros_in(table["form"]), sizes)
+        if isinstance(self.agreement.user_model, ModuleLoss):
+            return ModuleParty(self.agreement, sizes, {"has_sizes": True, **table})
+        return Party(self.agreement, make_zero_row(table["form"]), sizes)
 
-    def _suits_model(self, table: Mapping[str, PyTree]) -> bool:
+    def _is_compatible_with_model(self, table: Mapping[str, PyTree]) -> bool:
         """Return whether a node's description of its data fits the loss and the model.
 
         For a PyTorch module, `table["layers"]` must list layers exactly if the method needs them, and these must match
         the parameters. For a JAX model, the loss must be traceable on a row of zeros in the shapes of `table["form"]`.
         """
-        agreed = self.agreed
-        if isinstance(agreed.user, ModuleLoss):
-            shapes = [parameter.shape for parameter in agreed.user.parameters.values()]
+        agreed = self.agreement
+        if isinstance(agreed.user_model, ModuleLoss):
+            shapes = [parameter.shape for parameter in agreed.user_model.parameters.values()]
             layers = table["layers"] or ()
             if bool(layers) != bool(agreed.method.needs_layers):
                 return False
             return all(_fits_parameters(layer, shapes) for layer in layers)
 
         try:
-            problem = Clients(agreed.loss, [zeros_in(table["form"])]).of_arrays(agreed.x, agreed.rebuild)
+            problem = Clients(agreed.loss, [make_zero_row(table["form"])]).of_arrays(agreed.x, agreed.rebuild)
             jax.eval_shape(problem.value, agreed.x)
         except Exception:  # the user's loss may fail in any way on data of another form
             return False
@@ -167,10 +172,10 @@ class Server:
         self, callback: Callable[[int, PyTree], object] | None, report: Callable[[int], None] = lambda number: None
     ) -> Trained:
         """Run all rounds. `report(round)` and `callback(round, model)` follow each; a true result ends the run."""
-        self._start(range(len(self.nodes)))
-        self._record_metrics(self._export)
+        self._start_clients(range(len(self.nodes)))
+        self._record_metrics(self._export_model)
         ending, cause = self._run_rounds(callback, report)
-        result = self._result(ending, cause)
+        result = self._build_result(ending, cause)
         warn_if_diverged(result.status)
         return result
 
@@ -182,8 +187,8 @@ class Server:
         After each round the metrics are recorded, a checkpoint is written, and `report(round)` and `callback(round,
         model)` are called. A true result of the callback ends the run.
         """
-        while self.state.rounds < self.agreed.rounds:
-            new_state = self._round()
+        while self.state.rounds < self.agreement.rounds:
+            new_state = self._run_round_with_retries()
             if new_state is None:
                 return Ending.INTERRUPTED, f"no node has answered for {self.patience:g} s"
 
@@ -192,44 +197,46 @@ class Server:
                 self.state = dataclasses.replace(self.state, missed=new_state.missed)
                 return Ending.DIVERGED, "the replies of the nodes are not finite"
 
-            self._accept(new_state)
+            self._commit_round(new_state)
 
             # Exporting may ask all nodes for their running statistics, so do it at most once, and only on demand.
-            export_once = functools.cache(self._export)
+            export_once = functools.cache(self._export_model)
             self._record_metrics(export_once)
-            self._save(is_open=False)
+            self._save_checkpoint(begins_private_round=False)
             report(int(new_state.rounds))
             if callback is not None and callback(int(new_state.rounds), export_once()):
                 return Ending.INTERRUPTED, ""
         return Ending.STEP_LIMIT, ""
 
-    def _export(self) -> PyTree:
+    def _export_model(self) -> PyTree:
         """Return the complete present model. Its running statistics take a letter to the nodes."""
-        return self.agreed.user.export(self.state.x, self._collect_statistics())
+        return self.agreement.user_model.export(self.state.x, self._collect_statistics())
 
     def _record_metrics(self, model: Callable[[], PyTree]) -> None:
         if self.metrics.is_due(int(self.state.rounds)):
             self.metrics.record(int(self.state.rounds), model())
 
-    def _round(self) -> FederationState | None:
+    def _run_round_with_retries(self) -> FederationState | None:
         """Run a round, and try again while no node answers. Return the new state, or None when patience has run out.
 
         A private method may not ask again for the same round, which would release a second noisy reply. So each of its
         failed attempts uses up a round, and None is also returned when no rounds are left.
         """
         deadline = time.monotonic() + self.patience
-        is_private = self.agreed.method.is_private
-        while self.state.rounds < self.agreed.rounds:
-            if self._admit_nodes() and self._settle_step_size():
+        is_private = self.agreement.method.is_private
+        while self.state.rounds < self.agreement.rounds:
+            if self._admit_nodes() and self._choose_step_size():
                 if is_private:  # a resumed run must know that this round's privacy may be spent
-                    self._save(is_open=True)
+                    self._save_checkpoint(begins_private_round=True)
                 self.has_nonfinite_reply = False
-                new_state = self._play("round")
+                new_state = self._run_phase("round")
 
                 # A `batch_value` of NaN means that no reply counted. That is final only if some were not finite.
                 if is_finite(new_state.batch_value) or self.has_nonfinite_reply:
                     return new_state
-                self.taken = list(self.saved)  # forget the replies of the failed attempt
+                self.accepted_reply_counts = list(
+                    self.committed_reply_counts
+                )  # forget the replies of the failed attempt
                 if is_private:
                     self.state = _skip_round(self.state)
 
@@ -238,24 +245,26 @@ class Server:
             time.sleep(_POLL_SECONDS)
         return None
 
-    def _settle_step_size(self) -> bool:
+    def _choose_step_size(self) -> bool:
         """Take the smallest step size of the nodes' trials, if one is needed. Return whether rounds can begin."""
         needs_trials = isinstance(self.party, ModuleParty) and self.party.method.measured
         if self.step_size is not None or not needs_trials:
             return True
-        answers = self.write(Letter({"kind": "trial"}), np.flatnonzero(self.party.problem.weights).tolist())
-        step_sizes = [as_number(letter.words.get("step_size")) or 0 for letter in answers.values()]
+        answers = self.send_to_clients(
+            NodeMessage({"kind": "trial"}), np.flatnonzero(self.party.problem.weights).tolist()
+        )
+        step_sizes = [as_number(letter.header.get("step_size")) or 0 for letter in answers.values()]
         self.step_size = min((size for size in step_sizes if 0 < size < np.inf), default=None)
         return self.step_size is not None
 
     def _admit_nodes(self) -> bool:
         """Admit the nodes that have newly connected. Return whether any client can be reached."""
-        connected = self.connected()
+        connected = self.list_connected_nodes()
         for client in self.roster.admit(connected):
-            self.versions.pop(client, None)  # so that it is started again
+            self.client_versions.pop(client, None)  # so that it is started again
         return any(node in connected for node in self.nodes)
 
-    def _accept(self, new_state: FederationState) -> None:
+    def _commit_round(self, new_state: FederationState) -> None:
         """Make a finished round the present state, and keep the compact updates that some client may still need."""
         version = self._version()
         log = self.party.method.update_log(new_state.server)
@@ -264,26 +273,28 @@ class Server:
             max_updates = (count_bytes(new_state.x) - 1) // count_bytes(
                 log.update
             )  # more are no shorter than the model
-            oldest_needed = max(min(self.versions.values(), default=0), version + 1 - max_updates)
+            oldest_needed = max(min(self.client_versions.values(), default=0), version + 1 - max_updates)
             self.updates = {number: update for number, update in self.updates.items() if number >= oldest_needed}
         self.state = new_state
-        self.saved = list(self.taken)
+        self.committed_reply_counts = list(self.accepted_reply_counts)
 
     def _version(self) -> int:
         """Return the number of compact updates so far, or 0 for a method without them."""
         log = self.party.method.update_log(self.state.server)
         return 0 if log is None else int(log.version)
 
-    def _play(self, part: str) -> FederationState:
+    def _run_phase(self, part: str) -> FederationState:
         """Run the method's `"round"` or `"finish"` with the real nodes, and return the new state."""
-        key = self.agreed.key_of(int(self.state.rounds) + 1)
+        key = self.agreement.key_for_step(int(self.state.rounds) + 1)
         network = functools.partial(_RemoteNetwork, self, part)
-        return self.party.method.play(part, self.party.problem, self.state, key, network)
+        return self.party.method.run_phase(part, self.party.problem, self.state, key, network)
 
     # ---- letters
 
-    def write(self, letter: Letter | Callable[[int], Letter], chosen: Sequence[int] | None = None) -> dict[int, Letter]:
-        """Send a letter, or `letter(client)`, to some clients, by default to all. Return the answers by client.
+    def send_to_clients(
+        self, node_message: NodeMessage | Callable[[int], NodeMessage], chosen: Sequence[int] | None = None
+    ) -> dict[int, NodeMessage]:
+        """Send a letter, or `node_message(client)`, to some clients, by default to all. Return the answers by client.
 
         Clients that do not know the run are started first. Those without a usable answer are named in the log and left
         out.
@@ -291,26 +302,31 @@ class Server:
         pending = range(len(self.nodes)) if chosen is None else chosen
         answers = {}
         for _ in range(2):  # a client that answers that it has lost its state gets a second try
-            # `versions` has an entry for each client that has been started. `_start` returns only the failures.
-            answers |= self._start([client for client in pending if client not in self.versions])
-            started = [client for client in pending if client in self.versions]
-            letters = {client: letter if isinstance(letter, Letter) else letter(client) for client in started}
+            # `client_versions` has an entry for each client that has been started. `_start_clients` returns only the failures.
+            answers |= self._start_clients([client for client in pending if client not in self.client_versions])
+            started = [client for client in pending if client in self.client_versions]
+            letters = {
+                client: node_message if isinstance(node_message, NodeMessage) else node_message(client)
+                for client in started
+            }
             answers |= self._send(letters)
 
             # A client that has lost its state counts as not started, and is tried again.
             pending = [client for client in started if answers[client].words.get("is_lost")]
-            self.versions = {client: version for client, version in self.versions.items() if client not in pending}
+            self.client_versions = {
+                client: version for client, version in self.client_versions.items() if client not in pending
+            }
 
         for client in sorted(answers):
             if "error" in answers[client].words:
-                self.leave_out(client, answers.pop(client).words["error"])
+                self.log_excluded_client(client, answers.pop(client).words["error"])
         return answers
 
-    def _start(self, chosen: Sequence[int]) -> dict[int, Letter]:
+    def _start_clients(self, chosen: Sequence[int]) -> dict[int, NodeMessage]:
         """Send the chosen clients their role and the present model. Return the answers of those who fail, by client.
 
-        For the others, record in `versions` that they have this version of the model, and before the first round record
-        their initial loss in `before`.
+        For the others, record in `client_versions` that they have this version of the model, and before the first round record
+        their initial loss in `initial_losses`.
         """
         if not chosen:
             return {}
@@ -318,23 +334,25 @@ class Server:
         # A method with compact updates also sends the state that a client needs to replay them.
         log = self.party.method.update_log(self.state.server)
         content = self.state.x, None if log is None else log.carried
-        letter = Letter.of(content, kind="start", sizes=self.sizes, facts=self.facts, version=self._version())
+        letter = NodeMessage.pack(
+            content, kind="start", sizes=self.sizes, facts=self.node_info, version=self._version()
+        )
 
         failures = {}
         for client, reply in self._send(dict.fromkeys(chosen, letter)).items():
-            if "error" in reply.words:
+            if "error" in reply.header:
                 failures[client] = reply
                 continue
-            self.versions[client] = self._version()
+            self.client_versions[client] = self._version()
             if self.state.rounds == 0:
-                self.before[client] = as_number(reply.words.get("loss"))
-            if reply.words.get("has_lost_memory"):
+                self.initial_losses[client] = as_number(reply.header.get("loss"))
+            if reply.header.get("has_lost_memory"):
                 doubt = f"client {client} lost the state of its method, which may bias it: pass a `checkpoint`"
-                self.doubts.append(doubt)
-                self.say(doubt)
+                self.caveats.append(doubt)
+                self.log_line(doubt)
         return failures
 
-    def _send(self, letters: dict[int, Letter]) -> dict[int, Letter]:
+    def _send(self, node_messages: dict[int, NodeMessage]) -> dict[int, NodeMessage]:
         """Post a letter to the node of each client, and return an answer for each, which is an error if there is none.
 
         Each letter gets the module's buffers, and the client's bookkeeping: how many of its replies the server has
@@ -342,81 +360,85 @@ class Server:
         its own differs.
         """
         letters_by_node = {}
-        for client, letter in letters.items():
+        for client, letter in node_messages.items():
             node = self.nodes[client]
             if node is None:
                 continue
             bookkeeping = {
-                "run": self.run,
+                "run": self.run_id,
                 "number": client,
-                "taken": self.taken[client],
-                "saved": self.saved[client],
+                "taken": self.accepted_reply_counts[client],
+                "saved": self.committed_reply_counts[client],
                 "step_size": self.step_size,
-                "columns": self.roster.table["columns"] if node in self.roster.reordered else None,
+                "columns": self.roster.data_description["columns"] if node in self.roster.reordered_nodes else None,
             }
-            letters_by_node[node] = letter._replace(words=letter.words | bookkeeping).with_buffers(self._buffers)
+            letters_by_node[node] = letter._replace(header=letter.header | bookkeeping).with_buffers(self._buffers)
 
-        answers: Mapping[int | None, Letter] = {**self._post(letters_by_node)} if letters_by_node else {}
-        return {client: answers.get(self.nodes[client], SILENCE) for client in letters}
+        answers: Mapping[int | None, NodeMessage] = {**self._post(letters_by_node)} if letters_by_node else {}
+        return {client: answers.get(self.nodes[client], NO_ANSWER) for client in node_messages}
 
-    def _post(self, letters: Mapping[int, Letter]) -> Mapping[int, Letter]:
+    def _post(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
         """Post letters by node, each marked with whether the run began in release 0.3.0 or earlier."""
-        mark = {"is_released": self.agreed.is_released}
-        return self.post({node: letter._replace(words=letter.words | mark) for node, letter in letters.items()})
+        mark = {"is_released": self.agreement.is_legacy_run}
+        return self.deliver_messages(
+            {node: letter._replace(header=letter.header | mark) for node, letter in node_messages.items()}
+        )
 
-    def leave_out(self, client: int, reason: str) -> None:
+    def log_excluded_client(self, client: int, reason: str) -> None:
         """Name a client whose answer does not count."""
-        self.say(f"client {client} (node {self.nodes[client]}) is left out: {as_text(reason)}")
+        self.log_line(f"client {client} (node {self.nodes[client]}) is left out: {as_text(reason)}")
 
-    def read(self, client: int, letter: Letter, like: PyTree) -> PyTree | None:
+    def unpack_client_arrays(self, client: int, node_message: NodeMessage, template: PyTree) -> PyTree | None:
         """Unpack a client's arrays. If they cannot be used, name the reason and return None."""
         try:
-            content = letter.read(like)
+            content = node_message.unpack(template)
         except ValueError:
-            self.leave_out(client, "its arrays have other shapes")
+            self.log_excluded_client(client, "its arrays have other shapes")
             return None
         if not is_finite(content):
-            self.leave_out(client, "its reply is not finite")
+            self.log_excluded_client(client, "its reply is not finite")
             self.has_nonfinite_reply = True
             return None
         return content
 
-    def read_reply(self, client: int, letter: Letter, like: PyTree) -> tuple[PyTree, Changes] | None:
-        """Unpack a client's reply to a request in the shapes of `like`, and the module's buffers that it has changed.
+    def read_reply(
+        self, client: int, node_message: NodeMessage, template: PyTree
+    ) -> tuple[PyTree, BufferChanges] | None:
+        """Unpack a client's reply to a request in the shapes of `template`, and the module's buffers that it has changed.
 
         If they are unusable, log the reason and return None. That includes buffers with NaN, and sketches whose numbers
         of directions do not add up.
         """
-        changes: Changes = {}
-        if isinstance(self.agreed.user, ModuleLoss):
+        changes: BufferChanges = {}
+        if isinstance(self.agreement.user_model, ModuleLoss):
             try:
-                letter, changes = letter.split_buffers(self.agreed.user.buffers)
+                node_message, changes = node_message.split_buffers(self.agreement.user_model.buffers)
             except ValueError:
-                self.leave_out(client, "its buffers have other shapes")
+                self.log_excluded_client(client, "its buffers have other shapes")
                 return None
-        reply = self.read(client, letter, like)
+        reply = self.unpack_client_arrays(client, node_message, template)
         if reply is None:
             return None
-        if has_nan(changes) or not has_sound_budgets(reply):
-            self.leave_out(client, "its reply is malformed")
+        if has_nan(changes) or not has_valid_budgets(reply):
+            self.log_excluded_client(client, "its reply is malformed")
             return None
         return reply, changes
 
     # ---- the buffers of a module
 
     @property
-    def _buffers(self) -> Changes:
-        return self.agreed.user.buffers.values if isinstance(self.agreed.user, ModuleLoss) else {}
+    def _buffers(self) -> BufferChanges:
+        return self.agreement.user_model.buffers.values if isinstance(self.agreement.user_model, ModuleLoss) else {}
 
     def _encode_buffers(self) -> dict[int, str]:
         """Return the buffers as text for the header of a checkpoint, whose arrays are those of the state."""
         return {number: base64.b64encode(value.tobytes()).decode() for number, value in self._buffers.items()}
 
     def _restore_buffers(self, encoded: Mapping[str, str]) -> None:
-        if isinstance(self.agreed.user, ModuleLoss):
+        if isinstance(self.agreement.user_model, ModuleLoss):
             contents = [np.frombuffer(base64.b64decode(text), np.uint8) for text in encoded.values()]
-            letter = Letter({"buffers": [int(number) for number in encoded]}, contents)
-            self.agreed.user.buffers.values = letter.split_buffers(self.agreed.user.buffers)[1]
+            letter = NodeMessage({"buffers": [int(number) for number in encoded]}, contents)
+            self.agreement.user_model.buffers.values = letter.split_buffers(self.agreement.user_model.buffers)[1]
 
     # ---- the end
 
@@ -426,35 +448,41 @@ class Server:
         Return the initial statistics instead if the model has none, if they are to stay local, or if no client sends
         any.
         """
-        initial = self.agreed.user.statistics
+        initial = self.agreement.user_model.statistics
         weights = self.party.problem.weights
-        if initial is None or self.agreed.statistics == "local":
+        if initial is None or self.agreement.statistics == "local":
             return initial
 
-        answers = self.write(Letter.of(self.state.x, kind="statistics"), np.flatnonzero(weights).tolist())
-        by_client = {client: self.read(client, letter, like=initial) for client, letter in answers.items()}
+        answers = self.send_to_clients(
+            NodeMessage.pack(self.state.x, kind="statistics"), np.flatnonzero(weights).tolist()
+        )
+        by_client = {
+            client: self.unpack_client_arrays(client, letter, template=initial) for client, letter in answers.items()
+        }
         by_client = {client: statistics for client, statistics in by_client.items() if statistics is not None}
         if not by_client:
-            self.doubts.append("no node has sent running statistics: the model has those of the start")
+            self.caveats.append("no node has sent running statistics: the model has those of the start")
             return initial
         stacked = [jnp.stack(arrays) for arrays in zip(*by_client.values(), strict=True)]
         return mean_statistics(stacked, weights[list(by_client)])
 
-    def _result(self, ending: Ending, cause: str) -> Trained:
+    def _build_result(self, ending: Ending, cause: str) -> Trained:
         """Run the method's finish, send the final model to all nodes, and build the result from their losses."""
-        agreed = self.agreed
+        agreed = self.agreement
         self._admit_nodes()
-        self.state = self._play("finish")  # what the method does once, after its last round
+        self.state = self._run_phase("finish")  # what the method does once, after its last round
         state = self.state
         rounds = int(state.rounds)
         statistics = self._collect_statistics()
 
         # Each node hands the final model to its user's code, and answers with its loss.
-        answers = self.write(Letter.of((state.x, state.server, statistics), kind="end", round=rounds))
+        answers = self.send_to_clients(NodeMessage.pack((state.x, state.server, statistics), kind="end", round=rounds))
 
         # A loss that a client has not reported is None, and becomes NaN.
-        reported_losses = [answers.get(client, SILENCE).words.get("loss") for client in range(len(self.before))]
-        losses_before = np.array(self.before, float)
+        reported_losses = [
+            answers.get(client, NO_ANSWER).header.get("loss") for client in range(len(self.initial_losses))
+        ]
+        losses_before = np.array(self.initial_losses, float)
         losses_after = np.array([as_number(loss) for loss in reported_losses], float)
         shortfalls = [cause] if cause else []
         if agreed.is_evaluated and not _has_improved(losses_before, losses_after):
@@ -462,9 +490,9 @@ class Server:
 
         # Personal models and local statistics stay with the nodes, so the result has only the common model.
         has_local_statistics = statistics is not None and agreed.statistics == "local"
-        has_personal_models = any(letter.words.get("is_personal") for letter in answers.values())
-        has_loaders = any(letter.words.get("has_loader") for letter in answers.values())
-        model = agreed.user.export(state.x, statistics)
+        has_personal_models = any(letter.header.get("is_personal") for letter in answers.values())
+        has_loaders = any(letter.header.get("has_loader") for letter in answers.values())
+        model = agreed.user_model.export(state.x, statistics)
         return Trained(
             x=model,
             common=model,
@@ -473,27 +501,29 @@ class Server:
             losses_before=losses_before,
             is_tested=agreed.held_out > 0 and not has_loaders,
             left_out={client: count for client, count in enumerate(state.missed.tolist()) if count},
-            status=Status(np.int32(ending), np.int32(rounds), np.int32(OWN_TEST), (), self.party.method.name, cause),
+            status=Status(
+                np.int32(ending), np.int32(rounds), np.int32(SOLVER_TEST_INDEX), (), self.party.method.name, cause
+            ),
             history=self.metrics.as_history(rounds),
             calls=state.calls,
             state=state,
             remarks=self._list_remarks(are_losses_personal=has_personal_models or has_local_statistics),
             shortfalls=tuple(shortfalls),
-            doubts=tuple(dict.fromkeys(self.doubts)),
+            doubts=tuple(dict.fromkeys(self.caveats)),
             is_evaluated=agreed.is_evaluated,
         )
 
     def _list_remarks(self, *, are_losses_personal: bool) -> tuple[str, ...]:
         """Collect the sentences for the summary: on rejected nodes, the run's choices, the method and privacy."""
-        agreed = self.agreed
+        agreed = self.agreement
         method = self.party.method
         remarks = list(self.roster.refusals)
         if are_losses_personal:
             remarks.append("the losses are those of the clients' own models, which stay with them")
         if self.step_size is not None:
             remarks.append(f"the step size is {self.step_size:.3g}, by short trials")
-        if self.roster.reordered:
-            remarks.append(f"the model takes the columns in the order {self.roster.table['columns']}")
+        if self.roster.reordered_nodes:
+            remarks.append(f"the model takes the columns in the order {self.roster.data_description['columns']}")
         remarks += method.remarks(self.party.problem, self.state)
         remarks += privacy_caveats(method, is_seeded=agreed.key is not None, is_evaluated=agreed.is_evaluated)
         return tuple(remarks)
@@ -501,11 +531,11 @@ class Server:
     # ---- checkpoints
 
     @functools.cached_property
-    def _identity(self) -> dict[str, str]:
+    def _checkpoint_identity(self) -> dict[str, str]:
         """What a checkpoint must agree on. More rounds are allowed, unless noise was planned for their number."""
-        agreed = self.agreed
+        agreed = self.agreement
         identity = {
-            **agreed.terms,
+            **agreed.settings_fingerprint,
             "start": fingerprint(jax.tree.leaves(to_numpy(agreed.x))),
             "key": fingerprint(agreed.key),
             "weights": str(np.asarray(agreed.weights).tolist()),
@@ -514,39 +544,39 @@ class Server:
             del identity["rounds"]
         return identity
 
-    def _save(self, *, is_open: bool) -> None:
+    def _save_checkpoint(self, *, begins_private_round: bool) -> None:
         """Write the state and the server's bookkeeping to a checkpoint, if there is a folder.
 
-        `is_open` says that a private round is about to begin. Such a checkpoint must be written, or a resumed run would
+        `begins_private_round` says that a private round is about to begin. Such a checkpoint must be written, or a resumed run would
         spend that round's privacy twice. A failure to write any other one is only logged.
         """
         if self.checkpoint is None:
             return
         header = {
             "kind": "federation",
-            "identity": self._identity,
-            "is_open": is_open,
-            "run": self.run,
-            "seats": self.roster.seats,
-            "table": self.roster.table,
-            "taken": self.saved,
-            "before": self.before,
+            "identity": self._checkpoint_identity,
+            "is_open": begins_private_round,
+            "run": self.run_id,
+            "seats": self.roster.client_identities,
+            "table": self.roster.data_description,
+            "taken": self.committed_reply_counts,
+            "before": self.initial_losses,
             "step_size": self.step_size,
-            STAGED: not self.agreed.is_released,  # false for a run that began in release 0.3.0 or earlier
+            STAGED_HEADER_FIELD: not self.agreement.is_legacy_run,  # false for a run that began in release 0.3.0 or earlier
             "buffers": self._encode_buffers(),
             **self.metrics.as_header(),
         }
         try:
             self.checkpoint.save(int(self.state.rounds), to_numpy(self.state), header)
         except OSError as error:
-            if is_open:
+            if begins_private_round:
                 raise
-            self.say(f"the checkpoint cannot be written ({error.strerror or error}); the run continues")
+            self.log_line(f"the checkpoint cannot be written ({error.strerror or error}); the run continues")
 
-    def _load(self) -> tuple[dict[str, Any], dict[str, Any] | None]:
+    def _load_checkpoint(self) -> tuple[dict[str, Any], dict[str, Any] | None]:
         """Read the arrays and the header of the latest checkpoint. The header is None if there is none.
 
-        For a run that began in release 0.3.0 or earlier, `self.agreed` is replaced by that release's agreement. Raise
+        For a run that began in release 0.3.0 or earlier, `self.agreement` is replaced by that release's agreement. Raise
         an `InputError` if the checkpoint belongs to a run with other settings.
         """
         files = [] if self.checkpoint is None else self.checkpoint.files()
@@ -554,13 +584,17 @@ class Server:
             return {}, None
         latest = files[-1]
         arrays, header = read_arrays(latest)
-        if not header.get(STAGED):  # only later releases set this flag
-            self.agreed = self.agreed.released
+        if not header.get(STAGED_HEADER_FIELD):  # only later releases set this flag
+            self.agreement = self.agreement.for_legacy_run
 
-        with decoding(latest):
-            differences = [name for name, term in self._identity.items() if header["identity"].get(name) != term]
+        with reporting_damaged_file(latest):
+            differences = [
+                name for name, term in self._checkpoint_identity.items() if header["identity"].get(name) != term
+            ]
         if differences:
-            raise InputError("checkpoint", latest.parent, f"a folder of the same run; it has another {differences[0]}")
+            raise InputError(
+                "checkpoint", got=latest.parent, expected=f"a folder of the same run; it has another {differences[0]}"
+            )
         return arrays, header
 
 
@@ -586,12 +620,12 @@ def _skip_round(state: FederationState) -> FederationState:
 
 
 class _RemoteNetwork(HostNetwork):
-    """The network of real nodes, during the method's `"round"` or its `"finish"`, as `part` says."""
+    """The network of real nodes, during the method's `"round"` or its `"finish"`, as `phase` says."""
 
     def __init__(self, server: Server, part: str, problem: Sharded, state: FederationState, key: Array):
         super().__init__(problem, state, key)
         self.server = server
-        self.part = part
+        self.phase = part
 
     def collect(self, request: Request, chosen: Array) -> tuple[PyTree, Array, Calls, PyTree]:
         """Send a request to the chosen clients, and gather the replies that are usable.
@@ -601,14 +635,14 @@ class _RemoteNetwork(HostNetwork):
         accepted replies, its record of each client's model version, and a module's buffers are updated.
         """
         server = self.server
-        message, reply_shapes = server.party.expect(self.part, self.requests, request)
+        message, reply_shapes = server.party.describe_exchange(self.phase, self.num_requests, request)
 
         # For a replayed request, a client may get the compact updates that it has missed in place of the model.
         log = server.party.method.update_log(self.state.server) if request.is_replayed else None
-        tally = Tally(self, request, chosen)
-        answers = server.write(self._make_composer(request, message, log), tally.asked)
+        tally = ReplyAccumulator(self, request, chosen)
+        answers = server.send_to_clients(self._make_message_builder(request, message, log), tally.asked_clients)
 
-        changed_buffers: dict[int, Changes] = {}
+        changed_buffers: dict[int, BufferChanges] = {}
         for client, letter in sorted(answers.items()):
             content = server.read_reply(client, letter, reply_shapes)
             if content is None:
@@ -616,21 +650,23 @@ class _RemoteNetwork(HostNetwork):
             (client_message, value, calls), changed_buffers[client] = content
             tally.add(client, client_message, value)
             tally.calls += calls
-            server.taken[client] += 1
+            server.accepted_reply_counts[client] += 1
 
             # The client is now up to date, unless it got only the model and replaying needs more state than that.
             if log is not None and (log.carried is None or self._missed_updates(client, log) is not None):
-                server.versions[client] = int(log.version)
+                server.client_versions[client] = int(log.version)
 
-        if isinstance(server.agreed.user, ModuleLoss):
+        if isinstance(server.agreement.user_model, ModuleLoss):
             weights = [self.problem.weights[client] for client in changed_buffers]
-            server.agreed.user.buffers.average(list(changed_buffers.values()), weights)
-        total = tally.total(like=lambda: reply_shapes[0])
+            server.agreement.user_model.buffers.average(list(changed_buffers.values()), weights)
+        total = tally.total(make_template=lambda: reply_shapes[0])
         if self.xp is jnp:
             total = jax.tree.map(jnp.asarray, total)
-        return total, self.xp.asarray(tally.values), tally.calls, None
+        return total, self.xp.asarray(tally.client_losses), tally.calls, None
 
-    def _make_composer(self, request: Request, message: PyTree, log: UpdateLog | None) -> Callable[[int], Letter]:
+    def _make_message_builder(
+        self, request: Request, message: PyTree, log: UpdateLog | None
+    ) -> Callable[[int], NodeMessage]:
         """Return the function that writes the letter of a request for a given client.
 
         `log` is None unless clients can replay the method's compact updates. Then the message is (model, other
@@ -638,25 +674,30 @@ class _RemoteNetwork(HostNetwork):
         all. The letter with the whole message is built once and shared.
         """
         server = self.server
-        key = None if server.agreed.key is None else jax.random.key_data(request.key).tolist()
-        words = {"kind": "ask", "part": self.part, "request": self.requests, "round": int(self.round), "key": key}
+        key = None if server.agreement.key is None else jax.random.key_data(request.key).tolist()
+        words = {"kind": "ask", "part": self.phase, "request": self.num_requests, "round": int(self.round), "key": key}
 
         @functools.cache
-        def letter_with_model() -> Letter:
-            return Letter.of(message, **words, version=None if log is None else int(log.version))
+        def letter_with_model() -> NodeMessage:
+            return NodeMessage.pack(message, **words, version=None if log is None else int(log.version))
 
-        def compose(client: int) -> Letter:
+        def compose(client: int) -> NodeMessage:
             updates = None if log is None else self._missed_updates(client, log)
             if updates is None:
                 return letter_with_model()
             _, other_content = message
-            return Letter.of((other_content, updates), **words, since=server.versions[client], updates=len(updates))
+            return NodeMessage.pack(
+                (other_content, updates), **words, since=server.client_versions[client], updates=len(updates)
+            )
 
         return compose
 
     def _missed_updates(self, client: int, log: UpdateLog) -> list[PyTree] | None:
         """Return the compact updates that a client has missed, or None if the server no longer has them all."""
-        version = self.server.versions[client]
+        version = self.server.client_versions[client]
         if version < log.version and version not in self.server.updates:
             return None
         return [self.server.updates[number] for number in range(version, int(log.version))]
+
+
+serve_old_names(__name__)

@@ -8,26 +8,27 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from .._deprecated import serve_old_names
 from ..core.errors import RunError
 from ._replies import as_text, find_fault_in_greeting
-from .agreement import Letter
+from .agreement import NodeMessage
 
-__all__ = ["SILENCE", "Post", "Roster"]
+__all__ = ["NO_ANSWER", "DeliverMessages", "Roster"]
 
-Post = Callable[[Mapping[int, Letter]], Mapping[int, Letter]]
+DeliverMessages = Callable[[Mapping[int, NodeMessage]], Mapping[int, NodeMessage]]
 
 _Greeting = Mapping[str, Any]
 """The words with which a node answers `hello`: its terms, its place, its number of rows and the form of its data."""
 
-SILENCE = Letter({"error": "it did not answer"})
+NO_ANSWER = NodeMessage({"error": "it did not answer"})
 
 
 class Roster:
     """Greets the nodes, and numbers those that agree: in the order of the word `"place"` of their answers, if any.
 
-    A client is known by its place and its number of rows. `seats` has these pairs, `nodes` each client's present node
-    or None, and `table` the form and the columns of the data. `known` has seats and table of a run that is resumed.
-    `suits_model(table)` says whether the server can work with a description of the data.
+    A client is known by its place and its number of rows. `client_identities` has these pairs, `nodes` each client's present node
+    or None, and `data_description` the form and the columns of the data. `known` has seats and table of a run that is resumed.
+    `suits_model(data_description)` says whether the server can work with a description of the data.
 
     **Raises:** `RunError` if no node agrees.
     """
@@ -36,53 +37,53 @@ class Roster:
         self,
         terms: Mapping[str, str],
         nodes: Sequence[int],
-        post: Post,
-        say: Callable[[str], object],
+        deliver_messages: DeliverMessages,
+        log_line: Callable[[str], object],
         known: Mapping[str, Any] | None = None,
         suits_model: Callable[[Mapping[str, object]], bool] = lambda table: True,
     ):
         """Greet the nodes, and give each one that agrees with the server's `terms` the number of a client.
 
-        `post` delivers letters and returns the answers, and `say` writes a line to the log. In a resumed run, `known`
+        `deliver_messages` delivers letters and returns the answers, and `log_line` writes a line to the log. In a resumed run, `known`
         has each client's seat, which is its stated place and its number of rows. A node then becomes the client whose
         seat it states.
         """
-        self._terms = terms
-        self._post = post
-        self._say = say
+        self._settings_fingerprint = terms
+        self._deliver_messages = deliver_messages
+        self._log_line = log_line
         self._greeted: set[int] = set()  # nodes that are not greeted again
         self._silent: set[int] = set()  # nodes that have failed to answer once
         self.refusals: list[str] = []
-        self.reordered: set[int] = set()  # nodes whose tables have the columns in another order
+        self.reordered_nodes: set[int] = set()  # nodes whose tables have the columns in another order
 
         if known is None:
-            self._assign_seats(self._greet(nodes), suits_model)
+            self._assign_clients(self._greet(nodes), suits_model)
         else:
-            self.seats = [list(seat) for seat in known["seats"]]
-            self.table = known["table"]
-            self.nodes: list[int | None] = [None] * len(self.seats)
+            self.client_identities = [list(seat) for seat in known["seats"]]
+            self.data_description = known["table"]
+            self.nodes: list[int | None] = [None] * len(self.client_identities)
             self.admit(nodes)
         if all(node is None for node in self.nodes):
             raise RunError("; ".join(("no node takes part", *self.refusals)))
 
-    def _assign_seats(
+    def _assign_clients(
         self, greetings: Mapping[int, _Greeting], suits_model: Callable[[Mapping[str, object]], bool]
     ) -> None:
         """Describe the data as most nodes do, and make clients of the nodes that fit, in the order of their places."""
         nodes = sorted(greetings, key=lambda node: (greetings[node].get("place") or 0, node))
         column_lists = [greetings[node]["columns"] for node in nodes if greetings[node].get("columns")]
-        self.table: dict[str, Any] = {"columns": _most_common_columns(column_lists)}
+        self.data_description: dict[str, Any] = {"columns": _most_common_columns(column_lists)}
         nodes = [node for node in nodes if self._check_columns(node, greetings[node])]
         nodes = self._choose_description({node: greetings[node] for node in nodes}, suits_model)
 
         self.nodes = [*nodes]
-        self.seats = [_seat(greetings[node]) for node in nodes]
-        self.table["has_sizes"] = all(greetings[node].get("has_size", True) for node in nodes)
+        self.client_identities = [_client_identity(greetings[node]) for node in nodes]
+        self.data_description["has_sizes"] = all(greetings[node].get("has_size", True) for node in nodes)
 
     def _choose_description(
         self, greetings: Mapping[int, Mapping[str, object]], suits_model: Callable[[Mapping[str, object]], bool]
     ) -> list[int]:
-        """Choose the most common description of the data that suits the model, and add it to `self.table`.
+        """Choose the most common description of the data that suits the model, and add it to `self.data_description`.
 
         A description has the "form" of a node's rows and the "layers" of the model. Nodes that gave a more common but
         unsuitable one are refused. Return all other nodes.
@@ -94,7 +95,7 @@ class Roster:
         for candidate in _most_common(list(descriptions.values())):
             assert isinstance(candidate, dict)
             if suits_model(candidate):
-                self.table |= candidate
+                self.data_description |= candidate
                 break
             for node, description in list(descriptions.items()):
                 if json.dumps(description) == json.dumps(candidate):
@@ -112,7 +113,9 @@ class Roster:
         for node, greeting in self._greet(new_nodes).items():
             if not self._check_columns(node, greeting):
                 continue
-            matching_clients = [client for client, seat in enumerate(self.seats) if seat == _seat(greeting)]
+            matching_clients = [
+                client for client, seat in enumerate(self.client_identities) if seat == _client_identity(greeting)
+            ]
             if not matching_clients:
                 self._refuse(node, "no client of this run has its place and its number of rows")
                 continue
@@ -129,7 +132,7 @@ class Roster:
 
             client = vacant_clients[0]
             if self.nodes[client] is not None:
-                self._say(f"client {client} is back, as node {node}")
+                self._log_line(f"client {client} is back, as node {node}")
             self.nodes[client] = node
             admitted.append(client)
         return admitted
@@ -139,7 +142,7 @@ class Roster:
 
         Each node is marked as greeted, except one that is silent for the first time, so that it is greeted once more.
         """
-        answers = self._post(dict.fromkeys(nodes, Letter({"kind": "hello"}))) if nodes else {}
+        answers = self._deliver_messages(dict.fromkeys(nodes, NodeMessage({"kind": "hello"}))) if nodes else {}
         greetings = {}
         for node in nodes:
             if node in answers or node in self._silent:
@@ -147,8 +150,8 @@ class Roster:
             else:
                 self._silent.add(node)
 
-            greeting = answers.get(node, SILENCE).words
-            fault = _find_disagreement(greeting, self._terms) or find_fault_in_greeting(greeting)
+            greeting = answers.get(node, NO_ANSWER).header
+            fault = _find_disagreement(greeting, self._settings_fingerprint) or find_fault_in_greeting(greeting)
             if fault:
                 self._refuse(node, fault)
             else:
@@ -158,10 +161,10 @@ class Roster:
     def _check_columns(self, node: int, greeting: _Greeting) -> bool:
         """Return whether each table of a node has the run's columns, in any order. If not, refuse the node.
 
-        A node that has them in another order is added to `self.reordered`. Data without named columns always pass.
+        A node that has them in another order is added to `self.reordered_nodes`. Data without named columns always pass.
         """
         node_columns = greeting.get("columns")
-        run_columns = self.table["columns"]
+        run_columns = self.data_description["columns"]
         if not node_columns or not run_columns or node_columns == run_columns:
             return True
 
@@ -170,17 +173,17 @@ class Roster:
         tables = [slice(start, end) for start, end in itertools.pairwise(boundaries)]
         have_same_names = (sorted(set(node_columns[table])) == sorted(run_columns[table]) for table in tables)
         if boundaries[-1] == len(run_columns) and all(have_same_names):
-            self.reordered.add(node)
+            self.reordered_nodes.add(node)
             return True
         self._refuse(node, _find_disagreement(greeting, {"columns": run_columns}))
         return False
 
     def _refuse(self, node: int, fault: str) -> None:
         self.refusals.append(f"node {node} is rejected: {as_text(fault)}")
-        self._say(self.refusals[-1])
+        self._log_line(self.refusals[-1])
 
 
-def _seat(greeting: _Greeting) -> list[Any]:
+def _client_identity(greeting: _Greeting) -> list[Any]:
     """Return what identifies a client across restarts of its node: its place, which may be None, and its size."""
     return [greeting.get("place"), greeting["size"]]
 
@@ -209,3 +212,6 @@ def _most_common(values: Sequence[object]) -> list[object]:
     """Return the distinct values from JSON, the most frequent first, and otherwise in their order."""
     counts = collections.Counter(json.dumps(value) for value in values)
     return [json.loads(text) for text, _ in counts.most_common()]
+
+
+serve_old_names(__name__)

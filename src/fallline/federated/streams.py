@@ -17,7 +17,7 @@ from numpy.typing import ArrayLike
 
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.checkpoints.array_file import named, read_arrays, write_arrays
+from ..core.checkpoints.array_file import leaves_by_path, read_arrays, write_arrays
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import InputError
 from ..core.objectives.batch_reader import BatchReader
@@ -30,7 +30,7 @@ from ..distributed.round import Round
 from ..distributed.rules import LocalSteps
 from ..distributed.sharded import Batch, Sharded
 from ..distributed.unreliable_network import UnreliableNetwork
-from .clients import Clients, as_clients, finite_mean, length, take
+from .clients import Clients, convert_client_data, count_examples, take_rows, weighted_finite_mean
 from .local import FedAvg
 
 __all__ = ["Loaders", "has_loaders"]
@@ -46,16 +46,22 @@ def has_loaders(clients: object) -> bool:
     return isinstance(clients, list | tuple) and any(map(is_loader, clients))
 
 
-def is_loader(own: object) -> bool:
+def is_loader(client_data: object) -> bool:
     """Whether a client's data are an iterable of batches, and neither an array nor a container of arrays."""
-    is_data = isinstance(own, Sequence | Mapping) or hasattr(own, "__array__") or hasattr(own, "shape")
-    return isinstance(own, Iterable) and not is_data and not jax.tree_util.is_tree_node(type(own))
+    is_data = (
+        isinstance(client_data, Sequence | Mapping)
+        or hasattr(client_data, "__array__")
+        or hasattr(client_data, "shape")
+    )
+    return isinstance(client_data, Iterable) and not is_data and not jax.tree_util.is_tree_node(type(client_data))
 
 
 def _count_batches_per_round(method: Solver) -> int:
     """Count the batches that a method takes from a client in a round. Refuse one that needs all rows."""
     if isinstance(method, FedAvg) and method.epochs is not None:
-        raise InputError("method", f"{method.name} with epochs", "one with local_steps, for clients with loaders")
+        raise InputError(
+            "method", got=f"{method.name} with epochs", expected="one with local_steps, for clients with loaders"
+        )
     if isinstance(method, FedAvg | CO2 | DecentralizedNoise) and not method.needs_layers:
         return int(method.local_steps)
     if isinstance(method, Round):
@@ -63,7 +69,7 @@ def _count_batches_per_round(method: Solver) -> int:
     if isinstance(method, UnreliableNetwork) or "workers" not in method.needs:
         return 1
     expected = "one that needs only batches, such as fed_avg, for clients with loaders; or clients with arrays"
-    raise InputError("method", f"{method.name}, which reads all rows of a client", expected)
+    raise InputError("method", got=f"{method.name}, which reads all rows of a client", expected=expected)
 
 
 class Loaders(Iterator[PyTree]):
@@ -82,7 +88,7 @@ class Loaders(Iterator[PyTree]):
         """
         self._loaders = clients
         self._batches_per_round = _count_batches_per_round(method)
-        self._like = None  # the very first batch, whose form all others must have
+        self._batch_template = None  # the very first batch, whose form all others must have
         self._is_x64 = jax.config.read("jax_enable_x64")
         self._readers = list[BatchReader]()
 
@@ -90,15 +96,15 @@ class Loaders(Iterator[PyTree]):
         for i, loader in enumerate(clients):
             name = f"clients[{i}]"
             if not is_loader(loader):
-                raise InputError(name, trees.describe(loader), "a loader, as other clients have")
+                raise InputError(name, got=trees.describe_array(loader), expected="a loader, as other clients have")
             convert = functools.partial(self._convert_batch, name)
-            reader = BatchReader(loader, convert, 0, tracks=checkpoint is not None, argument=name)
+            reader = BatchReader(loader, convert, 0, tracks_position=checkpoint is not None, argument=name)
             self._readers.append(reader)
             first_batches.append(self._peek_sample(name, reader))
 
-        self.rows = max(length(batch) for batches in first_batches for batch in batches)
+        self.rows = max(count_examples(batch) for batches in first_batches for batch in batches)
         self.sample = [_concatenate(batches) for batches in first_batches]
-        self._batch_sizes = [length(batches[0]) for batches in first_batches]
+        self._batch_sizes = [count_examples(batches[0]) for batches in first_batches]
 
         # A resumed run must measure its defaults on the same sample, although its loaders shuffle anew.
         if checkpoint is not None and getattr(method, "measured", ""):
@@ -109,22 +115,22 @@ class Loaders(Iterator[PyTree]):
         if isinstance(batch, Mapping):
             batch = dict(batch)
         with jax.enable_x64(self._is_x64):  # each thread has its own setting
-            (converted,) = as_clients([batch], f"a batch of {name}", self._like, is_numbered=False)
-        if self._like is None:
-            self._like = batch
+            (converted,) = convert_client_data([batch], f"a batch of {name}", self._batch_template, is_numbered=False)
+        if self._batch_template is None:
+            self._batch_template = batch
         return converted
 
     def _peek_sample(self, name: str, reader: BatchReader) -> list[PyTree]:
         """Read ahead the batches of a round, and more up to the size of a sample."""
         batch_bytes = sum(a.nbytes for a in jax.tree.leaves(reader.first))
-        sample_batches = min(_SAMPLE_ROWS // length(reader.first), _SAMPLE_BYTES // max(batch_bytes, 1))
+        sample_batches = min(_SAMPLE_ROWS // count_examples(reader.first), _SAMPLE_BYTES // max(batch_bytes, 1))
         batches = reader.peek(max(self._batches_per_round, sample_batches))
         if len(batches) < self._batches_per_round:
             expected = f"at least the {self._batches_per_round} of a round"
-            raise InputError(name, f"an iterator of {len(batches)} batches", expected)
+            raise InputError(name, got=f"an iterator of {len(batches)} batches", expected=expected)
         return batches
 
-    def weights(self, weights: str | ArrayLike, *, is_default: bool) -> tuple[str | ArrayLike, tuple[str, ...]]:
+    def resolve_weights(self, weights: str | ArrayLike, *, is_default: bool) -> tuple[str | ArrayLike, tuple[str, ...]]:
         """Replace the weights `"size"` by the loaders' numbers of rows. Without these, the default is equal weights.
 
         Also return a remark for the user in that case.
@@ -135,19 +141,19 @@ class Loaders(Iterator[PyTree]):
         if all(sizes):
             return sizes, ()
         if not is_default:
-            raise InputError("weights", '"size"', "a number for each client, since a loader has no length")
+            raise InputError("weights", got='"size"', expected="a number for each client, since a loader has no length")
         return "equal", ("all clients have the same weight, since a loader has no length",)
 
-    def held_out(self, held_out: float | Sequence[PyTree] | None) -> list[PyTree]:
+    def read_held_out(self, held_out: float | Sequence[PyTree] | None) -> list[PyTree]:
         """Convert the argument `held_out` of `train` to the test arrays of each client, reading any loaders to their
         end.
 
         For None or 0 the arrays have no rows. Any other fraction is refused, since rows cannot be split off a loader.
         """
         if held_out is None or (np.isscalar(held_out) and held_out == 0):
-            return [take(rows, slice(0)) for rows in self.sample]
+            return [take_rows(rows, slice(0)) for rows in self.sample]
         if not isinstance(held_out, list | tuple) or len(held_out) != len(self.sample):
-            got = held_out if np.isscalar(held_out) else trees.describe(held_out)
+            got = held_out if np.isscalar(held_out) else trees.describe_array(held_out)
             expected = (
                 f"a list with arrays or a loader for each of {len(self.sample)} clients, since these have loaders"
             )
@@ -157,12 +163,12 @@ class Loaders(Iterator[PyTree]):
         for i, data in enumerate(held_out):
             name = f"held_out[{i}]"
             if is_loader(data) and count_items(data) == 0:
-                raise InputError(name, "a loader without a length", "arrays, or a loader with a length")
+                raise InputError(name, got="a loader without a length", expected="arrays, or a loader with a length")
             batches = data if is_loader(data) else [data]
             testing.append(_concatenate([self._convert_batch(name, batch) for batch in batches]))
         return testing
 
-    def stream(self, problem: Clients) -> Stream:
+    def make_stream_problem(self, problem: Clients) -> Stream:
         """Return the problem for the loop, with the loss, the weights and the variables of `problem`."""
         return _Rounds(problem, self)
 
@@ -172,10 +178,10 @@ class Loaders(Iterator[PyTree]):
         All batches are padded to `self.rows`, which grows to the largest batch so far. The weights of a batch sum to 1.
         The iteration ends as soon as any client's loader does.
         """
-        batches = [reader.take() for reader in self._readers for _ in range(self._batches_per_round)]
+        batches = [reader.next_batch() for reader in self._readers for _ in range(self._batches_per_round)]
         if any(batch is None for batch in batches):
             raise StopIteration
-        sizes = np.array([length(batch) for batch in batches])
+        sizes = np.array([count_examples(batch) for batch in batches])
         self.rows = max(self.rows, int(sizes.max()))
         leading_shape = len(self._readers), self._batches_per_round
 
@@ -230,9 +236,9 @@ def _store_or_restore_sample(sample: list[PyTree], file: Path) -> list[PyTree]:
     if not file.exists():
         write_arrays(file, sample, {"kind": "first batches"})
     stored, _ = read_arrays(file)
-    current = named(sample)
+    current = leaves_by_path(sample)
     if {name: a.shape[1:] for name, a in stored.items()} != {name: a.shape[1:] for name, a in current.items()}:
-        raise InputError("checkpoint", file.parent, "a folder of the same run; its clients are different")
+        raise InputError("checkpoint", got=file.parent, expected="a folder of the same run; its clients are different")
     return jax.tree.unflatten(jax.tree.structure(sample), [stored[name] for name in current])
 
 
@@ -284,12 +290,12 @@ class _Round(Sharded):
     def read_batches(self, own: PyTree, steps: int, key: Array) -> Batch:
         rows, weights = own
         if steps != len(weights):  # a method that asks for single batches gets random ones of the round
-            rows, weights = take(own, jax.random.randint(key, (steps,), 0, len(weights)))
+            rows, weights = take_rows(own, jax.random.randint(key, (steps,), 0, len(weights)))
         return Batch(rows, weights)
 
     def ask(self, x: PyTree, own: PyTree, key: Array | None) -> tuple[Float[Array, ""], PyTree]:
         assert key is not None
-        batch = take(self.read_batches(own, 1, key), 0)
+        batch = take_rows(self.read_batches(own, 1, key), 0)
         return self.local_gradient(x, batch._replace(key=self.dropout_key(key)))
 
     def value(self, x: PyTree) -> Float[Array, ""]:
@@ -298,7 +304,7 @@ class _Round(Sharded):
             return jnp.sum(weights * self.losses(x, rows))
 
         client_losses = jax.lax.map(lambda batches: jnp.mean(jax.lax.map(batch_loss, batches)), self.data)
-        return finite_mean(client_losses.astype(trees.real_dtype(x)), self.weights)
+        return weighted_finite_mean(client_losses.astype(trees.real_dtype(x)), self.weights)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {"value": self.value(x)}

@@ -14,10 +14,11 @@ import jax.numpy as jnp
 from jax.scipy.linalg import cho_solve, solve_triangular
 from jaxtyping import Array, Float, Int
 
+from .._deprecated import serve_old_names
 from ..parts._number_types import Scalar
 from .fourier import FourierFeatures
 
-__all__ = ["Process", "Queries", "fit_features", "fit_process"]
+__all__ = ["Process", "Queries", "fit_feature_weights", "fit_gaussian_process"]
 
 
 _MIN_RIDGE = 1e-8  # of the fit in random features, which is meant to interpolate
@@ -36,7 +37,7 @@ class Queries(NamedTuple):
         return Queries(self.points.at[slots].set(points), self.values.at[slots].set(values), self.made + len(values))
 
     @property
-    def is_known(self) -> Array:
+    def has_finite_value(self) -> Array:
         """Which rows have a query with a finite value."""
         return (jnp.arange(len(self.values)) < self.made) & jnp.isfinite(self.values)
 
@@ -49,7 +50,7 @@ class Process(NamedTuple):
     offsets: Float[Array, "n d"]
     factor: Float[Array, "n-1 n-1"]  # Cholesky's, of the covariance of the differences
 
-    def uncertainty(self, steps: Float[Array, "m d"]) -> Float[Array, " m"]:
+    def gradient_uncertainty(self, steps: Float[Array, "m d"]) -> Float[Array, " m"]:
         """Compute the trace of the posterior covariance of the gradient, at the ends of these `steps` from the fit's
         center.
 
@@ -78,17 +79,17 @@ class Process(NamedTuple):
         return queries.shape[1] - explained
 
 
-def fit_process(queries: Queries, x: Array, nearest: int, length_scales: Array, noise: Scalar) -> Process:
+def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales: Array, noise: Scalar) -> Process:
     """Fit a Gaussian process to the `nearest` queries around x, with the most likely of the length scales.
 
     Its data are the differences of the values from the nearest one, divided by their range. `noise` is the variance of
     a value in these units.
     """
-    distances = jnp.where(queries.is_known, jnp.sum((queries.points - x) ** 2, axis=1), jnp.inf)
+    distances = jnp.where(queries.has_finite_value, jnp.sum((queries.points - x) ** 2, axis=1), jnp.inf)
     nearest_indices = jnp.argsort(distances)[:nearest]
 
     # Missing queries are replaced by the nearest one: a difference of 0 at no distance says nothing.
-    is_used = queries.is_known[nearest_indices[1:]]
+    is_used = queries.has_finite_value[nearest_indices[1:]]
     nearest_indices = nearest_indices.at[1:].set(jnp.where(is_used, nearest_indices[1:], nearest_indices[0]))
     offsets = queries.points[nearest_indices] - x
     values = queries.values[nearest_indices]
@@ -119,10 +120,10 @@ def fit_process(queries: Queries, x: Array, nearest: int, length_scales: Array, 
     return jax.tree.map(lambda a: a[best], fits)
 
 
-def fit_features(queries: Queries, features: FourierFeatures) -> Float[Array, " M"]:
+def fit_feature_weights(queries: Queries, features: FourierFeatures) -> Float[Array, " M"]:
     """Find the shortest weights with which the features and a constant pass through all queries."""
     # Centering the features and the values removes the constant.
-    is_known = queries.is_known[:, None]
+    is_known = queries.has_finite_value[:, None]
     table = jnp.column_stack([features(queries.points), queries.values]).astype(queries.values.dtype)
     table = jnp.where(is_known, table - jnp.mean(table, axis=0, where=is_known), 0)
     design = table[:, :-1]
@@ -132,3 +133,6 @@ def fit_features(queries: Queries, features: FourierFeatures) -> Float[Array, " 
     ridge = _MIN_RIDGE + 8 * jnp.finfo(gram.dtype).eps * jnp.trace(gram)  # enough to outweigh rounding
     factor = jnp.linalg.cholesky(gram + ridge * jnp.eye(len(gram), dtype=gram.dtype))
     return cho_solve((factor, True), targets) @ design
+
+
+serve_old_names(__name__)

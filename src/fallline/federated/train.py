@@ -8,35 +8,36 @@ from typing import Unpack, cast
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.arrays.secret_keys import is_seeded, secret_key
+from ..core.arrays.secret_keys import began_without_secret_key, load_or_create_secret_key
 from ..core.errors import InputError, check_choice, check_count, check_flag
-from ..core.objectives.host_calls import host_errors
-from ..core.running._job import driver
+from ..core.objectives.host_calls import reraising_callback_errors
+from ..core.running._job import accepts_run_options
 from ..core.running._metric_log import MetricLog, Metrics
 from ..core.running.options import LoopOptions, check_options
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..distributed.federation import Federation
-from ..parts.released_runs import began_in_release, first_format
-from ._client_data import default_weights, read_clients
+from ..parts.released_runs import first_format, is_legacy_checkpoint
+from ._client_data import read_clients, resolve_client_weights
 from ._jax_training import train_in_jax
 from ._modules.loss import ModuleLoss
 from ._modules.methods import runs_in_pytorch
-from ._modules.result import conclude
-from ._modules.rounds import EVERY, Rounds
+from ._modules.result import build_training_result
+from ._modules.rounds import DEFAULT_RECORD_INTERVAL, RoundLoop
 from ._modules.simulation import Simulation
 from .local import fed_avg
 from .networks import UserModel
 from .trained import Trained, privacy_caveats
 
-__all__ = ["Trained", "default_weights", "train"]
+__all__ = ["Trained", "resolve_client_weights", "train"]
 
-_COLUMNS = ("value", "model_norm", "rounds", "bytes_up", "bytes_down", "batch_value")  # that a history may have
+_HISTORY_COLUMNS = ("value", "model_norm", "rounds", "bytes_up", "bytes_down", "batch_value")  # that a history may have
 
 
-@host_errors()
-@driver
+@reraising_callback_errors()
+@accepts_run_options
 def train(
     loss: Callable[..., PyTree],
     x0: PyTree,
@@ -106,20 +107,28 @@ def train(
     if method is None:
         method = fed_avg()
     if not isinstance(method, Solver):
-        raise InputError("method", trees.describe(method), "a method such as fed_avg() or fed_speed()")
+        raise InputError(
+            "method", got=trees.describe_array(method), expected="a method such as fed_avg() or fed_speed()"
+        )
     check_count("rounds", rounds, 1)
     check_options(options)
     check_choice("statistics", statistics, ("averaged", "local"))
     is_evaluated = _is_evaluated(method, evaluate, options)
     every = options.get("every")
-    metric_log = None if metrics is None else MetricLog(metrics, EVERY if every is None else every, _COLUMNS)
+    metric_log = (
+        None
+        if metrics is None
+        else MetricLog(metrics, DEFAULT_RECORD_INTERVAL if every is None else every, _HISTORY_COLUMNS)
+    )
 
     # The noise of a private method is only private if nobody knows its key.
     checkpoint = options.get("checkpoint")
-    is_key_secret = key is None and method.is_private and not is_seeded(checkpoint)
-    run_key = secret_key(checkpoint) if is_key_secret else check_key(0 if key is None else key, "train")
+    is_key_secret = key is None and method.is_private and not began_without_secret_key(checkpoint)
+    run_key = (
+        load_or_create_secret_key(checkpoint) if is_key_secret else as_random_key(0 if key is None else key, "train")
+    )
 
-    if began_in_release(checkpoint):  # such a run continues as it began, in JAX
+    if is_legacy_checkpoint(checkpoint):  # such a run continues as it began, in JAX
         method = method.as_released()
     elif runs_in_pytorch(x0, method):
         simulation = Simulation(
@@ -131,10 +140,12 @@ def train(
             batch_size=batch_size,
             held_out=held_out,
             weights=weights,
-            is_saved=checkpoint is not None,
+            has_checkpoint=checkpoint is not None,
         )
-        run = Rounds(simulation, int(rounds), is_evaluated, options, metric_log)
-        return conclude(simulation, run, clients, is_evaluated=is_evaluated, is_local=statistics == "local")
+        run = RoundLoop(simulation, int(rounds), is_evaluated, options, metric_log)
+        return build_training_result(
+            simulation, run, clients, is_evaluated=is_evaluated, has_local_statistics=statistics == "local"
+        )
 
     user = UserModel(loss, x0, method)
     data = read_clients(
@@ -164,3 +175,6 @@ def _is_evaluated(method: Solver, evaluate: bool | None, options: LoopOptions) -
     is_recorded = "value" in (options.get("record") or ())
     is_needed_to_stop = "value" in getattr(options.get("stop"), "needs", ())
     return is_recorded or is_needed_to_stop or bool(first_format(options.get("checkpoint")))
+
+
+serve_old_names(__name__)

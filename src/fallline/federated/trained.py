@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs
 from ..core.errors import InputError, check_count
@@ -16,12 +17,12 @@ from ..core.results.calls import Calls
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..distributed.federation import Method
-from .clients import take
+from .clients import take_rows
 from .variables import Variables
 
-__all__ = ["FAILED", "Trained", "mean_of", "named", "privacy_caveats"]
+__all__ = ["FAILED_ENDINGS", "Trained", "describe_excluded_clients", "mean_ignoring_nan", "privacy_caveats"]
 
-FAILED = (Ending.DIVERGED, Ending.POOR_FIT)
+FAILED_ENDINGS = (Ending.DIVERGED, Ending.POOR_FIT)
 
 
 _MAX_LISTED_CLIENTS = 8  # a message names so many, and only counts or hints at the others
@@ -68,12 +69,16 @@ class Trained(Result):
 
     @property
     def success(self) -> bool:
-        return self.status.ending not in FAILED and not self.shortfalls
+        return self.status.ending not in FAILED_ENDINGS and not self.shortfalls
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """The `shortfalls`, and other reasons to doubt the model."""
-        left_out = (f"left out for sending NaN or nothing: {named(self.left_out)}",) if self.left_out else ()
+        left_out = (
+            (f"left out for sending NaN or nothing: {describe_excluded_clients(self.left_out)}",)
+            if self.left_out
+            else ()
+        )
         return (*self.shortfalls, *self.doubts, *left_out)
 
     @property
@@ -83,13 +88,13 @@ class Trained(Result):
             return None
         name = f"{'held-out' if self.is_tested else 'training'} loss"
         if self.baseline is None:
-            return Quality(name, self.mean_loss, mean_of(self.losses_before), "the initial point")
+            return Quality(name, self.mean_loss, mean_ignoring_nan(self.losses_before), "the initial point")
         return Quality(name, self.mean_loss, self.baseline, "a constant prediction")
 
     @property
     def mean_loss(self) -> float:
         """The mean of `losses`; each client counts once."""
-        return mean_of(self.losses)
+        return mean_ignoring_nan(self.losses)
 
     @property
     def worst_loss(self) -> float:
@@ -103,13 +108,13 @@ class Trained(Result):
         """
         check_count("client", client, 0)
         if client >= len(self.losses):
-            raise InputError("client", client, f"a number below {len(self.losses)}")
+            raise InputError("client", got=client, expected=f"a number below {len(self.losses)}")
         if self.own_model is not None:
             return self.own_model(int(client))
         if not self.is_personal:
             return self.x
-        x, rebuild = inputs.split(self.x)
-        return rebuild(take(x, int(client)))
+        x, rebuild = inputs.split_parameters(self.x)
+        return rebuild(take_rows(x, int(client)))
 
     def _describe_losses(self) -> list[str]:
         """Return the summary's lines on the clients' losses: their mean and the worst, and which clients have none."""
@@ -118,7 +123,7 @@ class Trained(Result):
         loss_name = "held-out loss" if self.is_tested else "training loss"
         if self.is_personal:
             loss_name += " of their own models"
-        initial_loss = mean_of(self.losses_before)
+        initial_loss = mean_ignoring_nan(self.losses_before)
         worst_client = np.argmax(np.nan_to_num(self.losses, nan=-np.inf))
         mean_text = f"mean {self.mean_loss:.4g} (at the start {initial_loss:.4g})"
         lines = [f"{loss_name}: {mean_text}, worst {self.worst_loss:.4g} (client {worst_client})"]
@@ -139,7 +144,7 @@ class Trained(Result):
     def __str__(self) -> str:
         lines = [f"{self.status.solver} on {len(self.losses)} clients: {self.status}", *self._describe_losses()]
         if self.left_out:
-            lines.append(f"left out for sending NaN or nothing: {named(self.left_out)}")
+            lines.append(f"left out for sending NaN or nothing: {describe_excluded_clients(self.left_out)}")
         lines += [*self.remarks, f"calls: {self.calls}"]
         if hasattr(self.state, "bytes_up") and hasattr(self.state, "bytes_down"):
             up = float(self.state.bytes_up) / 1e6
@@ -151,12 +156,12 @@ class Trained(Result):
         return f"<Trained: {'; '.join(str(self).splitlines())}>"
 
 
-def mean_of(losses: np.ndarray) -> float:
+def mean_ignoring_nan(losses: np.ndarray) -> float:
     """Average the losses that are not NaN."""
     return np.nan if np.isnan(losses).all() else float(np.nanmean(losses))
 
 
-def named(left_out: dict[int, int]) -> str:
+def describe_excluded_clients(left_out: dict[int, int]) -> str:
     """List the clients that were left out, and how often, for a message."""
     first_entries = list(left_out.items())[:_MAX_LISTED_CLIENTS]
     text = ", ".join(
@@ -177,3 +182,6 @@ def privacy_caveats(method: Solver, *, is_seeded: bool, is_evaluated: bool) -> t
     if is_evaluated:
         caveats.append("ε does not cover the losses: they are exact")
     return tuple(caveats)
+
+
+serve_old_names(__name__)

@@ -67,7 +67,7 @@ class Variables(eqx.Module):
         return z if self.standard is None else self.standard(z)
 
     @property
-    def are_changed(self) -> bool:
+    def changes_variables(self) -> bool:
         """Whether z differs from x."""
         return self.standard is not None or self.whitened is not None
 

@@ -12,10 +12,10 @@ from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
 from ..core.objectives.residuals import Residuals
-from ._residual_checks import Judgment, judge
+from ._residual_checks import Judgment, judge_fit_residuals
 from ._symbolic import format_tree, input_names, split_sum, trace_formula
 from .data_sets import DataSet, fill_masked
-from .formula_functions import Tree, evaluate
+from .formula_functions import Tree, evaluate_tree
 from .model import Model
 
 __all__ = ["Curve"]
@@ -34,7 +34,7 @@ class Curve:
     label: Hashable = None
     _judgments: dict[bytes, Judgment] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
 
-    def at(self, p: np.ndarray, x: PyTree) -> np.ndarray:
+    def evaluate_at(self, p: np.ndarray, x: PyTree) -> np.ndarray:
         """Evaluate the model at x for all parameters `p`. Integer inputs become floats unless it needs integers."""
         with jax.enable_x64(True), np.errstate(all="ignore"):
             try:
@@ -42,13 +42,13 @@ class Curve:
             except (IndexError, TypeError):
                 return np.asarray(self.model(p[self.places], x))
 
-    def fitted(self, p: np.ndarray) -> np.ndarray:
+    def fitted_values(self, p: np.ndarray) -> np.ndarray:
         """Evaluate the model at the inputs of `residuals`, which lack the points without an input."""
         may_need_integers = any(self.residuals.integers) and not self.residuals.omitted
         x = self.data.x if may_need_integers else self.residuals.inputs
         if isinstance(self.data.x, dict) and not isinstance(x, dict):  # with errors in x, the one column was unpacked
             x = dict.fromkeys(self.data.x, x)
-        return self.at(p, x)
+        return self.evaluate_at(p, x)
 
     def terms(self, p: np.ndarray) -> dict[str, Curve]:
         """Split the model into the terms of its outermost sum, and return a curve for each, keyed by the term's text.
@@ -72,21 +72,23 @@ class Curve:
             curves[label] = dataclasses.replace(self, model=term_model)
         return curves
 
-    def judgment(self, p: np.ndarray, parameters: int, residuals: np.ndarray) -> Judgment:
-        """Judge the fit at `p` by the solver's `residuals`, given the number of free `parameters` for this data set."""
+    def judge_residuals(self, p: np.ndarray, num_parameters: int, residuals: np.ndarray) -> Judgment:
+        """Judge the fit at `p` by the solver's `residuals`, given the number of free `num_parameters` for this data set."""
         key = p[self.places].tobytes()
         problem = self.residuals
         if key not in self._judgments:
             needs_values = problem.loss == "poisson" or problem.sigma_x is not None
-            predicted = self.fitted(p) if needs_values else None
-            self._judgments[key] = judge(problem, parameters, predicted, residuals)
+            predicted = self.fitted_values(p) if needs_values else None
+            self._judgments[key] = judge_fit_residuals(problem, num_parameters, predicted, residuals)
         return self._judgments[key]
 
-    def has_no_counts(self, p: np.ndarray) -> bool:
+    def predicts_zero_counts(self, p: np.ndarray) -> bool:
         """Return whether the data are counts, and the model's mean for one of them is about 0 or less."""
-        return self.residuals.loss == "poisson" and bool(np.nanmin(self.at(p, self.data.x)) < _NEGLIGIBLE_COUNT)
+        return self.residuals.loss == "poisson" and bool(
+            np.nanmin(self.evaluate_at(p, self.data.x)) < _NEGLIGIBLE_COUNT
+        )
 
-    def squares(self, p: np.ndarray | None) -> float:
+    def sum_of_squares(self, p: np.ndarray | None) -> float:
         """Compute the weighted sum of squared residuals in y, for the model at the parameters `p`.
 
         If `p` is None, the model is replaced by the constant that fits best, which gives the denominator of R². Robust
@@ -99,7 +101,7 @@ class Curve:
             return np.ravel(least_squares.replaced(model=lambda *_: predicted).misfit(None, np))
 
         if p is not None:
-            predicted = self.fitted(p)
+            predicted = self.fitted_values(p)
         else:
             # The residuals of a constant c are at_zero + c · slope, so the best c is a projection. A step as large as
             # the data gives the slope accurately.
@@ -114,4 +116,4 @@ def _evaluate_term(tree: Tree, names: Sequence[str], x: PyTree, *p: float) -> np
     """Evaluate one term at each point, also if it is constant. `names` are those of the inputs x and then of p."""
     inputs = jax.tree.leaves(x)
     values = dict(zip(names, (*inputs, *p), strict=True))
-    return evaluate(tree, values, np) + np.zeros(np.broadcast_shapes(*map(np.shape, inputs)))
+    return evaluate_tree(tree, values, np) + np.zeros(np.broadcast_shapes(*map(np.shape, inputs)))

@@ -13,15 +13,15 @@ from typing import TypeVar
 
 import numpy as np
 
-__all__ = ["CallLimit", "trial_call"]
+__all__ = ["CallLimit", "try_limited_call"]
 
 T = TypeVar("T")
 
-_TRIAL_CALLS = 100_000  # about a third of a second of `solve_ivp`
+_MAX_CALLS_PER_TRIAL = 100_000  # about a third of a second of `solve_ivp`
 _SETUP_PACKAGES = ("importlib", "jax", "numba")  # whose work is done once, and must not be left half done
 
 
-class _TooLong(BaseException):
+class _CallLimitExceeded(BaseException):
     """Ends a call. It is no `Exception`, so that the model's own handlers pass it on."""
 
 
@@ -49,12 +49,12 @@ class CallLimit:
         else:
             return function(*args)
 
-        # The hook inspects the stack up to this frame, and raises `_TooLong` inside the function.
+        # The hook inspects the stack up to this frame, and raises `_CallLimitExceeded` inside the function.
         self._caller = inspect.currentframe()
         try:
             set_hook(self._count_call)
             return function(*args)
-        except _TooLong:
+        except _CallLimitExceeded:
             raise TimeoutError(f"no result after {self.limit} Python calls") from None
         finally:
             set_hook(None)
@@ -76,13 +76,13 @@ class CallLimit:
                 self.calls = 0
                 return
             enclosing = enclosing.f_back
-        raise _TooLong
+        raise _CallLimitExceeded
 
 
-def trial_call(function: Callable[..., T], *args: object) -> T | None:
+def try_limited_call(function: Callable[..., T], *args: object) -> T | None:
     """Call a function once, and return None if it fails or takes too long."""
     try:
         with np.errstate(all="ignore"):
-            return CallLimit(_TRIAL_CALLS)(function, *args)
+            return CallLimit(_MAX_CALLS_PER_TRIAL)(function, *args)
     except Exception:  # the fit itself will name what is wrong with the model
         return None

@@ -10,20 +10,22 @@ import numpy as np
 
 from .._engine.global_minimum.run import GlobalOptions, solve_globally
 from .._engine.problem.problem import HostProblem
-from .._engine.solver import LOWER, DefaultSolver
+from .._engine.solver import MIN_RELATIVE_DECREASE, DefaultSolver
 from ..core.errors import InputError, check_positive
 from ..core.objectives.residuals import Residuals
-from ..core.results.result import trial_runs
+from ..core.results.result import suppress_divergence_warnings
 from .result import Fit, Search
 from .single import Task, build_host_problem
 
-__all__ = ["prove_global_minimum", "seconds_to_prove"]
+__all__ = ["proof_time_limit", "prove_global_minimum"]
 
 _DEFAULT_SECONDS = 60.0  # as for `global_minimize`
-_EXACT_FIT = 1e-14  # of the data's sum of squares: residuals of 1e-7, the precision of measurements kept in float32
+_EXACT_FIT_FRACTION = (
+    1e-14  # of the data's sum of squares: residuals of 1e-7, the precision of measurements kept in float32
+)
 
 
-def seconds_to_prove(prove: bool | float, task: Task) -> float | None:
+def proof_time_limit(prove: bool | float, task: Task) -> float | None:
     """Check the argument `prove`, and return the time limit of the proof, or None if no proof is wanted.
 
     `prove` is False, True for the default time limit, or a number of seconds. `task` has the bounds of the fit.
@@ -39,11 +41,13 @@ def seconds_to_prove(prove: bool | float, task: Task) -> float | None:
         seconds = float(prove)
 
     if task.is_local:
-        raise InputError("prove", prove, "False with local=True")
+        raise InputError("prove", got=prove, expected="False with local=True")
     is_unbounded = ~(np.isfinite(task.lower) & np.isfinite(task.upper))
     if is_unbounded.any():
         names = ", ".join(np.array(task.model.names)[is_unbounded])
-        raise InputError("prove", f"no finite bounds for {names}", "a lower and an upper bound for every parameter")
+        raise InputError(
+            "prove", got=f"no finite bounds for {names}", expected="a lower and an upper bound for every parameter"
+        )
     return seconds
 
 
@@ -59,13 +63,15 @@ def prove_global_minimum(fit: Fit, task: Task, seconds: float, progress: bool | 
     solver = DefaultSolver(build_problem(), task.steps)
 
     # A gap that is tiny beside the data's sum of squares counts as closed. `magnitude` is the norm of the data.
-    options = GlobalOptions(seconds, absolute_gap=_EXACT_FIT * residuals.magnitude**2, progress=progress)
-    with trial_runs():
-        solved, minima, proof = solve_globally(solver.problem, options, start_time, known=solver.solve(fit.values))
+    options = GlobalOptions(seconds, absolute_gap=_EXACT_FIT_FRACTION * residuals.magnitude**2, progress=progress)
+    with suppress_divergence_warnings():
+        solved, minima, proof = solve_globally(
+            solver.problem, options, start_time, known_point=solver.solve(fit.values)
+        )
 
-    # The summary of the search for starts no longer applies if the proof has led to a lower minimum. `LOWER` is the
+    # The summary of the search for starts no longer applies if the proof has led to a lower minimum. `MIN_RELATIVE_DECREASE` is the
     # relative difference from which two values count as different.
-    is_same_minimum = solved.run.value >= fit.value * (1 - LOWER)
+    is_same_minimum = solved.run.value >= fit.value * (1 - MIN_RELATIVE_DECREASE)
     search = fit.search if is_same_minimum else Search()
     result = Fit(solver, solved, search, curves=fit.curves, reader=task.reader, build_problem=build_problem, task=task)
     result.solution = dataclasses.replace(result.solution, proof=proof, minima=minima)

@@ -20,12 +20,12 @@ from ..core.objectives.residuals import Residuals
 
 __all__ = [
     "MIN_EXPECTED_COUNT",
-    "Checks",
     "Judgment",
-    "Series",
+    "ResidualChecks",
+    "ResidualSeries",
     "compute_periodogram",
     "extract_abscissas",
-    "judge",
+    "judge_fit_residuals",
     "order_along",
     "sort_residuals",
     "sum_over_windows",
@@ -33,16 +33,20 @@ __all__ = [
 
 MIN_EXPECTED_COUNT = 1e-3  # keeps Pearson's residuals finite where the model predicts no counts
 
-_EXACT_FIT = 1e-13  # fraction of the data's sum of squares below which residuals are rounding errors, also of float32
+_EXACT_FIT_FRACTION = (
+    1e-13  # fraction of the data's sum of squares below which residuals are rounding errors, also of float32
+)
 _FLOAT64_NOISE = 1e-28  # the same for the rounding errors of float64 alone
 _MIN_POINTS = 8  # fewer residuals show no pattern
 _NOISE_WINDOW = 21  # points over which the local noise is averaged: its variance is then known to about 40%
 _MIN_CORRELATION = 0.15  # below this, correlated residuals change the standard errors by less than a sixth
 _MAX_REDUCED_CHI2 = 1.5  # below this, the stated errors are right to about a fifth
-_MIN_LEVELS = 8  # of rounded data; a wrong model may stay within half a step of fewer
-_MAX_UNEXPLAINED = 0.01  # fraction of the variance that may be left in a smooth curve of a few residuals
+_MIN_ROUNDING_LEVELS = 8  # of rounded data; a wrong model may stay within half a step of fewer
+_MAX_UNEXPLAINED_FRACTION = 0.01  # fraction of the variance that may be left in a smooth curve of a few residuals
 _MAX_INPUTS = 3  # along each of which the residuals are sorted
-_ADVICE = "the model misses a feature of the data or this is a local minimum, and the standard errors are too small"
+_POOR_FIT_ADVICE = (
+    "the model misses a feature of the data or this is a local minimum, and the standard errors are too small"
+)
 
 # The thresholds of the tests are set for the rates of false alarms above.
 _SUSPECT_CORRELATION = 2.5  # in standard errors, 1/√n
@@ -64,19 +68,19 @@ class Judgment(NamedTuple):
     warnings: tuple[str, ...]
 
 
-class Series(NamedTuple):
+class ResidualSeries(NamedTuple):
     """Rows of residuals in the order of an input `x`, which is None, common to all rows, or has their shape.
 
-    Row i has `counts[i]` residuals, and zeros after them.
+    Row i has `lengths[i]` residuals, and zeros after them.
     """
 
     values: np.ndarray
     x: np.ndarray | None
-    counts: np.ndarray
+    lengths: np.ndarray
 
 
-def extract_abscissas(inputs: PyTree, size: int, kept: np.ndarray | None = None) -> list[np.ndarray]:
-    """Return the first real inputs that have an entry for each of `size` points, at the indices `kept`."""
+def extract_abscissas(inputs: PyTree, size: int, kept_indices: np.ndarray | None = None) -> list[np.ndarray]:
+    """Return the first real inputs that have an entry for each of `size` points, at the indices `kept_indices`."""
     abscissas = []
     for leaf in jax.tree.leaves(inputs):
         array = np.asarray(leaf)
@@ -85,7 +89,7 @@ def extract_abscissas(inputs: PyTree, size: int, kept: np.ndarray | None = None)
         has_inputs_as_columns = array.ndim == 2 and len(array) == size
         rows = (array.T if has_inputs_as_columns else array).reshape(-1, size)
         abscissas.extend(rows[:_MAX_INPUTS])
-    return [x if kept is None else x[kept] for x in abscissas[:_MAX_INPUTS]]
+    return [x if kept_indices is None else x[kept_indices] for x in abscissas[:_MAX_INPUTS]]
 
 
 def order_along(x: np.ndarray, is_only_input: bool) -> np.ndarray:
@@ -99,17 +103,17 @@ def order_along(x: np.ndarray, is_only_input: bool) -> np.ndarray:
     return shuffle[np.argsort(x[..., shuffle], axis=-1, kind="stable")]
 
 
-def sort_residuals(residuals: np.ndarray, inputs: list[np.ndarray]) -> list[Series]:
+def sort_residuals(residuals: np.ndarray, inputs: list[np.ndarray]) -> list[ResidualSeries]:
     """Sort the residuals of one fit along each input, if it has any. Real and imaginary parts are separate series."""
     parts = [np.real(residuals), np.imag(residuals)] if np.iscomplexobj(residuals) else [residuals]
     counts = np.array([residuals.size])
     if not inputs:
-        return [Series(part[None], None, counts) for part in parts]
+        return [ResidualSeries(part[None], None, counts) for part in parts]
 
     series = []
     for x in inputs:
         order = order_along(x, is_only_input=len(inputs) == 1)
-        series += [Series(part[None, order], x[order], counts) for part in parts]
+        series += [ResidualSeries(part[None, order], x[order], counts) for part in parts]
     return series
 
 
@@ -167,15 +171,15 @@ def _fail_durbin_watson(values: np.ndarray, counts: np.ndarray) -> np.ndarray:
     return (counts <= _NOISE_WINDOW) & (probability < _POOR_DURBIN_WATSON_PROBABILITY)
 
 
-def _standardize(series: Series, min_variance: float) -> np.ndarray:
+def _standardize(series: ResidualSeries, min_variance: float) -> np.ndarray:
     """Divide each residual by the local standard deviation of the noise, which may vary along the input.
 
-    `series.values` has a row for each fit: `series.counts[i]` residuals in the order of the input, and then zeros. The
+    `series.values` has a row for each fit: `series.lengths[i]` residuals in the order of the input, and then zeros. The
     noise is estimated from the differences of neighbors, which a smooth misfit hardly affects. `min_variance` is a
     known lower bound on its variance.
     """
     values = series.values
-    counts = series.counts[:, None]
+    counts = series.lengths[:, None]
 
     # If all rows are equally long, one row of the mask serves them all.
     lengths = counts if np.ptp(counts) else counts[:1]
@@ -225,9 +229,9 @@ def _find_largest_bump(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 class _PatternTests:
-    """Tests of each row of a `Series` for white noise, whose variance may change along it."""
+    """Tests of each row of a `ResidualSeries` for white noise, whose variance may change along it."""
 
-    def __init__(self, series: Series, min_variance: float, is_rough_fit: np.ndarray):
+    def __init__(self, series: ResidualSeries, min_variance: float, is_rough_fit: np.ndarray):
         """Test each row of residuals for correlation, a run of one sign (a bump), an oscillation, and a single spike.
 
         Each test has a lower threshold, beyond which a fit `is_suspect` and worth a new search, and all but the last
@@ -236,7 +240,7 @@ class _PatternTests:
         even a short row of smooth residuals is a fault.
         """
         self.series = series
-        counts = np.maximum(series.counts, 2)
+        counts = np.maximum(series.lengths, 2)
         values = _standardize(series, min_variance)
 
         # Correlation. The residuals are standardized by the variance of differences, σ² (1 − ρ), so the mean product of
@@ -292,10 +296,10 @@ class _PatternTests:
         return f"the residuals oscillate with a period of {period:.4g}{unit}"
 
 
-def _is_rounding(data: np.ndarray, mean_square: float) -> bool:
+def _is_within_data_rounding(data: np.ndarray, mean_square: float) -> bool:
     """Return whether residuals are no larger than the rounding of the data, which without noise leaves a sawtooth."""
     levels = np.unique(data)
-    if np.iscomplexobj(data) or len(levels) < _MIN_LEVELS:
+    if np.iscomplexobj(data) or len(levels) < _MIN_ROUNDING_LEVELS:
         return False
 
     # Without repeated values the smallest gap says little about the resolution, and only a decimal one is tried.
@@ -307,15 +311,15 @@ def _is_rounding(data: np.ndarray, mean_square: float) -> bool:
 
 
 @dataclasses.dataclass
-class Checks:
+class ResidualChecks:
     """The tests of the residuals of several fits. Each array has an entry, or a row, for each fit."""
 
-    series: list[Series]
+    series: list[ResidualSeries]
     model_squares: np.ndarray  # the sum of the squared weighted residuals
     constant_squares: np.ndarray  # the same for the best constant
     data_squares: np.ndarray  # the same for the model 0
     point_counts: np.ndarray
-    parameter_count: int
+    num_parameters: int
     chi2: np.ndarray | None = None  # if the errors are absolute
     min_variance: float = 0.0  # a known lower bound on the noise
     data: np.ndarray | None = None  # the weighted data, in which rounding may show
@@ -326,7 +330,7 @@ class Checks:
         `model_squares` and `constant_squares` are the sums of squared residuals of the model and of the best constant.
         Each array has an entry for each fit.
         """
-        self._freedom = np.maximum(self.point_counts - self.parameter_count, 1)
+        self._degrees_of_freedom = np.maximum(self.point_counts - self.num_parameters, 1)
 
         # Compare with the best constant. Residuals that are mere rounding errors are no evidence of anything.
         is_inexact = self._exceed_rounding_errors()
@@ -334,15 +338,15 @@ class Checks:
         is_suspect = self._gain_little_over_constant()
 
         # With absolute errors, χ² must be plausible for its degrees of freedom. `chdtrc` is its upper tail probability.
-        self._exceeds_errors = np.zeros(len(self._freedom), bool)
+        self._exceeds_errors = np.zeros(len(self._degrees_of_freedom), bool)
         if self.chi2 is not None:
-            probability = special.chdtrc(self._freedom, self.chi2)
-            is_large = self.chi2 > _MAX_REDUCED_CHI2 * self._freedom
+            probability = special.chdtrc(self._degrees_of_freedom, self.chi2)
+            is_large = self.chi2 > _MAX_REDUCED_CHI2 * self._degrees_of_freedom
             self._exceeds_errors = is_large & (probability < _POOR_CHI2_PROBABILITY)
             is_suspect |= probability < _SUSPECT_CHI2_PROBABILITY
 
         # Look for patterns in the residuals, sorted along each input in turn.
-        is_rough_fit = self.model_squares > _MAX_UNEXPLAINED * self.constant_squares
+        is_rough_fit = self.model_squares > _MAX_UNEXPLAINED_FRACTION * self.constant_squares
         testable = [series for series in self.series if series.values.shape[1] > 2]
         self._patterns = [_PatternTests(series, self.min_variance, is_rough_fit) for series in testable]
         is_suspect |= np.any([pattern.is_suspect for pattern in self._patterns], axis=0)
@@ -350,7 +354,7 @@ class Checks:
         if self.data is not None:  # rounded data leave a pattern that is no fault of the model
             for row in np.flatnonzero(self._has_pattern):
                 mean_square = self.model_squares[row] / self.point_counts[row]
-                self._has_pattern[row] = not _is_rounding(self.data[row], mean_square)
+                self._has_pattern[row] = not _is_within_data_rounding(self.data[row], mean_square)
 
         self.is_poor = self._is_worse_than_constant | self._exceeds_errors | self._has_pattern
         self.is_suspect = self.is_poor | (is_suspect & is_inexact)
@@ -360,16 +364,16 @@ class Checks:
         noise_floor = _FLOAT64_NOISE * self.data_squares
         are_data_constant = self.constant_squares < noise_floor
         reference = np.where(are_data_constant, self.data_squares, self.constant_squares)
-        return self.model_squares > _EXACT_FIT * reference + noise_floor
+        return self.model_squares > _EXACT_FIT_FRACTION * reference + noise_floor
 
     def _gain_little_over_constant(self) -> np.ndarray:
         """Mark the fits that explain no more than they might of mere noise, or that explain little of a few points."""
         # Fitting noise gains about 2 log n variances by the choice of a position, and one or two for each parameter.
-        gain = (self.constant_squares - self.model_squares) * self._freedom / (self.model_squares + 1e-300)
-        may_fit_noise = gain < 2 * np.log(self.point_counts + 1) + 3 * self.parameter_count + 4
+        gain = (self.constant_squares - self.model_squares) * self._degrees_of_freedom / (self.model_squares + 1e-300)
+        may_fit_noise = gain < 2 * np.log(self.point_counts + 1) + 3 * self.num_parameters + 4
 
         # With too few points for the tests of patterns, R² must reach 0.9.
-        is_short_and_rough = (self._freedom < 20) & (self.model_squares > 0.1 * self.constant_squares)
+        is_short_and_rough = (self._degrees_of_freedom < 20) & (self.model_squares > 0.1 * self.constant_squares)
         return may_fit_noise | is_short_and_rough
 
     def judgment(self, row: int) -> Judgment:
@@ -381,10 +385,10 @@ class Checks:
             )
         elif self._has_pattern[row]:
             pattern = next(pattern for pattern in self._patterns if pattern.is_poor[row])
-            warnings.append(f"{pattern.describe(row)}: {_ADVICE}")
+            warnings.append(f"{pattern.describe(row)}: {_POOR_FIT_ADVICE}")
 
         if self.chi2 is not None and self._exceeds_errors[row]:
-            reduced = self.chi2[row] / self._freedom[row]
+            reduced = self.chi2[row] / self._degrees_of_freedom[row]
             warnings.append(
                 f"the reduced χ² is {reduced:.3g}: the model is wrong, or the data scatter {np.sqrt(reduced):.2g} "
                 "times more than their stated errors, and the standard errors are too small by as much"
@@ -392,19 +396,19 @@ class Checks:
         return Judgment(bool(self.is_suspect[row]), tuple(warnings))
 
 
-def judge(
-    problem: Residuals, parameters: int, predicted: ArrayLike | None, residuals: np.ndarray | None = None
+def judge_fit_residuals(
+    problem: Residuals, num_parameters: int, predicted: ArrayLike | None, residuals: np.ndarray | None = None
 ) -> Judgment:
     """Judge by its residuals whether one fit is worth a search for a better minimum, and whether it needs warnings.
 
-    `parameters` is the number of free parameters. The fit is given by the model's `predicted` values or by the solver's
+    `num_parameters` is the number of free parameters. The fit is given by the model's `predicted` values or by the solver's
     weighted `residuals`. A fit of counts needs the former, and one with errors in x needs both. A fit that is not
     finite is suspect, without a warning.
     """
     is_counts = problem.loss == "poisson"
     with np.errstate(all="ignore"):
         # All three are divided by the errors: the data, the constant 1, and the model minus the data.
-        data, ones, misfit = _weigh_fit(problem, predicted, residuals)
+        data, ones, misfit = _weighted_data_and_residuals(problem, predicted, residuals)
         if not np.isfinite(misfit).all():
             return Judgment(True, ())
         chi2 = np.sum(np.abs(misfit if residuals is None else residuals) ** 2)
@@ -438,14 +442,14 @@ def judge(
         )
         has_absolute_errors = is_counts or (problem.absolute_sigma and not problem.is_robust)
 
-        # `Checks` tests a batch of fits, so each quantity gets a leading axis of length 1.
-        checks = Checks(
+        # `ResidualChecks` tests a batch of fits, so each quantity gets a leading axis of length 1.
+        checks = ResidualChecks(
             series=sort_residuals(misfit, inputs),
             model_squares=np.array([model_squares], float),
             constant_squares=np.array([constant_squares], float),
             data_squares=np.array([data_squares], float),
             point_counts=np.array([2 * misfit.size if np.iscomplexobj(misfit) else misfit.size], float),
-            parameter_count=parameters,
+            num_parameters=num_parameters,
             chi2=np.array([chi2]) if has_absolute_errors else None,
             min_variance=1.0 if is_counts else 0.0,  # that of Pearson's residuals
             data=data[None],
@@ -453,7 +457,7 @@ def judge(
         return checks.judgment(0)
 
 
-def _weigh_fit(
+def _weighted_data_and_residuals(
     problem: Residuals, predicted: ArrayLike | None, residuals: np.ndarray | None
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return three flat vectors, each divided by the errors: the data, the constant 1, and the model minus the data.

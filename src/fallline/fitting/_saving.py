@@ -14,7 +14,7 @@ import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
 from .._engine.problem.problem import HostProblem
-from ..core.checkpoints.array_file import decoding, read_arrays, require, write_arrays
+from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content, write_arrays
 from ..core.errors import InputError
 from ..core.results.solution import Solution
 from ..solvers import saving
@@ -24,7 +24,7 @@ from ._symbolic import input_names, trace_formula
 from .data_sets import DataSet, Reader, fill_masked
 from .formula import Formula
 from .formula_functions import FUNCTIONS, names_in, operators_in
-from .model import Model, of_function
+from .model import Model, model_from_function
 from .result import Fit, Search
 from .shared import joined
 from .single import Task, problem_in_units
@@ -64,14 +64,14 @@ def save(path: str | Path, solution: Solution | Fit) -> None:
     """
     if not isinstance(solution, Fit):
         return saving.save(path, solution)
-    file = saving.file_of(path)
+    file = saving.as_file_path(path)
     arrays = list[np.ndarray]()
     with jax.enable_x64(True):
         fields = saving.encode(_encode_fit(solution), arrays)
     try:
         return write_arrays(file, arrays, {"kind": _FILE_KIND, "fields": fields})
     except OSError as error:
-        raise InputError("path", path, f"a file that can be written ({error.strerror})") from None
+        raise InputError("path", got=path, expected=f"a file that can be written ({error.strerror})") from None
 
 
 def load(path: str | Path, *, model: Callable[..., ArrayLike] | None = None) -> Any:
@@ -95,15 +95,15 @@ def load(path: str | Path, *, model: Callable[..., ArrayLike] | None = None) -> 
     ```
     """
     if model is not None and not callable(model):
-        raise InputError("model", type(model).__name__, "the function that was fitted, or None")
-    arrays, metadata = read_arrays(saving.file_of(path))
+        raise InputError("model", got=type(model).__name__, expected="the function that was fitted, or None")
+    arrays, metadata = read_arrays(saving.as_file_path(path))
     if metadata.get("kind") != _FILE_KIND:
         if model is not None:
-            raise InputError("model", f"a function for {os.fspath(path)}, which holds no fit", "None")
+            raise InputError("model", got=f"a function for {os.fspath(path)}, which holds no fit", expected="None")
         return saving.load(path)
 
     with jax.enable_x64(True):
-        with decoding(Path(path)):
+        with reporting_damaged_file(Path(path)):
             fields = saving.decode(metadata["fields"], list(arrays.values()))
             fit = _decode_fit(fields, _decode_model(fields["model"]))
             str(fit)  # reads most fields, so that one of a wrong type fails here and not in the user's code
@@ -171,7 +171,7 @@ def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
         "data": (*arrays, options),
         "places": curve.places,
         "label": jax.tree.map(to_plain_label, curve.label),
-        "fitted": curve.at(values, data.x),  # lets `load` verify a function that the user passes to it
+        "fitted": curve.evaluate_at(values, data.x),  # lets `load` verify a function that the user passes to it
     }
 
 
@@ -192,7 +192,7 @@ def _decode_model(fields: dict[str, Any]) -> Model:
     tree = _convert_leaves(fields["tree"], np.ndarray, complex)
     terms = _convert_leaves(tuple(fields["terms"]), np.ndarray, complex)
     operators = operators_in(tree).union(*(operators_in(term) for _, term in terms))
-    require(operators <= _OPERATORS, "the functions of a formula")  # `evaluate` looks them up by name
+    require_content(operators <= _OPERATORS, "the functions of a formula")  # `evaluate` looks them up by name
     formula = Formula(text, tree, names_in(tree), terms)
     return Model(functools.partial(_evaluated, formula, names), names, text, formula, axis=fields["axis"])
 
@@ -205,12 +205,14 @@ def _evaluated(formula: Formula, names: Sequence[str], inputs: PyTree, *p: Array
 
 
 def _missing(text: str, *_: object) -> NoReturn:
-    raise InputError("fit", f"one that was loaded without its function {text}", "fallline.load(path, model=function)")
+    raise InputError(
+        "fit", got=f"one that was loaded without its function {text}", expected="fallline.load(path, model=function)"
+    )
 
 
 def _without_constraints() -> NoReturn:
     got = "one that was loaded without its constraints, which were functions"
-    raise InputError("fit", got, "the fit itself, or one whose constraints are texts, for bands and intervals")
+    raise InputError("fit", got, expected="the fit itself, or one whose constraints are texts, for bands and intervals")
 
 
 def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
@@ -224,7 +226,7 @@ def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
     curves = []
     for stored in fields["curves"]:
         data = DataSet(*stored["data"])
-        residuals = data.residuals(model).replaced(is_part=len(fields["curves"]) > 1)
+        residuals = data.build_residual_problem(model).replaced(is_part=len(fields["curves"]) > 1)
         curves.append(Curve(model, data, residuals, stored["places"], stored["label"]))
 
     # The fitted values become the starts of the task, with a row for each data set.
@@ -274,9 +276,9 @@ def _attach_function(fields: dict[str, Any], loaded: Fit, function: Callable[...
     try:
         # First look for the stored names of the parameters in the function's signature. If they have other names now,
         # match them by position, for which a list of dummy starts gives their number.
-        model = dataclasses.replace(of_function(function, dict.fromkeys(stored.names)), axis=stored.axis)
+        model = dataclasses.replace(model_from_function(function, dict.fromkeys(stored.names)), axis=stored.axis)
         if model.names != stored.names:
-            model = dataclasses.replace(of_function(function, [1.0] * len(stored.names)), names=stored.names)
+            model = dataclasses.replace(model_from_function(function, [1.0] * len(stored.names)), names=stored.names)
         fit = _decode_fit(fields, model)
         predicted = fit.predict(group=fit.curves[0].label)
         if np.allclose(predicted, fields["curves"][0]["fitted"], rtol=1e-6, atol=0, equal_nan=True):
@@ -284,4 +286,4 @@ def _attach_function(fields: dict[str, Any], loaded: Fit, function: Callable[...
     except (TypeError, ValueError):  # it takes other arguments, or returns another shape
         pass
     expected = f"{stored.text} of the parameters {', '.join(stored.names)}, with the values that it had"
-    raise InputError("model", "another function than the one that was fitted", expected)
+    raise InputError("model", got="another function than the one that was fitted", expected=expected)

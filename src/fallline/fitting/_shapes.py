@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from .formula_functions import Tree
 
-__all__ = ["SHAPES", "voigt_widths"]
+__all__ = ["SHAPES", "find_voigt_width_names"]
 
 _SQRT_2PI = math.sqrt(2 * math.pi)
 
@@ -54,12 +54,12 @@ SHAPES: dict[str, Callable[..., Tree]] = {
 """The tree of each shape as a function of the trees of its arguments."""
 
 
-def voigt_widths(tree: Tree) -> set[str]:
+def find_voigt_width_names(tree: Tree) -> set[str]:
     """Return the names that are a width of a Voigt profile. For a negative one, the profile grows as exp(γ²/2σ²)."""
     match tree:
         case ("voigt", _, ("/", gamma, ("*", _, sigma))):
             return {width for width in (gamma, sigma) if isinstance(width, str)}
         case (_, *parts):
-            return set[str]().union(*map(voigt_widths, parts))
+            return set[str]().union(*map(find_voigt_width_names, parts))
         case _:
             return set()

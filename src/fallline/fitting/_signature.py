@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
-from ._limited_calls import trial_call
+from ._limited_calls import try_limited_call
 
-__all__ = ["Parameters", "find_parameters", "get_name"]
+__all__ = ["SignatureParameters", "find_parameters", "get_function_name"]
 
 Function = Callable[..., PyTree]
 
@@ -29,7 +29,7 @@ _MAX_STAR_ARGUMENTS = 30  # that are tried for `*args`
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
-class Parameters(NamedTuple):
+class SignatureParameters(NamedTuple):
     """The parameters of a function, their defaults, whether they can be passed by position, and warnings."""
 
     names: tuple[str, ...]
@@ -38,22 +38,24 @@ class Parameters(NamedTuple):
     warnings: tuple[str, ...]
 
 
-def get_name(function: Function) -> str:
+def get_function_name(function: Function) -> str:
     """Return the name of a function, or of the one that a `functools.partial` calls."""
     while isinstance(function, functools.partial):
         function = function.func
     return getattr(function, "__name__", type(function).__name__)
 
 
-def find_parameters(function: Function, p0: object, inputs: PyTree, declared: Collection[str]) -> Parameters:
+def find_parameters(
+    function: Function, p0: object, inputs: PyTree, declared_names: Collection[str]
+) -> SignatureParameters:
     """Decide which arguments of a model `function(x, ...)` are parameters of the fit.
 
-    The evidence is its signature, the initial values `p0`, and trial calls at the `inputs`. The `declared` names are
+    The evidence is its signature, the initial values `p0`, and trial calls at the `inputs`. The `declared_names` names are
     parameters in any case. An argument with an integer default is held as a setting, with a warning, if the model needs
     an integer there; without `inputs` to test that, it always is.
     """
     arguments = _list_arguments(function)
-    start_names = _list_keys(p0)
+    start_names = _list_start_names(p0)
 
     # Initial values in a plain list determine the parameters by their number; otherwise the signature does. `named` are
     # arguments of the signature, and `extra_names` parameters that go to `*args` or `**kwargs`.
@@ -61,7 +63,9 @@ def find_parameters(function: Function, p0: object, inputs: PyTree, declared: Co
         named, extra_names = _match_list_of_starts(function, arguments, len(p0))
         integer_settings = []
     else:
-        named, integer_settings = _select_named(function, arguments, inputs, {*declared, *(start_names or ())})
+        named, integer_settings = _select_named_parameters(
+            function, arguments, inputs, {*declared_names, *(start_names or ())}
+        )
         extra_names = _name_variadic(function, arguments, inputs, named, start_names or [])
 
     # The parameters can be passed by position if they are the first arguments, and any others go to `*args`.
@@ -72,7 +76,7 @@ def find_parameters(function: Function, p0: object, inputs: PyTree, declared: Co
     is_positional = leading_names == names and (_get_star_name(arguments) is not None or not extra_names)
 
     advice = "annotate it as int, or bind it by functools.partial"
-    return Parameters(
+    return SignatureParameters(
         names=(*names, *extra_names),
         defaults={
             argument.name: float(argument.default) for argument in named if isinstance(argument.default, numbers.Real)
@@ -97,7 +101,7 @@ def _list_arguments(function: Function) -> list[Parameter]:
     return arguments if begins_with_star else arguments[1:]
 
 
-def _list_keys(p0: object) -> list[str] | None:
+def _list_start_names(p0: object) -> list[str] | None:
     """Return the names of the initial values if they are a mapping or a pandas series, or else None."""
     if isinstance(p0, Mapping):
         return list(p0)
@@ -114,9 +118,9 @@ def _get_bound_names(function: Function) -> Collection[str]:
 
 
 def _match_list_of_starts(
-    function: Function, arguments: list[Parameter], start_count: int
+    function: Function, arguments: list[Parameter], num_starts: int
 ) -> tuple[list[Parameter], list[str]]:
-    """Choose a model's parameters when the initial values are a plain list of `start_count` numbers.
+    """Choose a model's parameters when the initial values are a plain list of `num_starts` numbers.
 
     The list fills the named `arguments` in their order, and what is left over goes to `*args`. Return the named
     arguments that are parameters, and names such as `p[0]` for those in `*args`. An argument without a default is a
@@ -127,35 +131,35 @@ def _match_list_of_starts(
 
     # Arguments that `functools.partial` has bound are fitted only if the list is too long for the others.
     unbound = [argument for argument in named if argument.name not in _get_bound_names(function)]
-    if start_count <= len(unbound) or star_name:
+    if num_starts <= len(unbound) or star_name:
         named = unbound
 
-    required = [argument for argument in named[start_count:] if argument.default is Parameter.empty]
-    named = named[:start_count] + required
-    extra_names = [f"{star_name}[{i}]" for i in range(start_count - len(named))] if star_name else []
+    required = [argument for argument in named[num_starts:] if argument.default is Parameter.empty]
+    named = named[:num_starts] + required
+    extra_names = [f"{star_name}[{i}]" for i in range(num_starts - len(named))] if star_name else []
     return named, extra_names
 
 
-def _select_named(
-    function: Function, arguments: list[Parameter], inputs: PyTree, declared: Collection[str]
+def _select_named_parameters(
+    function: Function, arguments: list[Parameter], inputs: PyTree, declared_names: Collection[str]
 ) -> tuple[list[Parameter], list[Parameter]]:
     """Choose the parameters of a fit among the named `arguments` of a model function.
 
-    A candidate is `declared` by the user, or is not bound by `functools.partial` and has a numeric default or none.
+    A candidate is `declared_names` by the user, or is not bound by `functools.partial` and has a numeric default or none.
     Return the parameters, and the candidates that are held instead, because trial calls at the `inputs` show that the
     model needs their integer default to stay an integer.
     """
     bound_names = _get_bound_names(function)
     candidates = []
     for argument in arguments:
-        is_fittable = argument.name not in bound_names and _may_vary(argument)
-        if argument.kind not in _VARIADIC and (argument.name in declared or is_fittable):
+        is_fittable = argument.name not in bound_names and _may_be_fitted(argument)
+        if argument.kind not in _VARIADIC and (argument.name in declared_names or is_fittable):
             candidates.append(argument)
 
     parameters = []
     integer_settings = []
     for argument in candidates:
-        may_be_setting = isinstance(argument.default, numbers.Integral) and argument.name not in declared
+        may_be_setting = isinstance(argument.default, numbers.Integral) and argument.name not in declared_names
         if may_be_setting and _needs_integer(function, inputs, candidates, argument):
             integer_settings.append(argument)
         else:
@@ -182,7 +186,7 @@ def _name_variadic(
     return extra_names
 
 
-def _may_vary(argument: Parameter) -> bool:
+def _may_be_fitted(argument: Parameter) -> bool:
     """Return whether an argument has no default, or a number that no annotation or `*` marks as a setting."""
     if argument.default is argument.empty:
         return True
@@ -229,7 +233,7 @@ def _needs_integer(function: Function, inputs: PyTree, parameters: list[Paramete
         """Call the model with this number for the argument. Return None if it fails."""
         keywords = defaults | {argument.name: number}
         positional = [keywords.pop(entry.name) for entry in parameters if entry.kind is Parameter.POSITIONAL_ONLY]
-        return trial_call(lambda: function(inputs, *positional, **keywords))
+        return try_limited_call(lambda: function(inputs, *positional, **keywords))
 
     # Both fractions round to the default. The probe is a float that sets `is_discrete` if it is converted to an integer
     # or a truth value, hashed, or compared for equality.
@@ -249,9 +253,9 @@ def _needs_integer(function: Function, inputs: PyTree, parameters: list[Paramete
 def _count_star_arguments(function: Function, inputs: PyTree) -> int:
     """Count the parameters that `*args` takes: the fewest that work, if a few more fail or change nothing; else 0."""
     for count in range(1, _MAX_STAR_ARGUMENTS + 1):
-        values = trial_call(function, inputs, *np.ones(count))
+        values = try_limited_call(function, inputs, *np.ones(count))
         if values is not None:
-            with_more = (trial_call(function, inputs, *np.ones(count + extra)) for extra in (1, 2, 3, 4))
+            with_more = (try_limited_call(function, inputs, *np.ones(count + extra)) for extra in (1, 2, 3, 4))
             is_unique = all(other is None or np.array_equal(other, values, equal_nan=True) for other in with_more)
             return count if is_unique else 0
     return 0

@@ -27,7 +27,7 @@ class _Symbol(np.lib.mixins.NDArrayOperatorsMixin):
 
     def __init__(self, tree: Tree, nodes: int = 1):
         self.tree = tree
-        self.nodes = nodes
+        self.num_nodes = nodes
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *args: object, **options: object) -> _Symbol:
         """Record the call of a NumPy function on symbols, by returning a symbol whose tree is (function, *operands).
@@ -38,7 +38,7 @@ class _Symbol(np.lib.mixins.NDArrayOperatorsMixin):
         # `a += b` passes `out`. It can be ignored, since Python also assigns the result to `a`.
         options.pop("out", None)
         symbols = [_as_symbol(argument) for argument in args]
-        node_count = 1 + sum(symbol.nodes for symbol in symbols)
+        node_count = 1 + sum(symbol.num_nodes for symbol in symbols)
         if method != "__call__" or options or node_count > _MAX_NODES:
             raise TypeError(ufunc.__name__)
 

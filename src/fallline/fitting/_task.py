@@ -31,12 +31,12 @@ class Task:
     reader: Reader
     is_local: bool = False
 
-    def member(self, i: int) -> Task:
+    def for_data_set(self, i: int) -> Task:
         """Return the task of data set `i` among several, which has only that data set's initial values."""
         starts = self.start.reshape(-1, len(self.lower))
         return dataclasses.replace(self, start=starts[i if len(starts) > 1 else 0])
 
-    def hold(self, mask: np.ndarray, values: np.ndarray) -> Task:
+    def with_fixed_parameters(self, mask: np.ndarray, values: np.ndarray) -> Task:
         """Return the task in which the parameters in the mask are fixed at these values."""
         lower = np.where(mask, values, self.lower)
         upper = np.where(mask, values, self.upper)
@@ -45,4 +45,4 @@ class Task:
     def undefined_model_error(self) -> InputError:
         """Make the error for a model that is not finite at any initial values that were tried."""
         got = f"{self.model.text!r}, which has no finite value for some points wherever it starts"
-        return InputError("model", got, "one that is defined for all points, or starts p0 at which it is")
+        return InputError("model", got, expected="one that is defined for all points, or starts p0 at which it is")

@@ -6,15 +6,17 @@ import numpy as np
 
 from .._deprecated import serve_old_names
 
-__all__ = ["solved"]
+__all__ = ["solve_positive_definite"]
 
 
-def solved(matrices: np.ndarray, right: np.ndarray) -> np.ndarray:
-    """Solve each system `matrices[k] @ x = right[k]`. The solution is NaN unless the matrix is positive definite.
+def solve_positive_definite(matrices: np.ndarray, right_sides: np.ndarray) -> np.ndarray:
+    """Solve each system `matrices[k] @ x = right_sides[k]`. The solution is NaN unless the matrix is positive definite.
 
     Gauss–Jordan elimination runs over all systems at once, which for a few unknowns is much quicker than LAPACK.
     """
-    augmented = np.concatenate([matrices, right], axis=2).transpose(1, 2, 0).copy()  # the systems on the last axis
+    augmented = (
+        np.concatenate([matrices, right_sides], axis=2).transpose(1, 2, 0).copy()
+    )  # the systems on the last axis
     size = len(augmented)
     for i in range(size):
         pivots = np.where(augmented[i, i] > 0, augmented[i, i], np.nan)

@@ -12,19 +12,27 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_numpy
 from ..core.errors import InputError, check_choice
-from ..core.objectives.fit_data import as_days, numbers
+from ..core.objectives.fit_data import as_days, as_numeric_array
 from ..core.objectives.residuals import Residuals
-from ._limited_calls import trial_call
+from ._limited_calls import try_limited_call
 from .equation import parse_equation
 from .formula import Formula
-from .model import Model, of_formula, of_function
+from .model import Model, model_from_formula, model_from_function
 
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["DataSet", "Reader", "groups_of", "read", "shape_of", "slopes_of"]
+__all__ = [
+    "DataSet",
+    "Reader",
+    "differentiate_left_side",
+    "group_by_labels",
+    "probe_output_shape",
+    "read_fit_arguments",
+]
 
 Columns: TypeAlias = "Mapping[Any, Any] | pd.DataFrame | np.ndarray"
 """A table: a dictionary of columns, a data frame, or a structured array."""
@@ -40,20 +48,20 @@ class DataSet:
     sigma_x: Any = None
     options: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
-    def residuals(self, model: Model) -> Residuals:
+    def build_residual_problem(self, model: Model) -> Residuals:
         """Build the least-squares problem of fitting a model to these data."""
         # Errors in x belong to an array, so a formula's one column is taken out of its dictionary.
         if self.sigma_x is not None and isinstance(self.x, dict) and len(self.x) == 1:
             ((name, x),) = self.x.items()
             model = dataclasses.replace(model, function=functools.partial(_of_one_column, model.function, name))
-            return dataclasses.replace(self, x=x).residuals(model)
+            return dataclasses.replace(self, x=x).build_residual_problem(model)
 
         options = dict(self.options)
         if options.get("loss_scale") is None:  # it is yet to be estimated
             options.pop("loss_scale", None)
         return Residuals(model, self.x, self.y, self.sigma, sigma_x=self.sigma_x, **options)
 
-    def rows(self, rows: np.ndarray) -> DataSet:
+    def select_rows(self, rows: np.ndarray) -> DataSet:
         """Return the data set of the points with these indices."""
         count = len(self.y)
 
@@ -114,7 +122,7 @@ class Reader:
     def _read_columns(self, x: PyTree) -> PyTree:
         """Take the model's columns from a table, or from one array for each, and arrange them as the model expects."""
         if _is_table(x):
-            columns = [_look_up("x", name, x) for name in self.columns]
+            columns = [_look_up_column("x", name, x) for name in self.columns]
         elif len(self.columns) == 1:
             columns = [x]
         else:
@@ -145,8 +153,8 @@ class Reader:
             is_duration = getattr(getattr(value, "dtype", None), "kind", "") == "m"
             if is_duration:
                 expected = "durations of a fixed length; .astype(int) gives the number of months or years"
-                raise InputError(name, str(value.dtype), expected) from None
-            raise InputError(name, type(value).__name__, "an array of numbers or dates") from None
+                raise InputError(name, got=str(value.dtype), expected=expected) from None
+            raise InputError(name, got=type(value).__name__, expected="an array of numbers or dates") from None
 
         if days_and_origin:
             origin = days_and_origin[1]
@@ -158,11 +166,11 @@ class Reader:
         return array if array.dtype.kind in "iub" else _to_float64(name, array)
 
 
-def _to_float64(argument: str, value: Any) -> Any:
+def _to_float64(argument_name: str, value: Any) -> Any:
     """Convert numbers to float64 or complex128. A masked array stays one, and None stays None."""
     if value is None:
         return None
-    array = value if np.ma.isMaskedArray(value) else np.asarray(numbers(argument, value, "numbers"))
+    array = value if np.ma.isMaskedArray(value) else np.asarray(as_numeric_array(argument_name, value, "numbers"))
     return array.astype(np.result_type(array.dtype, np.float64), copy=False)
 
 
@@ -180,22 +188,24 @@ def _index_columns(table: Any) -> dict[str, Hashable]:
     elif getattr(getattr(table, "dtype", None), "names", None):  # a structured array
         keys = table.dtype.names
     else:
-        raise InputError("data", type(table).__name__, "a data frame, or a dictionary of columns")
+        raise InputError("data", got=type(table).__name__, expected="a data frame, or a dictionary of columns")
     return {str(key): key for key in keys}
 
 
-def _look_up(argument: str, value: object, table: Any) -> Any:
+def _look_up_column(argument_name: str, value: object, table: Any) -> Any:
     """Return the column of the table that a text names. Any other value is returned as it is."""
     if not isinstance(value, str):
         return value
     if table is None:
-        raise InputError(argument, repr(value), "an array, or the name of a column together with data=")
+        raise InputError(
+            argument_name, got=repr(value), expected="an array, or the name of a column together with data="
+        )
     keys = _index_columns(table)
-    check_choice(argument, value, keys)
+    check_choice(argument_name, value, keys)
     return table[keys[value]]
 
 
-def read(
+def read_fit_arguments(
     model: Callable[..., PyTree] | str | Formula,
     x: PyTree,
     y: ArrayLike | None,
@@ -203,12 +213,12 @@ def read(
     data: Columns | None,
     errors: tuple[ArrayLike | None, ArrayLike | None],
     by: object,
-    declared: Collection[str],
+    declared_names: Collection[str],
 ) -> tuple[Model, DataSet, Reader]:
     """Convert the arguments of `fit` to a model, a data set with all points, and the reader that converts later inputs.
 
     `model` is a Python function or a formula. `x`, `y`, the `errors` (sigma, sigma_x) and `by` are arrays, or names of
-    columns of the table `data`. The `declared` names are known to be parameters.
+    columns of the table `data`. The `declared_names` names are known to be parameters.
     """
     sigma, sigma_x = errors
     if data is not None:
@@ -222,26 +232,30 @@ def read(
         x = data
         reserved = [name for name in (sigma, sigma_x, by) if isinstance(name, str)]  # columns with another role
         if isinstance(model, str):
-            left_side, model = parse_equation(model, list(_index_columns(data)), parameters=declared, reserved=reserved)
+            left_side, model = parse_equation(
+                model, list(_index_columns(data)), parameters=declared_names, reserved_columns=reserved
+            )
 
             # Unless the user has named another y, the left side of the equation says what is fitted.
             if y is None or (isinstance(y, str) and y == "y"):
                 y, sigma = _read_left_side(left_side, data, sigma)
-        fitted_model, reader = _read_formula(model, data, y, p0, reserved, declared)
+        fitted_model, reader = _read_formula(model, data, y, p0, reserved, declared_names)
     else:
         if x is None or y is None:
-            raise InputError("x" if x is None else "y", None, "an array, or the name of a column together with data=")
-        fitted_model, reader, x = _read_function(model, x, p0, data, declared)
+            raise InputError(
+                "x" if x is None else "y", got=None, expected="an array, or the name of a column together with data="
+            )
+        fitted_model, reader, x = _read_function(model, x, p0, data, declared_names)
 
     data_set = _read_data(reader, x, y, sigma, sigma_x, data)
-    _check_real(fitted_model, data_set)
+    _check_real_formula(fitted_model, data_set)
     return _match_shapes(fitted_model, data_set, reader), data_set, reader
 
 
 def _make_table(x: PyTree, y: ArrayLike | None) -> dict[str, PyTree]:
     """Make the columns for a formula from the arguments x and y. x may itself be a table."""
     if x is None or y is None:
-        raise InputError("data", None, "a table with the columns of the formula, or the arguments x and y")
+        raise InputError("data", got=None, expected="a table with the columns of the formula, or the arguments x and y")
     inputs = {name: x[key] for name, key in _index_columns(x).items()} if _is_table(x) else {"x": x}
     return inputs | {"y": y}
 
@@ -256,24 +270,26 @@ def _read_left_side(left_side: Formula, table: Columns, sigma: ArrayLike | None)
     if isinstance(left_side.tree, str) and left_side.text in _index_columns(table):
         return left_side.text, sigma
     with np.errstate(all="ignore"):
-        columns = {name: _to_float64(name, _look_up("model", name, table)) for name in left_side.names}
+        columns = {name: _to_float64(name, _look_up_column("model", name, table)) for name in left_side.names}
         y = left_side(columns, np)
     if sigma is None:
         return y, None
 
-    column_sigma = _to_float64("sigma", _look_up("sigma", sigma, table))
+    column_sigma = _to_float64("sigma", _look_up_column("sigma", sigma, table))
     if len(columns) != 1:
-        raise InputError("sigma", f"errors for {left_side.text!r}", "a left side with one column, to which they belong")
+        raise InputError(
+            "sigma", got=f"errors for {left_side.text!r}", expected="a left side with one column, to which they belong"
+        )
     (column,) = columns.values()
-    derivatives = slopes_of(left_side, np.ma.filled(column, np.nan))
+    derivatives = differentiate_left_side(left_side, np.ma.filled(column, np.nan))
     is_covariance_matrix = np.ndim(column_sigma) == 2
     return y, column_sigma * (np.outer(derivatives, derivatives) if is_covariance_matrix else np.abs(derivatives))
 
 
-def slopes_of(left: Formula, values: np.ndarray) -> np.ndarray:
+def differentiate_left_side(left_side: Formula, values: np.ndarray) -> np.ndarray:
     """Differentiate a formula of one column at each of that column's values."""
-    column = left.names[0]
-    _, derivatives = jax.jvp(lambda y: left({column: y}, jax.numpy), (values,), (np.ones_like(values),))
+    column = left_side.names[0]
+    _, derivatives = jax.jvp(lambda y: left_side({column: y}, jax.numpy), (values,), (np.ones_like(values),))
     return np.asarray(derivatives)
 
 
@@ -282,31 +298,31 @@ def _read_formula(
     table: Columns,
     y: ArrayLike | None,
     p0: object,
-    reserved: Collection[str],
-    declared: Collection[str],
+    reserved_columns: Collection[str],
+    declared_names: Collection[str],
 ) -> tuple[Model, Reader]:
-    """Make the model of a formula, and the reader of the columns that it uses. `reserved` columns have another role."""
+    """Make the model of a formula, and the reader of the columns that it uses. `reserved_columns` columns have another role."""
     columns = list(_index_columns(table))
 
     # For complex data, j or else i is the imaginary unit, unless it is a column or a declared parameter.
-    if np.iscomplexobj(_look_up("y", y, table)):
-        units = [name for name in "ji" if name in formula.names and name not in (*columns, *declared)]
+    if np.iscomplexobj(_look_up_column("y", y, table)):
+        units = [name for name in "ji" if name in formula.names and name not in (*columns, *declared_names)]
         if units:
-            formula = formula.substituted(units[0], 1j)
+            formula = formula.substitute(units[0], 1j)
 
-    inputs = [name for name in formula.names if name in columns] or _choose_dummy_input(table, y, reserved)
+    inputs = [name for name in formula.names if name in columns] or _choose_dummy_input(table, y, reserved_columns)
     order = list(p0) if isinstance(p0, Mapping) else ()
-    return of_formula(formula, columns, order), Reader(tuple(inputs), by_name=True)
+    return model_from_formula(formula, columns, order), Reader(tuple(inputs), by_name=True)
 
 
-def _choose_dummy_input(table: Any, y: object, reserved: Collection[str]) -> list[str]:
+def _choose_dummy_input(table: Any, y: object, reserved_columns: Collection[str]) -> list[str]:
     """Choose a column of numbers that gives a constant formula its number of points, preferably an unused one."""
     numeric = [name for name, key in _index_columns(table).items() if np.asarray(table[key]).dtype.kind in "iufM"]
-    return sorted(numeric, key=lambda name: name in reserved or (isinstance(y, str) and name == y))[:1]
+    return sorted(numeric, key=lambda name: name in reserved_columns or (isinstance(y, str) and name == y))[:1]
 
 
 def _read_function(
-    function: Callable[..., PyTree], x: PyTree, p0: object, table: Columns | None, declared: Collection[str]
+    function: Callable[..., PyTree], x: PyTree, p0: object, table: Columns | None, declared_names: Collection[str]
 ) -> tuple[Model, Reader, PyTree]:
     """Make the model of a Python function and the reader of its inputs. Also return x, with column names looked up."""
     if isinstance(x, str):
@@ -314,18 +330,20 @@ def _read_function(
     is_list_of_names = isinstance(x, list | tuple) and bool(x) and isinstance(x[0], str)
     names = tuple(x) if is_list_of_names else ()
     if names:
-        x = {name: _look_up("x", name, table) for name in names}
+        x = {name: _look_up_column("x", name, table) for name in names}
 
-    takes_table = hasattr(x, "columns") and _takes_columns_by_name(function, p0, declared, x)
+    takes_table = hasattr(x, "columns") and _takes_columns_by_name(function, p0, declared_names, x)
     reader = Reader(names, is_table=takes_table)
-    return of_function(function, p0, reader(x), declared), reader, x
+    return model_from_function(function, p0, reader(x), declared_names), reader, x
 
 
-def _takes_columns_by_name(function: Callable[..., PyTree], p0: object, declared: Collection[str], frame: Any) -> bool:
+def _takes_columns_by_name(
+    function: Callable[..., PyTree], p0: object, declared_names: Collection[str], frame: Any
+) -> bool:
     """Test by a trial call whether a function reads a data frame by the names of its columns, and not as a matrix."""
     try:
         columns = {name: np.ones(len(frame)) for name in frame.columns}
-        model = of_function(function, p0, columns, declared)
+        model = model_from_function(function, p0, columns, declared_names)
         with np.errstate(all="ignore"):
             model(np.ones(len(model.names)), columns)
     except Exception:  # the fit will name what else is wrong
@@ -342,10 +360,10 @@ def _read_data(reader: Reader, x: PyTree, y: object, sigma: object, sigma_x: obj
     y_label = y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
     reader.labels = (str(x_label or "x"), y_label)
 
-    y_errors = _to_float64("sigma", _look_up("sigma", sigma, table))
-    x_errors = _to_float64("sigma_x", _look_up("sigma_x", sigma_x, table))
+    y_errors = _to_float64("sigma", _look_up_column("sigma", sigma, table))
+    x_errors = _to_float64("sigma_x", _look_up_column("sigma_x", sigma_x, table))
     inputs = reader(x)
-    y_column = _look_up("y", y, table)
+    y_column = _look_up_column("y", y, table)
     targets = _to_float64("y", y_column)
 
     # The result is None for plain numbers, and its origin is None for durations.
@@ -374,7 +392,7 @@ def _get_input_shape(data: DataSet) -> tuple[int, ...]:
     return next((np.shape(array) for array in jax.tree.leaves(data.x) if np.ndim(array)), ())
 
 
-def _check_real(model: Model, data: DataSet) -> None:
+def _check_real_formula(model: Model, data: DataSet) -> None:
     """Refuse a formula with complex values for real data."""
     if model.formula is None or np.iscomplexobj(data.y):
         return
@@ -382,7 +400,9 @@ def _check_real(model: Model, data: DataSet) -> None:
         values = model.formula(dict.fromkeys(model.formula.names, 1.0), np)
     if np.iscomplexobj(values):
         got = f"{model.text!r}, which has complex values, for real data"
-        raise InputError("model", got, "its abs(…), real(…), imag(…) or angle(…), or another name for the parameter j")
+        raise InputError(
+            "model", got, expected="its abs(…), real(…), imag(…) or angle(…), or another name for the parameter j"
+        )
 
 
 def _match_shapes(model: Model, data: DataSet, reader: Reader) -> Model:
@@ -404,34 +424,36 @@ def _match_shapes(model: Model, data: DataSet, reader: Reader) -> Model:
     if reader.by_name:
         is_mismatch = True
     elif len(input_shape) == 1:
-        is_mismatch = shape_of(model, np.ones(len(model.names)), data.x) not in (None, data.y.shape)
+        is_mismatch = probe_output_shape(model, np.ones(len(model.names)), data.x) not in (None, data.y.shape)
     else:
         is_mismatch = False
     if is_mismatch:
-        raise InputError("y", f"{len(data.y)} numbers", f"as many as {reader.labels[0]} has, {input_shape[0]}")
+        raise InputError(
+            "y", got=f"{len(data.y)} numbers", expected=f"as many as {reader.labels[0]} has, {input_shape[0]}"
+        )
     return model
 
 
-def shape_of(model: Model, parameters: np.ndarray, x: PyTree) -> tuple[int, ...] | None:
+def probe_output_shape(model: Model, parameters: np.ndarray, x: PyTree) -> tuple[int, ...] | None:
     """Return the shape of the model's values in a trial call, or None if that fails."""
-    values = trial_call(model, parameters, x)
+    values = try_limited_call(model, parameters, x)
     return None if values is None else np.shape(values)
 
 
-def groups_of(by: Any, data: Columns | None, count: int) -> tuple[list[Hashable], list[np.ndarray]]:
-    """Group `count` points by their labels. Return the labels in order of appearance, and the indices of each group.
+def group_by_labels(by: Any, data: Columns | None, num_points: int) -> tuple[list[Hashable], list[np.ndarray]]:
+    """Group `num_points` points by their labels. Return the labels in order of appearance, and the indices of each group.
 
     `by` has a label for each point, or names one or several columns of `data` that do.
     """
     import pandas as pd
 
     # A list with an entry for each point holds labels; any other list holds the columns to group by.
-    has_several_columns = isinstance(by, list | tuple) and data is not None and len(by) != count
-    columns = [_look_up("by", column, data) for column in (by if has_several_columns else [by])]
+    has_several_columns = isinstance(by, list | tuple) and data is not None and len(by) != num_points
+    columns = [_look_up_column("by", column, data) for column in (by if has_several_columns else [by])]
     # A list keeps its objects, so that NumPy does not turn mixed labels into text.
     columns = [np.asarray(column, object if isinstance(column, list | tuple) else None) for column in columns]
-    if any(column.shape != (count,) for column in columns):
-        raise InputError("by", f"shape {columns[0].shape}", f"a label for each of the {count} points")
+    if any(column.shape != (num_points,) for column in columns):
+        raise InputError("by", got=f"shape {columns[0].shape}", expected=f"a label for each of the {num_points} points")
 
     index = pd.MultiIndex.from_arrays(columns) if has_several_columns else pd.Index(columns[0])
 
@@ -441,3 +463,6 @@ def groups_of(by: Any, data: Columns | None, count: int) -> tuple[list[Hashable]
     points_by_group = np.argsort(group_of_point, kind="stable")
     group_ends = np.cumsum(np.bincount(group_of_point))
     return list(labels), np.split(points_by_group, group_ends[:-1])
+
+
+serve_old_names(__name__)

@@ -8,10 +8,10 @@ import unicodedata
 from collections.abc import Collection, Iterator, Sequence
 
 from ..core.errors import InputError, check_choice
-from ..data.names import spellings
-from .formula import Formula, parse
+from ..data.names import columns_by_spelling
+from .formula import Formula, parse_formula
 from .formula_functions import FUNCTIONS, Tree, names_in
-from .formula_tokens import ARGUMENT, tokenize
+from .formula_tokens import FORMULA_ARGUMENT, tokenize
 
 __all__ = ["parse_equation"]
 
@@ -19,12 +19,12 @@ _MAX_LISTED_COLUMNS = 16  # so that a message stays short
 
 
 def parse_equation(
-    text: str, columns: Sequence[str], *, parameters: Collection[str] = (), reserved: Collection[str] = ()
+    text: str, columns: Sequence[str], *, parameters: Collection[str] = (), reserved_columns: Collection[str] = ()
 ) -> tuple[Formula, Formula]:
     """Parse an equation such as `signal = a*exp(-k*time)`, and return its two sides as formulas: (target, model).
 
     The target is the expression of `columns` that is fitted. Without a left side, or with one such as `f(x)`, it is the
-    column `y`, or else the first that the model does not use and that is not `reserved` (the standard errors, an
+    column `y`, or else the first that the model does not use and that is not `reserved_columns` (the standard errors, an
     index). Every name in the model that is no column is a parameter. `parameters` are the names that the user has
     declared as such, for example by an initial value; they are never taken for a constant or a misspelled column.
 
@@ -33,15 +33,17 @@ def parse_equation(
     """
     text = unicodedata.normalize("NFC", text)
     left_text, right_text = _split_at_equals(text, columns)
-    model = parse(right_text, columns, parameters)
-    target = _parse_left_side(left_text, columns) or _choose_default_target(model, columns, reserved)
+    model = parse_formula(right_text, columns, parameters)
+    target = _parse_left_side(left_text, columns) or _choose_default_target(model, columns, reserved_columns)
 
     # Collect the spellings of the columns that may be inputs, to catch typos. The target's columns are left out, except
     # for a default target of a model without any column: that one is the likeliest to be misspelled.
     uses_column = any(name in columns for name in model.names)
     fitted_columns = target.names if target and (left_text or uses_column) else ()
     input_by_spelling = {
-        spelling: name for spelling, name in spellings(columns).items() if name not in (*fitted_columns, *reserved)
+        spelling: name
+        for spelling, name in columns_by_spelling(columns).items()
+        if name not in (*fitted_columns, *reserved_columns)
     }
     model_parameters = [name for name in model.names if name not in columns]
     for name in model_parameters:
@@ -52,15 +54,17 @@ def parse_equation(
         _check_constant_model(text, model, columns, input_by_spelling, has_left_side=bool(left_text))
     if not model_parameters:
         raise InputError(
-            ARGUMENT, f"{text!r} without a parameter", f"a name that is no column ({_list_columns(columns)})"
+            FORMULA_ARGUMENT,
+            got=f"{text!r} without a parameter",
+            expected=f"a name that is no column ({_format_column_list(columns)})",
         )
     if target is None:
-        got = f"{text!r}, which uses all columns ({_list_columns(columns)})"
-        raise InputError(ARGUMENT, got, "one that is left to be fitted, or its name left of '='")
+        got = f"{text!r}, which uses all columns ({_format_column_list(columns)})"
+        raise InputError(FORMULA_ARGUMENT, got, expected="one that is left to be fitted, or its name left of '='")
     return target, model
 
 
-def _list_columns(columns: Sequence[str]) -> str:
+def _format_column_list(columns: Sequence[str]) -> str:
     text = ", ".join(columns[:_MAX_LISTED_COLUMNS])
     return f"{text}, …" if len(columns) > _MAX_LISTED_COLUMNS else text
 
@@ -78,7 +82,7 @@ def _parse_left_side(text: str, columns: Sequence[str]) -> Formula | None:
 
     Return None if the text is empty or, like `f(x)`, names no column, so that a default is chosen.
     """
-    column_by_spelling = spellings(columns)
+    column_by_spelling = columns_by_spelling(columns)
 
     # In function notation such as `signal(t)` or `f(x)`, only the name before the bracket counts. That does not hold
     # for a real function such as `log(y)`, or for a column that is called `time(s)`.
@@ -91,21 +95,21 @@ def _parse_left_side(text: str, columns: Sequence[str]) -> Formula | None:
         column = column_by_spelling[text]
         return Formula(text, tree=column, names=(column,))
 
-    target = parse(text, columns)
+    target = parse_formula(text, columns)
     for name in target.names:
-        check_choice(f"{ARGUMENT}, left of '='", name, columns)
+        check_choice(f"{FORMULA_ARGUMENT}, left of '='", name, columns)
     if not target.names:
         expected = f"one of {', '.join(columns[:_MAX_LISTED_COLUMNS])}"
-        raise InputError(ARGUMENT, f"{text!r} without a column left of '='", expected)
+        raise InputError(FORMULA_ARGUMENT, got=f"{text!r} without a column left of '='", expected=expected)
     return target
 
 
-def _choose_default_target(model: Formula, columns: Sequence[str], reserved: Collection[str]) -> Formula | None:
+def _choose_default_target(model: Formula, columns: Sequence[str], reserved_columns: Collection[str]) -> Formula | None:
     """Choose the column to fit among those that the model does not use, if any: `y`, or else the first."""
-    unused = [name for name in columns if name not in model.names and name not in reserved]
+    unused = [name for name in columns if name not in model.names and name not in reserved_columns]
     if not unused:
         return None
-    called_y = (name for spelling, name in spellings(unused).items() if spelling in ("y", "Y"))
+    called_y = (name for spelling, name in columns_by_spelling(unused).items() if spelling in ("y", "Y"))
     column = next(called_y, unused[0])
     return Formula(column, tree=column, names=(column,))
 
@@ -120,7 +124,9 @@ def _check_constant_model(
     is_constant = isinstance(model.tree, str) and (has_left_side or len(model.tree) <= 2)
     if similar or not is_constant:
         hint = f" (did you mean '{similar[0]}'?)" if similar else ""
-        raise InputError(ARGUMENT, f"{text!r} without a column", f"one of {_list_columns(columns)}{hint}")
+        raise InputError(
+            FORMULA_ARGUMENT, got=f"{text!r} without a column", expected=f"one of {_format_column_list(columns)}{hint}"
+        )
 
 
 def _check_spelling(name: str, model: Formula, inputs: dict[str, str]) -> None:
@@ -130,7 +136,7 @@ def _check_spelling(name: str, model: Formula, inputs: dict[str, str]) -> None:
         if intended is not None and not _is_scale_or_origin(model.tree, name, column):
             got = f"{name!r} in {model.text!r}, which is not the column {column}"
             expected = f"{intended}; for a parameter another name, or declare it (--parameters {name})"
-            raise InputError(ARGUMENT, got, expected)
+            raise InputError(FORMULA_ARGUMENT, got, expected)
 
 
 def _guess_intended(name: str, column: str) -> str | None:

@@ -20,11 +20,11 @@ from .._engine.problem.specification import full_precision
 from .._engine.solver import DEFAULT_STEPS
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, check_choice, check_count, check_flag
-from ..core.objectives.constraint_forms import listed
-from ..core.running._job import driver, mark_if_stopped, stopped_by
-from ._proving import prove_global_minimum, seconds_to_prove
-from ._shapes import voigt_widths
-from .data_sets import Columns, DataSet, groups_of, read, shape_of
+from ..core.objectives.constraint_forms import list_named_constraints
+from ..core.running._job import accepts_run_options, current_stop_reason, mark_if_stopped
+from ._proving import proof_time_limit, prove_global_minimum
+from ._shapes import find_voigt_width_names
+from .data_sets import Columns, DataSet, group_by_labels, probe_output_shape, read_fit_arguments
 from .formula import Formula
 from .many import Fits, Grouped, Stack, fit_many
 from .model import Model, ParameterValues
@@ -96,7 +96,7 @@ def fit(
     **options: Unpack[_Options],
 ) -> Fit: ...
 @allows_nonfinite
-@driver
+@accepts_run_options
 def fit(
     model: _Model,
     x: PyTree = None,
@@ -183,8 +183,8 @@ def fit(
     fixed = _read_names("fixed", fixed)
     shared = _read_names("shared", shared)
     if mesh is not None and not isinstance(mesh, jax.sharding.Mesh):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise InputError("mesh", type(mesh).__name__, "a jax.sharding.Mesh, or None")
-    constraint_list = [constraint for _, constraint in listed(constraints)]
+        raise InputError("mesh", got=type(mesh).__name__, expected="a jax.sharding.Mesh, or None")
+    constraint_list = [constraint for _, constraint in list_named_constraints(constraints)]
 
     # A name with an initial value, a bound or a role is certainly a parameter, and not a column or a constant.
     declared_names = {*fixed, *shared}
@@ -193,30 +193,32 @@ def fit(
             declared_names.update(values)
 
     with jax.enable_x64(True), full_precision():
-        function, all_data, reader = read(model, x, y, p0, data, (sigma, sigma_x), by, declared_names)
+        function, all_data, reader = read_fit_arguments(model, x, y, p0, data, (sigma, sigma_x), by, declared_names)
         options = {"absolute_sigma": absolute_sigma, "loss": loss, "loss_scale": loss_scale, "nan_policy": nan_policy}
         all_data = dataclasses.replace(all_data, options=options)
         start, lower_bounds, upper_bounds = _read_start_and_bounds(function, p0, lower, upper, fixed)
         task = Task(function, start, lower_bounds, upper_bounds, constraint_list, steps, reader, is_local=local)
-        proof_seconds = seconds_to_prove(prove, task)
+        proof_seconds = proof_time_limit(prove, task)
         for name in shared:
             check_choice("shared", name, function.names)
 
         if by is not None:
-            data_sets = Grouped(all_data, *groups_of(by, data, len(all_data.y)))
-        elif _is_stack(task, all_data):
+            data_sets = Grouped(all_data, *group_by_labels(by, data, len(all_data.y)))
+        elif _is_stack_of_data_sets(task, all_data):
             data_sets = Stack(all_data)
         elif shared:
-            raise InputError("shared", list(shared), "none without several data sets: give by= too")
+            raise InputError("shared", got=list(shared), expected="none without several data sets: give by= too")
         else:
             deadline = math.inf if seconds is None else start_time + seconds
             return _fit_and_prove(task, all_data, proof_seconds, deadline, progress)
 
         if proof_seconds is not None:
-            raise InputError("prove", prove, "False for several data sets: prove the fit of each alone")
+            raise InputError("prove", got=prove, expected="False for several data sets: prove the fit of each alone")
         if task.start.ndim > 1 and task.start[..., 0].size != len(data_sets):
             raise InputError(
-                "p0", f"starts of shape {task.start.shape[:-1]}", f"one number, or {len(data_sets)} of them"
+                "p0",
+                got=f"starts of shape {task.start.shape[:-1]}",
+                expected=f"one number, or {len(data_sets)} of them",
             )
         if shared:
             return _mark_if_stopped(fit_shared(task, data_sets, shared, progress))
@@ -228,9 +230,9 @@ def _fit_and_prove(
 ) -> Fit:
     """Fit a single data set. With `proof_seconds`, go on to prove the global minimum, at most until the `deadline`."""
     if task.start.ndim > 1:
-        raise InputError("p0", f"starts of shape {task.start.shape[:-1]}", "one number for each parameter")
+        raise InputError("p0", got=f"starts of shape {task.start.shape[:-1]}", expected="one number for each parameter")
     result = fit_one(task, data, progress)
-    if proof_seconds is None or stopped_by():
+    if proof_seconds is None or current_stop_reason():
         return _mark_if_stopped(result)
     remaining_seconds = max(deadline - time.perf_counter(), _MIN_PROOF_SECONDS)
     return prove_global_minimum(result, task, min(proof_seconds, remaining_seconds), progress)
@@ -243,14 +245,14 @@ def _mark_if_stopped(result: Fit) -> Fit:
     return result
 
 
-def _read_names(argument: str, value: object) -> Mapping[str, float] | list[str]:
+def _read_names(argument_name: str, value: object) -> Mapping[str, float] | list[str]:
     """Turn None, one name or several into a list of parameter names. A mapping from names stays as it is."""
     if value is None:
         return []
     if isinstance(value, str):
         return [value]
     if not isinstance(value, Collection) or not all(isinstance(name, str) for name in value):
-        raise InputError(argument, repr(value), "names of parameters")
+        raise InputError(argument_name, got=repr(value), expected="names of parameters")
     return value if isinstance(value, Mapping) else list(value)
 
 
@@ -261,43 +263,45 @@ def _read_start_and_bounds(
 
     An initial value is NaN if neither `p0` nor the model's signature has one. A fixed parameter gets equal bounds.
     """
-    # `model.vector` orders values by parameter along the last axis. Only the start may have further axes, with a row
+    # `model.to_parameter_vector` orders values by parameter along the last axis. Only the start may have further axes, with a row
     # for each of several data sets.
-    start = model.vector("p0", p0)
-    start = np.where(np.isnan(start), model.vector("model", model.defaults), start)
-    lower_bounds = model.vector("lower", lower, missing=-np.inf)
-    upper_bounds = model.vector("upper", upper, missing=np.inf)
+    start = model.to_parameter_vector("p0", p0)
+    start = np.where(np.isnan(start), model.to_parameter_vector("model", model.defaults), start)
+    lower_bounds = model.to_parameter_vector("lower", lower, fill_value=-np.inf)
+    upper_bounds = model.to_parameter_vector("upper", upper, fill_value=np.inf)
     if np.isinf(start).any():
-        raise InputError("p0", "other values", "one finite number each")
+        raise InputError("p0", got="other values", expected="one finite number each")
     if lower_bounds.ndim > 1 or upper_bounds.ndim > 1:
-        raise InputError("lower and upper", "other values", "one finite number each")
+        raise InputError("lower and upper", got="other values", expected="one finite number each")
 
     # A Voigt profile overflows for negative widths.
-    nonnegative_names = voigt_widths(model.formula.tree) if model.formula else set[str]()
+    nonnegative_names = find_voigt_width_names(model.formula.tree) if model.formula else set[str]()
     for i, name in enumerate(model.names):
         if name in nonnegative_names:
             lower_bounds[i] = max(lower_bounds[i], 0)
         if not lower_bounds[i] <= upper_bounds[i]:  # NaN too
-            raise InputError("upper", f"{name}={upper_bounds[i]:g}", f"at least its lower bound, {lower_bounds[i]:g}")
+            raise InputError(
+                "upper", got=f"{name}={upper_bounds[i]:g}", expected=f"at least its lower bound, {lower_bounds[i]:g}"
+            )
 
     # `fixed` maps names to values, or lists the names that keep their initial value.
     for name in fixed:
         check_choice("fixed", name, model.names)
         i = model.names.index(name)
-        values = model.vector("fixed", fixed)[..., i] if isinstance(fixed, Mapping) else start[..., i]
+        values = model.to_parameter_vector("fixed", fixed)[..., i] if isinstance(fixed, Mapping) else start[..., i]
 
         # The value must be the same for all data sets. A missing one is NaN, which fails this test too.
         if np.ptp(values) != 0:
-            raise InputError("fixed", repr(name), f"one value for it, such as fixed={{'{name}': 1.0}}")
+            raise InputError("fixed", got=repr(name), expected=f"one value for it, such as fixed={{'{name}': 1.0}}")
         lower_bounds[i] = upper_bounds[i] = start[..., i] = np.max(values)
     return np.clip(start, lower_bounds, upper_bounds), lower_bounds, upper_bounds
 
 
-def _is_stack(task: Task, data: DataSet) -> bool:
+def _is_stack_of_data_sets(task: Task, data: DataSet) -> bool:
     """Return whether y has a row for each of several data sets, of which the model computes only one."""
     row_shape = data.y.shape[-1:]
     inputs_fit_one_row = all(np.shape(array)[-1:] in ((), row_shape) for array in jax.tree.leaves(data.x))
     if data.y.ndim < 2 or not inputs_fit_one_row:
         return False
-    trial_parameters = np.nan_to_num(task.member(0).start, nan=1.0)
-    return shape_of(task.model, trial_parameters, data.x) == row_shape
+    trial_parameters = np.nan_to_num(task.for_data_set(0).start, nan=1.0)
+    return probe_output_shape(task.model, trial_parameters, data.x) == row_shape

@@ -12,11 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from .formula_functions import FUNCTIONS, Tree, evaluate, names_in
-from .formula_parser import read_terms
-from .formula_tokens import ARGUMENT
+from .._deprecated import serve_old_names
+from .formula_functions import FUNCTIONS, Tree, evaluate_tree, names_in
+from .formula_parser import parse_with_terms
+from .formula_tokens import FORMULA_ARGUMENT
 
-__all__ = ["ARGUMENT", "FUNCTIONS", "Formula", "Tree", "parse"]
+__all__ = ["FORMULA_ARGUMENT", "FUNCTIONS", "Formula", "Tree", "parse_formula"]
 
 _WEAK_RULE_WEIGHT = 1e-3  # of a rule of dimensional analysis that another one may overrule
 
@@ -32,16 +33,16 @@ class Formula:
 
     def __call__(self, values: Mapping[str, PyTree], xp: ModuleType = jnp) -> PyTree:
         """Evaluate the formula for these values of its names; `xp` is `jax.numpy` or `numpy`."""
-        return evaluate(self.tree, values, xp)
+        return evaluate_tree(self.tree, values, xp)
 
-    def substituted(self, name: str, value: Tree) -> Formula:
+    def substitute(self, name: str, value: Tree) -> Formula:
         """Return the formula with a number or a tree in place of a name."""
         tree = _substitute(self.tree, name, value)
         terms = tuple((text, _substitute(term, name, value)) for text, term in self.terms)
         names = (new for old in self.names for new in (names_in(value) if old == name else [old]))
         return Formula(self.text, tree, tuple(dict.fromkeys(names)), terms)
 
-    def linear(self, names: Sequence[str]) -> list[str]:
+    def find_linear_names(self, names: Sequence[str]) -> list[str]:
         """Greedily choose some of these names in which the formula is jointly linear: a and c of `a*exp(-b*x) + c`."""
         _, nonlinear_pairs = _find_nonlinear_pairs(self.tree)
         linear: list[str] = []
@@ -50,16 +51,16 @@ class Formula:
                 linear.append(name)
         return linear
 
-    def units(self, known: Sequence[str]) -> dict[str, np.ndarray]:
-        """Find the units of the formula's parameters by dimensional analysis, given the names whose units are `known`.
+    def derive_units(self, known_names: Sequence[str]) -> dict[str, np.ndarray]:
+        """Find the units of the formula's parameters by dimensional analysis, given the names whose units are `known_names`.
 
-        The result maps each other name to its powers of the units of the `known` names and, last, of the formula's
+        The result maps each other name to its powers of the units of the `known_names` names and, last, of the formula's
         value. In `a*exp(-b*x)` with the known name x, b has the powers (-1, 0) and a has (0, 1).
         """
-        unknown = [name for name in self.names if name not in known]
+        unknown = [name for name in self.names if name not in known_names]
 
         # A unit is a vector of powers of all symbols: the unknown names, the known ones, and "" for the value.
-        indices = {name: index for index, name in enumerate([*unknown, *known, ""])}
+        indices = {name: index for index, name in enumerate([*unknown, *known_names, ""])}
         unit_vectors = {name: np.eye(len(indices))[index] for name, index in indices.items()}
 
         # Each rule is a unit that must cancel, such as that of an exponent. `_derive_unit` appends those of the
@@ -75,7 +76,7 @@ class Formula:
         return dict(zip(unknown, np.round(powers, 2), strict=True))
 
 
-def parse(text: str, columns: Sequence[str] = (), parameters: Collection[str] = ()) -> Formula:
+def parse_formula(text: str, columns: Sequence[str] = (), parameters: Collection[str] = ()) -> Formula:
     """Read a formula. `equation.parse_equation` reads one with a left side, and checks it against the columns.
 
     One of the `columns` may be typed in quotes or in any of its spellings (`time (s)`, `time_s`, `time`); the formula
@@ -84,7 +85,7 @@ def parse(text: str, columns: Sequence[str] = (), parameters: Collection[str] = 
     **Raises:** `InputError` for text that is no formula or has two readings, and for unknown functions.
     """
     text = unicodedata.normalize("NFC", text).strip()
-    return Formula(text, *read_terms(text, columns, parameters))
+    return Formula(text, *parse_with_terms(text, columns, parameters))
 
 
 def _substitute(tree: Tree, name: str, value: Tree) -> Tree:
@@ -164,3 +165,6 @@ def _derive_unit(tree: Tree, unit_by_name: Mapping[str, np.ndarray], rules: list
         case _:  # exp, sin and the like need arguments without a unit
             rules += units
     return dimensionless
+
+
+serve_old_names(__name__)

@@ -15,18 +15,20 @@ from jax.scipy import special as jax_special
 from jaxtyping import PyTree
 from scipy import special
 
-__all__ = ["FUNCTIONS", "TWO_ARGUMENTS", "Tree", "evaluate", "names_in", "operators_in"]
+from .._deprecated import serve_old_names
+
+__all__ = ["BINARY_FUNCTIONS", "FUNCTIONS", "Tree", "evaluate_tree", "names_in", "operators_in"]
 
 Tree = int | float | complex | str | tuple[Any, ...]
 
-_SPECIAL = ("erf", "erfc", "erfinv", "gamma", "gammaln", "expit", "logit")
-TWO_ARGUMENTS = ("power", "maximum", "minimum", "arctan2", "hypot")
+_SPECIAL_FUNCTIONS = ("erf", "erfc", "erfinv", "gamma", "gammaln", "expit", "logit")
+BINARY_FUNCTIONS = ("power", "maximum", "minimum", "arctan2", "hypot")
 
 FUNCTIONS = {
     **{name: name for name in ("exp", "log", "log10", "log2", "sqrt", "abs", "expm1", "log1p", "cbrt", "square")},
     **{name: name for name in ("sin", "cos", "tan", "arcsin", "arccos", "arctan", "sinh", "cosh", "tanh")},
     **{name: name for name in ("arcsinh", "arccosh", "arctanh", "radians", "degrees", "sign", "heaviside")},
-    **{name: name for name in (*_SPECIAL, *TWO_ARGUMENTS, "real", "imag", "angle")},
+    **{name: name for name in (*_SPECIAL_FUNCTIONS, *BINARY_FUNCTIONS, "real", "imag", "angle")},
     **{f"a{name}": f"arc{name}" for name in ("sin", "cos", "tan", "sinh", "cosh", "tanh", "tan2")},
     **{"ln": "log", "lg": "log10", "fabs": "abs", "pow": "power", "max": "maximum", "min": "minimum"},
     **{"lgamma": "gammaln", "sigmoid": "expit", "deg2rad": "radians", "rad2deg": "degrees"},
@@ -36,7 +38,7 @@ FUNCTIONS = {
 _OPERATORS = {"+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv, "^": operator.pow}
 
 
-def evaluate(tree: Tree, values: Mapping[str, PyTree], xp: ModuleType) -> PyTree:
+def evaluate_tree(tree: Tree, values: Mapping[str, PyTree], xp: ModuleType) -> PyTree:
     """Evaluate a formula's tree for these values of its names. `xp` is `numpy` or `jax.numpy`.
 
     A tree is a number, a name, or a tuple of an operator or function and its operands.
@@ -48,7 +50,7 @@ def evaluate(tree: Tree, values: Mapping[str, PyTree], xp: ModuleType) -> PyTree
         return tree
 
     name, *operands = tree
-    arguments = [evaluate(operand, values, xp) for operand in operands]
+    arguments = [evaluate_tree(operand, values, xp) for operand in operands]
     special_functions = special if xp is np else jax_special
     if name in _OPERATORS:
         return _OPERATORS[name](*arguments)
@@ -56,7 +58,7 @@ def evaluate(tree: Tree, values: Mapping[str, PyTree], xp: ModuleType) -> PyTree
         return xp.heaviside(arguments[0], 0.5)
     if name == "voigt":  # the Voigt function H(a, u) = Re w(u + ia) of the Faddeeva function w
         return xp.real(special_functions.wofz(arguments[0] + 1j * arguments[1]))
-    if name in _SPECIAL:
+    if name in _SPECIAL_FUNCTIONS:
         return getattr(special_functions, name)(*arguments)
     return getattr(xp, name)(*arguments)
 
@@ -71,3 +73,6 @@ def names_in(tree: Tree) -> tuple[str, ...]:
     if isinstance(tree, tuple):
         return tuple(dict.fromkeys(name for part in tree[1:] for name in names_in(part)))
     return (tree,) if isinstance(tree, str) else ()
+
+
+serve_old_names(__name__)

@@ -10,28 +10,29 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
-from ..data.names import spellings
+from ..data.names import columns_by_spelling
 from ._shapes import SHAPES
-from .formula_functions import FUNCTIONS, TWO_ARGUMENTS, Tree, evaluate
-from .formula_tokens import ARGUMENT, Token, tokenize
+from .formula_functions import BINARY_FUNCTIONS, FUNCTIONS, Tree, evaluate_tree
+from .formula_tokens import FORMULA_ARGUMENT, Token, tokenize
 
-__all__ = ["read_terms", "read_tree"]
+__all__ = ["parse_tree", "parse_with_terms"]
 
 _BRACKETS = {"(": ")", "[": "]", "{": "}"}
-_PI = ("pi", "Pi", "PI", "π")
+_PI_SPELLINGS = ("pi", "Pi", "PI", "π")
 _WORD_KINDS = ("name", "qualified", "column")  # of tokens
-_SYMBOL = re.compile(r"[^\W\d]_?[\d₀-₉]*")  # a, b1, x_0: a factor, where a bracket follows
+_SHORT_SYMBOL = re.compile(r"[^\W\d]_?[\d₀-₉]*")  # a, b1, x_0: a factor, where a bracket follows
 # Other functions, such as max and gamma, are ordinary names unless a bracket follows.
-_RESERVED = re.compile(r"exp|ln|log(2|10)?|sqrt|abs|erf|(a|arc)?(sin|cos|tan)|(sin|cos|tan)h")
+_RESERVED_FUNCTION_NAME = re.compile(r"exp|ln|log(2|10)?|sqrt|abs|erf|(a|arc)?(sin|cos|tan)|(sin|cos|tan)h")
 
 
-def read_tree(text: str, columns: Sequence[str], parameters: Collection[str]) -> Tree:
+def parse_tree(text: str, columns: Sequence[str], parameters: Collection[str]) -> Tree:
     """Parse a formula without `=` into its tree."""
-    return read_terms(text, columns, parameters)[0]
+    return parse_with_terms(text, columns, parameters)[0]
 
 
-def read_terms(
+def parse_with_terms(
     text: str, columns: Sequence[str], parameters: Collection[str]
 ) -> tuple[Tree, tuple[str, ...], tuple[tuple[str, Tree], ...]]:
     """Parse a formula without `=`. Return its tree, its names in the order typed, and each term's text and tree."""
@@ -42,7 +43,9 @@ def read_terms(
             parser = _Parser(text, columns, parameters, e_is_constant=True)
             tree = parser.parse_formula()
     except RecursionError:
-        raise InputError(ARGUMENT, f"{len(text)} characters", "a formula with fewer brackets in each other") from None
+        raise InputError(
+            FORMULA_ARGUMENT, got=f"{len(text)} characters", expected="a formula with fewer brackets in each other"
+        ) from None
     return tree, tuple(dict.fromkeys(parser.names)), tuple(parser.terms)
 
 
@@ -58,7 +61,7 @@ class _Parser:
         self.text = text
         self.tokens = tokenize(text, columns)
         self.position = 0  # of the next token
-        self.columns = spellings(columns)  # maps each accepted spelling to the name of its column
+        self.column_by_spelling = columns_by_spelling(columns)  # maps each accepted spelling to the name of its column
         self.parameters = parameters
         self.e_is_constant = e_is_constant
 
@@ -70,34 +73,34 @@ class _Parser:
         self.bare_exponent_end = -1  # the position after the last exponent that stood without brackets
 
     @property
-    def next(self) -> Token:
+    def next_token(self) -> Token:
         return self.tokens[self.position]
 
     @property
-    def previous(self) -> Token:
+    def previous_token(self) -> Token:
         return self.tokens[self.position - 1]
 
     def peek(self, offset: int) -> Token:
         return self.tokens[self.position + offset]
 
-    def accept(self, *signs: str) -> str:
+    def accept_sign(self, *signs: str) -> str:
         """Consume and return the next token if it is one of these signs. Otherwise return an empty string."""
-        if not _is_sign(self.next, signs):
+        if not _is_sign(self.next_token, signs):
             return ""
         self.position += 1
-        return self.previous.text
+        return self.previous_token.text
 
     def expect_closing(self, bracket: str) -> None:
-        if not self.accept(bracket):
+        if not self.accept_sign(bracket):
             raise self.make_error(f"an operator or {bracket!r}")
 
     def make_error(self, expected: str) -> InputError:
         """Make the error for an unexpected next token."""
-        typed = self.text[self.next.start : self.next.end]
-        got = f"{typed!r} at character {self.next.start + 1}" if typed else "the end"
+        typed = self.text[self.next_token.start : self.next_token.end]
+        got = f"{typed!r} at character {self.next_token.start + 1}" if typed else "the end"
         if typed == "," and self.peek(1).kind == "number":
             expected += "; decimals are written with a point"
-        return InputError(ARGUMENT, f"{got} of {self.text!r}", expected)
+        return InputError(FORMULA_ARGUMENT, got=f"{got} of {self.text!r}", expected=expected)
 
     def is_e_eulers_number(self) -> bool:
         """Decide after parsing whether an undeclared `e` is Euler's number, or raise an error if that is ambiguous.
@@ -112,11 +115,11 @@ class _Parser:
             return False
         got = f"{self.text!r}, in which e may be Euler's number or a parameter"
         expected = "exp(1) for the number; for a parameter another name, or declare it (--parameters e)"
-        raise InputError(ARGUMENT, got, expected)
+        raise InputError(FORMULA_ARGUMENT, got, expected)
 
     def parse_formula(self) -> Tree:
         tree = self.parse_sum()
-        if self.next.kind != "end":
+        if self.next_token.kind != "end":
             raise self.make_error("an operator")
         return tree
 
@@ -124,28 +127,28 @@ class _Parser:
         """Parse terms with + and - between them, and record each term with its sign in `terms`."""
         tree, text = self.parse_term()
         terms = [(text, tree)]
-        while operator := self.accept("+", "-"):
+        while operator := self.accept_sign("+", "-"):
             term, text = self.parse_term()
             if operator == "+":
                 terms.append((text, term))
             else:
-                terms.append((f"-{text}", self.combine("*", -1, term)))
-            tree = self.combine(operator, tree, term)
+                terms.append((f"-{text}", self.build_operation("*", -1, term)))
+            tree = self.build_operation(operator, tree, term)
         self.terms = terms
         return tree
 
     def parse_term(self) -> tuple[Tree, str]:
         """Parse a product, and return it with its text as it was typed."""
-        start = self.next.start
+        start = self.next_token.start
         tree = self.parse_product()
-        return tree, self.text[start : self.previous.end]
+        return tree, self.text[start : self.previous_token.end]
 
     def parse_product(self) -> Tree:
         """Parse factors with *, / or nothing between them."""
         tree = self.parse_signed()
         operator = "*"
-        while operator := self.accept("*", "/") or self.find_implied_product(previous_operator=operator):
-            tree = self.combine(operator, tree, self.parse_signed())
+        while operator := self.accept_sign("*", "/") or self.find_implied_product(previous_operator=operator):
+            tree = self.build_operation(operator, tree, self.parse_signed())
         return tree
 
     def find_implied_product(self, previous_operator: str) -> str:
@@ -153,7 +156,7 @@ class _Parser:
 
         `previous_operator` is the one before the last factor. No token is consumed.
         """
-        begins_factor = self.next.kind in _WORD_KINDS or _is_sign(self.next, (*_BRACKETS, "√"))
+        begins_factor = self.next_token.kind in _WORD_KINDS or _is_sign(self.next_token, (*_BRACKETS, "√"))
         if not begins_factor:
             return ""
         if previous_operator == "/":
@@ -163,34 +166,36 @@ class _Parser:
 
         # Two names in a row, such as `flow rate`, are more likely the name of a column than a product, unless each is
         # known or is a short symbol such as `a` or `b1`.
-        if self.previous.kind == self.next.kind == "name":
-            for word in (self.previous.text, self.next.text):
-                is_known = word in self.columns or word in _PI or word.lower() in FUNCTIONS
-                if not is_known and not _SYMBOL.fullmatch(word):
+        if self.previous_token.kind == self.next_token.kind == "name":
+            for word in (self.previous_token.text, self.next_token.text):
+                is_known = word in self.column_by_spelling or word in _PI_SPELLINGS or word.lower() in FUNCTIONS
+                if not is_known and not _SHORT_SYMBOL.fullmatch(word):
                     raise self.make_error("an operator, or quotes around the name of a column with spaces")
         return "*"
 
     def parse_signed(self) -> Tree:
         """Parse a power with any signs in front of it."""
-        if self.accept("-"):
-            return self.combine("*", -1, self.parse_signed())
-        self.accept("+")
+        if self.accept_sign("-"):
+            return self.build_operation("*", -1, self.parse_signed())
+        self.accept_sign("+")
         return self.parse_power()
 
     def parse_power(self) -> Tree:
         """Parse an atom, with its exponent if it has one: after `^`, or in superscript digits."""
         base = self.parse_atom()
-        if self.next.kind == "exponent":
+        if self.next_token.kind == "exponent":
             return self.make_power(base, self.parse_number())
-        if not self.accept("^"):
+        if not self.accept_sign("^"):
             return base
         exponent = self.parse_signed()
 
         # Note where an exponent ends without a clear delimiter, so that an ambiguous `a^2x` can be refused; −1 means
         # nowhere. A closing bracket is a clear end, and so is a space after a number, as in `x^2 sin(x)`, except in a
         # power of e.
-        ends_with_bracket = self.previous.kind == "sign"
-        ends_with_space = self.previous.kind == "number" and self.next.start > self.previous.end and base != "e"
+        ends_with_bracket = self.previous_token.kind == "sign"
+        ends_with_space = (
+            self.previous_token.kind == "number" and self.next_token.start > self.previous_token.end and base != "e"
+        )
         self.bare_exponent_end = -1 if ends_with_bracket or ends_with_space else self.position
         return self.make_power(base, exponent)
 
@@ -198,35 +203,35 @@ class _Parser:
         """Build a power, as `exp` if its base is Euler's number. The exponents of an undeclared `e` are recorded."""
         if base == "e" and "e" in self.undeclared_names:
             self.exponents_of_e.append(exponent)
-        return self.combine("exp", exponent) if base == math.e else self.combine("^", base, exponent)
+        return self.build_operation("exp", exponent) if base == math.e else self.build_operation("^", base, exponent)
 
     def parse_atom(self) -> Tree:
         """Parse a number, a name, a call, a root, or a sum in brackets or absolute-value bars.
 
-        Return its tree. `accept` consumes the next token if it is one of the given signs. Each name that is read is
+        Return its tree. `accept_sign` consumes the next token if it is one of the given signs. Each name that is read is
         appended to `self.names`.
         """
-        opening_bracket = self.accept(*_BRACKETS)
+        opening_bracket = self.accept_sign(*_BRACKETS)
         if opening_bracket:
             tree = self.parse_sum()
             self.expect_closing(_BRACKETS[opening_bracket])
             return tree
-        if self.accept("|"):
+        if self.accept_sign("|"):
             tree = self.parse_sum()
             self.expect_closing("|")
-            return self.combine("abs", tree)
-        if self.accept("√"):
-            return self.combine("sqrt", self.parse_atom())
+            return self.build_operation("abs", tree)
+        if self.accept_sign("√"):
+            return self.build_operation("sqrt", self.parse_atom())
 
-        if self.next.kind == "number":
+        if self.next_token.kind == "number":
             number = self.parse_number()
             return 1j * number if self.accept_imaginary_unit() else number
-        if self.next.kind not in _WORD_KINDS:
+        if self.next_token.kind not in _WORD_KINDS:
             raise self.make_error("a number, a name or a bracket")
 
         # A name before a bracket is a call, unless it is a factor as in `a(x - b)`, for which `parse_call` returns
         # None.
-        if self.next.kind != "column" and _is_sign(self.peek(1), _BRACKETS):
+        if self.next_token.kind != "column" and _is_sign(self.peek(1), _BRACKETS):
             call = self.parse_call()
             if call is not None:
                 return call
@@ -237,10 +242,10 @@ class _Parser:
 
     def parse_call(self) -> Tree | None:
         """Parse a name with a bracket after it as a function or a peak shape. Return None if the name is a factor."""
-        word = self.next.text.lower()
+        word = self.next_token.text.lower()
         if word in FUNCTIONS:
             return self.parse_function(FUNCTIONS[word])
-        if word in SHAPES and self.next.text not in self.columns:
+        if word in SHAPES and self.next_token.text not in self.column_by_spelling:
             return self.parse_shape(word)
         if word == "pi" and self.peek(2).text == ")":  # a spreadsheet's PI(), which is three tokens
             self.position += 3
@@ -255,8 +260,12 @@ class _Parser:
 
     def accept_imaginary_unit(self) -> bool:
         """Consume the j of `2j`, unless it is a column or a declared parameter. Return whether there was one."""
-        is_attached_j = self.next.kind == "name" and self.next.text == "j" and self.next.start == self.previous.end
-        if not is_attached_j or "j" in self.columns or "j" in self.parameters:
+        is_attached_j = (
+            self.next_token.kind == "name"
+            and self.next_token.text == "j"
+            and self.next_token.start == self.previous_token.end
+        )
+        if not is_attached_j or "j" in self.column_by_spelling or "j" in self.parameters:
             return False
         self.position += 1
         return True
@@ -266,8 +275,8 @@ class _Parser:
 
         It is if it is π, or if it is a column or a short symbol and the bracket holds a sum.
         """
-        word = self.next.text
-        if word in _PI:
+        word = self.next_token.text
+        if word in _PI_SPELLINGS:
             return True
 
         # Look ahead from the opening bracket to the one that closes it, for a + or - at the top level. A sign right
@@ -282,7 +291,7 @@ class _Parser:
                 break
             is_leading_sign = offset == 1
             if depth == 1 and _is_sign(token, ("+", "-")) and not is_leading_sign:
-                return word in self.columns or bool(_SYMBOL.fullmatch(word))
+                return word in self.column_by_spelling or bool(_SHORT_SYMBOL.fullmatch(word))
         return False
 
     def parse_name(self) -> Tree:
@@ -291,8 +300,8 @@ class _Parser:
         A "qualified" token has a module in front, as `np.pi` has, and a "column" token was quoted or has several words.
         A name that is neither known nor a constant is a new parameter, and is added to `undeclared_names`.
         """
-        kind = self.next.kind
-        word = self.next.text
+        kind = self.next_token.kind
+        word = self.next_token.text
         if kind == "qualified" and word.lower() not in ("pi", "e"):
             raise self.make_error("a function with its bracket, or one of the constants pi and e")
         self.position += 1
@@ -301,13 +310,13 @@ class _Parser:
             return math.pi if word.lower() == "pi" else math.e
         if kind == "column":
             return word
-        if word not in self.columns and _RESERVED.fullmatch(word):
+        if word not in self.column_by_spelling and _RESERVED_FUNCTION_NAME.fullmatch(word):
             raise self.make_error(f"a bracket: {word} is a function")
 
-        # Columns and declared parameters go before constants. `columns` maps each spelling to the column's own name.
-        if word in self.columns or word in self.parameters:
-            return self.columns.get(word, word)
-        if word in _PI:
+        # Columns and declared parameters go before constants. `column_by_spelling` maps each spelling to the column's own name.
+        if word in self.column_by_spelling or word in self.parameters:
+            return self.column_by_spelling.get(word, word)
+        if word in _PI_SPELLINGS:
             return math.pi
         if word == "e" and self.e_is_constant:
             return math.e
@@ -315,7 +324,7 @@ class _Parser:
         return word
 
     def parse_number(self) -> int | float:
-        value = float(self.next.text)
+        value = float(self.next_token.text)
         if not math.isfinite(value):
             raise self.make_error("a finite number")
         self.position += 1
@@ -326,7 +335,7 @@ class _Parser:
         opening_bracket = self.peek(1).text
         self.position += 2
         arguments = [self.parse_sum()]
-        while self.accept(","):
+        while self.accept_sign(","):
             arguments.append(self.parse_sum())
         self.expect_closing(_BRACKETS[opening_bracket])
         return arguments
@@ -345,35 +354,37 @@ class _Parser:
         """Parse a call of an elementary function. `maximum` and `minimum` may have more than two arguments."""
         start = self.position
         arguments = self.parse_arguments()
-        arity = 2 if function in TWO_ARGUMENTS else 1
+        arity = 2 if function in BINARY_FUNCTIONS else 1
         is_long_extremum = function in ("maximum", "minimum") and len(arguments) > arity
         if len(arguments) != arity and not is_long_extremum:
             self.position = start  # so that the error points to the name
             expected = "two arguments" if arity == 2 else "one argument"
             raise self.make_error(
-                f"{expected} for {self.next.text}, not {len(arguments)}; decimals are written with a point"
+                f"{expected} for {self.next_token.text}, not {len(arguments)}; decimals are written with a point"
             )
 
         if function == "power":
             return self.make_power(*arguments)
         if function == "square":
-            return self.combine("^", arguments[0], 2)
+            return self.build_operation("^", arguments[0], 2)
 
         # Nest any further arguments: maximum(a, b, c) becomes maximum(maximum(a, b), c).
-        tree = self.combine(function, *arguments[:arity])
+        tree = self.build_operation(function, *arguments[:arity])
         for argument in arguments[arity:]:
-            tree = self.combine(function, tree, argument)
+            tree = self.build_operation(function, tree, argument)
         return tree
 
-    def combine(self, operator: str, *operands: Tree) -> Tree:
+    def build_operation(self, operator: str, *operands: Tree) -> Tree:
         """Build the tree of an operator or function with its operands. If these are all numbers, compute it at once."""
         numbers = [np.float64(operand) for operand in operands if isinstance(operand, int | float)]
         if len(numbers) < len(operands):
             return (operator, *operands)
         with np.errstate(all="ignore"):
-            number = float(evaluate((operator, *numbers), {}, np))
+            number = float(evaluate_tree((operator, *numbers), {}, np))
         if not math.isfinite(number):
-            raise InputError(ARGUMENT, f"{number} from {operator!r} in {self.text!r}", "finite numbers")
+            raise InputError(
+                FORMULA_ARGUMENT, got=f"{number} from {operator!r} in {self.text!r}", expected="finite numbers"
+            )
         return _to_int_if_whole(number)
 
 
@@ -388,3 +399,6 @@ def _is_number(tree: Tree) -> bool:
 def _to_int_if_whole(number: float) -> float | int:
     """Convert a whole number to an integer, since powers with an integer exponent have derivatives everywhere."""
     return int(number) if number.is_integer() and abs(number) < 2**31 else number
+
+
+serve_old_names(__name__)

@@ -7,12 +7,13 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
-from ..data.names import spellings
+from ..data.names import columns_by_spelling
 
-__all__ = ["ARGUMENT", "Token", "tokenize"]
+__all__ = ["FORMULA_ARGUMENT", "Token", "tokenize"]
 
-ARGUMENT = "FORMULA"
+FORMULA_ARGUMENT = "FORMULA"
 """What error messages call a formula."""
 
 _MAX_TOKENS = 300  # far more than any typed model has; it bounds the depth of the tree
@@ -22,8 +23,8 @@ _LETTER = rf"[^\W{_SUPERSCRIPTS}]"
 _NUMBER = re.compile(r"(?:\d+\.?\d*|\.\d+)(?:[eE][+\-−]?\d+)?")
 _EXPONENT = re.compile(rf"[⁻⁺]?[{_SUPERSCRIPTS}]+")
 _NAME = re.compile(rf"π|(?!\d){_LETTER}(?:(?!π){_LETTER})*")
-_MODULE = re.compile(r"(?:(?:np|numpy|jnp|jax|math|Math|torch|scipy|sp|special)\.)+(?=[A-Za-z])")
-_QUOTES = {'"': '"', "'": "'", "`": "`", "“": "”", "‘": "’", "„": "“"}
+_MODULE_PREFIX = re.compile(r"(?:(?:np|numpy|jnp|jax|math|Math|torch|scipy|sp|special)\.)+(?=[A-Za-z])")
+_CLOSING_QUOTES = {'"': '"', "'": "'", "`": "`", "“": "”", "‘": "’", "„": "“"}
 _SIGNS = {
     **{"**": "^", ".^": "^", ".*": "*", "./": "/", "==": "=", ":=": "=", "~": "=", "≈": "="},
     **{sign: sign for sign in "+-*/^()[]{}|,=√"},
@@ -48,7 +49,7 @@ class Token(NamedTuple):
 
 def tokenize(text: str, columns: Sequence[str]) -> list[Token]:
     """Split a formula into tokens, and add one for its end. A column's token has its name, however it was spelled."""
-    column_by_spelling = spellings(columns)
+    column_by_spelling = columns_by_spelling(columns)
 
     # Names such as `speed (m/s)` are matched as a whole, the longest first, before the text is split at signs.
     compound_names = sorted(filter(_is_compound_name, column_by_spelling), key=len, reverse=True)
@@ -65,7 +66,11 @@ def tokenize(text: str, columns: Sequence[str]) -> list[Token]:
             position = tokens[-1].end
 
     if len(tokens) > _MAX_TOKENS:
-        raise InputError(ARGUMENT, f"{len(tokens)} numbers, names and signs", f"a formula of at most {_MAX_TOKENS}")
+        raise InputError(
+            FORMULA_ARGUMENT,
+            got=f"{len(tokens)} numbers, names and signs",
+            expected=f"a formula of at most {_MAX_TOKENS}",
+        )
     return [*tokens, Token("end", "", len(text), len(text))]
 
 
@@ -74,7 +79,7 @@ def _is_compound_name(name: str) -> bool:
     if _NAME.fullmatch(name) or _NUMBER.fullmatch(name) or not any(map(str.isalpha, name)):
         return False
     without_unit = re.sub(r"\([^()]*\)$|\[[^\[\]]*\]$", "", name)
-    return not any(character in _SIGNS or character in _QUOTES for character in without_unit)
+    return not any(character in _SIGNS or character in _CLOSING_QUOTES for character in without_unit)
 
 
 def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compound_names: list[str]) -> Token:
@@ -83,7 +88,7 @@ def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compo
     `compound_names`, longest first, are spellings of columns that are more than a word, such as `speed (m/s)`.
     `column_by_spelling` maps each spelling to the column's name.
     """
-    if text[start] in _QUOTES:
+    if text[start] in _CLOSING_QUOTES:
         return _read_quoted_column(text, start, column_by_spelling)
     for name in compound_names:
         end = start + len(name)
@@ -99,7 +104,7 @@ def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compo
         return Token("exponent", match[0].translate(_SUPERSCRIPTS_TO_ASCII), start, match.end())
 
     # A prefix such as `np.` is skipped, and makes the name "qualified".
-    module = _MODULE.match(text, start)
+    module = _MODULE_PREFIX.match(text, start)
     if match := _NAME.match(text, module.end() if module else start):
         return Token("qualified" if module else "name", match[0], start, match.end())
 
@@ -110,17 +115,20 @@ def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compo
         if sign:
             return Token("sign", sign, start, start + len(typed))
     expected = "numbers, names, + - * / ^ and brackets; put the name of a column in quotes if it has other signs"
-    raise InputError(ARGUMENT, f"{text[start]!r} at character {start + 1} of {text!r}", expected)
+    raise InputError(FORMULA_ARGUMENT, got=f"{text[start]!r} at character {start + 1} of {text!r}", expected=expected)
 
 
 def _read_quoted_column(text: str, start: int, column_by_spelling: dict[str, str]) -> Token:
     """Read the name in the quotes that open at `start`. If there are columns, it must be one of them."""
-    closing = text.find(_QUOTES[text[start]], start + 1)
+    closing = text.find(_CLOSING_QUOTES[text[start]], start + 1)
     if closing <= start + 1:  # the quote is not closed, or is empty
         got = f"{text[start]!r} at character {start + 1} of {text!r}"
-        raise InputError(ARGUMENT, got, "the name of a column between two quotes")
+        raise InputError(FORMULA_ARGUMENT, got, expected="the name of a column between two quotes")
 
     name = text[start + 1 : closing]
     if column_by_spelling and name not in column_by_spelling:
-        check_choice(f"{ARGUMENT}, in quotes", name, set(column_by_spelling.values()))
+        check_choice(f"{FORMULA_ARGUMENT}, in quotes", name, set(column_by_spelling.values()))
     return Token("column", column_by_spelling.get(name, name), start, closing + 1)
+
+
+serve_old_names(__name__)

@@ -17,13 +17,13 @@ from ..core.objectives.losses import deviance_residuals
 from ..core.results.certificate import Verdict
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending
-from ..core.running._host_loop import HostLoop, View
-from ._residual_checks import Checks, Series, order_along
+from ..core.running._host_loop import HostLoop, ProgressView
+from ._residual_checks import ResidualChecks, ResidualSeries, order_along
 from ._search.symmetry import normalize_signs
 from .data_sets import DataSet, fill_masked
-from .result import Fit, pickled_by_value
-from .single import Task, fit_one, searched
-from .vectorized import Batch, Block, Ends, batch_for
+from .result import Fit, reduce_with_pickled_model
+from .single import Task, fit_one, search_minima_in_groups
+from .vectorized import BatchFitter, BatchResults, DataBlock, make_batch_fitter
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -31,14 +31,16 @@ if TYPE_CHECKING:
 __all__ = ["Fits", "Grouped", "Stack", "fit_many"]
 
 _MIN_BATCH_SIZE = 50  # data sets from which compiling a batch pays; it takes the same steps
-_BLOCK_POINTS = 4_000_000  # of the data sets that are in memory as one block
-_SEARCHED_SETS = 12  # data sets that are searched for the starts of all
-_PATIENCE = 12  # searches in a row without a gain, after which the suspect fits are put down to the model
-_MIN_GAIN = 0.999  # χ² must fall below this fraction for a search to count as a gain
+_MAX_POINTS_PER_BLOCK = 4_000_000  # of the data sets that are in memory as one block
+_NUM_SEARCHED_SETS = 12  # data sets that are searched for the starts of all
+_MAX_SEARCHES_WITHOUT_GAIN = (
+    12  # searches in a row without a gain, after which the suspect fits are put down to the model
+)
+_MAX_IMPROVED_CHI2_RATIO = 0.999  # χ² must fall below this fraction for a search to count as a gain
 _SUSPECT_CHI2_RATIO = 5  # a fit whose reduced χ² is so many times the median may be at a side minimum
-_CHECKED_POINTS = 100_000  # whose residuals are tested at once, in the processor's cache
+_POINTS_PER_CHECK = 100_000  # whose residuals are tested at once, in the processor's cache
 _MAX_WARNINGS = 5  # that are shown; `reasons` has all
-_UNSTARTED = "interrupted"  # the status of a fit that was never reached
+_UNSTARTED_STATUS = "interrupted"  # the status of a fit that was never reached
 
 
 @dataclasses.dataclass(frozen=True)
@@ -74,9 +76,9 @@ class Stack:
 
         return dataclasses.replace(whole, y=select(whole.y), sigma=select(whole.sigma), sigma_x=select(whole.sigma_x))
 
-    def some(self, which: np.ndarray) -> tuple[DataSet, np.ndarray | None]:
+    def take_as_rows(self, indices: np.ndarray) -> tuple[DataSet, np.ndarray | None]:
         """Return consecutive data sets as rows, and None for the mask of their points, since all have every point."""
-        return self[slice(which[0], which[-1] + 1)], None
+        return self[slice(indices[0], indices[-1] + 1)], None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,16 +103,16 @@ class Grouped:
         return len(self.rows)
 
     def __getitem__(self, i: int) -> DataSet:
-        return self.whole.rows(self.rows[i])
+        return self.whole.select_rows(self.rows[i])
 
-    def some(self, which: np.ndarray) -> tuple[DataSet, np.ndarray | None]:
+    def take_as_rows(self, indices: np.ndarray) -> tuple[DataSet, np.ndarray | None]:
         """Return some data sets as rows of the greatest length, and a mask of the points that are not padding."""
-        lengths = self.lengths[which, None]
+        lengths = self.lengths[indices, None]
         positions = np.arange(self.lengths.max())
-        table_rows = np.concatenate([self.rows[i] for i in which])
+        table_rows = np.concatenate([self.rows[i] for i in indices])
         offsets = np.cumsum(lengths)[:, None] - lengths
         padded_rows = table_rows[offsets + np.minimum(positions, lengths - 1)]  # a short group repeats its last point
-        return self.whole.rows(padded_rows), positions < lengths
+        return self.whole.select_rows(padded_rows), positions < lengths
 
 
 class Fits(Result):
@@ -140,12 +142,12 @@ class Fits(Result):
         self.r2 = np.full(count, np.nan)
         self.points = np.zeros(count, int)
         self.omitted = np.zeros(count, int)
-        self.status = np.full(count, _UNSTARTED, object)
+        self.status = np.full(count, _UNSTARTED_STATUS, object)
         self.verdict = np.full(count, None, object)
         self.reasons: dict[Hashable, str] = {}
 
     def __reduce__(self) -> tuple[object, ...]:
-        return pickled_by_value(self, vars(self))
+        return reduce_with_pickled_model(self, vars(self))
 
     @property
     def x(self) -> dict[str, np.ndarray]:
@@ -239,44 +241,46 @@ class Fits(Result):
         return str(self)
 
 
-def fit_many(task: Task, sets: Grouped | Stack, mesh: jax.sharding.Mesh | None, progress: bool | str) -> Fits:
+def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | None, progress: bool | str) -> Fits:
     """Fit the task's model to each of many independent data sets, and return all results.
 
     If there are enough data sets and JAX can trace the model, they are fitted in compiled batches, on the devices of
     `mesh` if it is given. Those that a batch does not solve are fitted one by one. As for a single fit, a search
     follows where the residuals suggest a better minimum. A time limit or Ctrl-C keeps the finished fits.
     """
-    fits = Fits(task, sets)
-    is_batch_worthwhile = len(sets) >= _MIN_BATCH_SIZE or mesh is not None
-    candidate_starts = _find_candidate_starts(task, sets) if is_batch_worthwhile else None
-    batch = None if candidate_starts is None else _trace_batch(task, sets, candidate_starts[0], mesh)
+    fits = Fits(task, data_sets)
+    is_batch_worthwhile = len(data_sets) >= _MIN_BATCH_SIZE or mesh is not None
+    candidate_starts = _find_candidate_starts(task, data_sets) if is_batch_worthwhile else None
+    batch = None if candidate_starts is None else _trace_batch(task, data_sets, candidate_starts[0], mesh)
 
     # The data sets go in blocks of bounded memory. `_fit_in_batch` stores its results in `fits`, marks doubtful ones in
-    # `is_suspect`, and returns the indices that it has not solved. `loop.poll` tells whether to stop.
-    block_size = max(1, _BLOCK_POINTS // int(sets.lengths.max()))
-    is_suspect = np.zeros(len(sets), bool)
+    # `is_suspect`, and returns the indices that it has not solved. `loop.report_and_check_stop` tells whether to stop.
+    block_size = max(1, _MAX_POINTS_PER_BLOCK // int(data_sets.lengths.max()))
+    is_suspect = np.zeros(len(data_sets), bool)
     finished_count = 0
-    with HostLoop("fits", len(sets), lambda: View(finished_count), shown={"progress": progress}) as loop:
-        for start in range(0, len(sets), block_size):
-            indices = np.arange(start, min(start + block_size, len(sets)))
+    with HostLoop(
+        "fits", len(data_sets), lambda: ProgressView(finished_count), display_options={"progress": progress}
+    ) as loop:
+        for start in range(0, len(data_sets), block_size):
+            indices = np.arange(start, min(start + block_size, len(data_sets)))
             remaining = indices
-            if batch is not None and candidate_starts is not None and not loop.poll():
+            if batch is not None and candidate_starts is not None and not loop.report_and_check_stop():
                 with np.errstate(all="ignore"):
-                    remaining = _fit_in_batch(fits, batch, sets, indices, candidate_starts, is_suspect)
+                    remaining = _fit_in_batch(fits, batch, data_sets, indices, candidate_starts, is_suspect)
                 finished_count += len(indices) - len(remaining)
 
             for index in remaining.tolist():
-                if loop.poll():  # a time limit or Ctrl-C
-                    fits.status[index] = (loop.stopped or Ending.INTERRUPTED).name.lower()
+                if loop.report_and_check_stop():  # a time limit or Ctrl-C
+                    fits.status[index] = (loop.stop_reason or Ending.INTERRUPTED).name.lower()
                 else:
-                    _fit_alone(fits, task.member(index), sets, index)
+                    _fit_one_data_set(fits, task.for_data_set(index), data_sets, index)
                     finished_count += 1
-        _search_suspects(fits, task, sets, np.flatnonzero(is_suspect), must_stop=loop.poll)
+        _search_suspects(fits, task, data_sets, np.flatnonzero(is_suspect), must_stop=loop.report_and_check_stop)
 
     # If every data set has failed, the call itself is wrong: repeat the first fit to raise its error.
     if np.all(fits.status == "bad input"):
-        fit_one(task.member(0), sets[0])
-    _reshape_results(fits, sets.shape)
+        fit_one(task.for_data_set(0), data_sets[0])
+    _reshape_results(fits, data_sets.shape)
     return fits
 
 
@@ -288,30 +292,30 @@ def _reshape_results(fits: Fits, shape: tuple[int, ...]) -> None:
 
 
 def _search_suspects(
-    fits: Fits, task: Task, sets: Grouped | Stack, suspects: np.ndarray, must_stop: Callable[[], bool]
+    fits: Fits, task: Task, data_sets: Grouped | Stack, suspects: np.ndarray, must_stop: Callable[[], bool]
 ) -> None:
     """Search alone for a better minimum of each suspect fit, the worst first, for as long as that brings gains.
 
     The fits with a warning have a patience of their own, so that data sets of mere noise do not use it up.
     """
     suspects = suspects[np.argsort(fits.r2[suspects], kind="stable")]
-    has_warning = np.array([sets.labels[index] in fits.reasons for index in suspects], bool)
+    has_warning = np.array([data_sets.labels[index] in fits.reasons for index in suspects], bool)
     for indices in (suspects[has_warning], suspects[~has_warning]):
         searches_without_gain = 0
         for index in indices.tolist():
-            if searches_without_gain == _PATIENCE or must_stop():
+            if searches_without_gain == _MAX_SEARCHES_WITHOUT_GAIN or must_stop():
                 break
             old_chi2 = fits.chi2[index]
-            _fit_alone(fits, dataclasses.replace(task, start=fits.values[index].copy()), sets, index)
-            has_gained = fits.chi2[index] < _MIN_GAIN * old_chi2
+            _fit_one_data_set(fits, dataclasses.replace(task, start=fits.values[index].copy()), data_sets, index)
+            has_gained = fits.chi2[index] < _MAX_IMPROVED_CHI2_RATIO * old_chi2
             searches_without_gain = 0 if has_gained else searches_without_gain + 1
 
 
-def _fit_alone(fits: Fits, task: Task, sets: Grouped | Stack, index: int) -> None:
+def _fit_one_data_set(fits: Fits, task: Task, data_sets: Grouped | Stack, index: int) -> None:
     """Fit one data set with the default solver, and store its result, or its error, in `fits`."""
-    label = sets.labels[index]
+    label = data_sets.labels[index]
     try:
-        fit = fit_one(task, sets[index])
+        fit = fit_one(task, data_sets[index])
     except Exception as error:  # whatever the model raises for one data set, the others go on
         fits.status[index] = "bad input"
         fits.reasons[label] = str(error)
@@ -336,24 +340,24 @@ def _fit_alone(fits: Fits, task: Task, sets: Grouped | Stack, index: int) -> Non
         fits.reasons[label] = str(fit.status)
 
 
-def spread_indices(count: int, sample_size: int) -> list[int]:
+def evenly_spaced_indices(count: int, sample_size: int) -> list[int]:
     """Return up to `sample_size` evenly spread indices below `count`."""
     return np.unique(np.linspace(0, count - 1, sample_size).astype(int)).tolist()
 
 
-def _find_candidate_starts(task: Task, sets: Grouped | Stack) -> np.ndarray | None:
+def _find_candidate_starts(task: Task, data_sets: Grouped | Stack) -> np.ndarray | None:
     """Return candidate initial values as rows, from which each data set of a batch will take the best.
 
     If the user has given all initial values, the only row is that of the first data set. Otherwise the rows are the
     best minima that a search finds for a few evenly spread data sets. Return None if it finds none.
     """
     if not np.isnan(task.start).any():
-        return task.member(0).start[None]
+        return task.for_data_set(0).start[None]
     minima = []
-    for index in spread_indices(len(sets), _SEARCHED_SETS):
-        member = task.member(index)
+    for index in evenly_spaced_indices(len(data_sets), _NUM_SEARCHED_SETS):
+        member = task.for_data_set(index)
         try:
-            groups = searched(member, sets[index].residuals(task.model), member.start)
+            groups = search_minima_in_groups(member, data_sets[index].build_residual_problem(task.model), member.start)
         except InputError:  # this data set will report its error when it is fitted
             continue
         if groups:
@@ -363,12 +367,14 @@ def _find_candidate_starts(task: Task, sets: Grouped | Stack) -> np.ndarray | No
     return np.array(minima) if minima else None
 
 
-def _trace_batch(task: Task, sets: Grouped | Stack, start: np.ndarray, mesh: jax.sharding.Mesh | None) -> Batch | None:
+def _trace_batch(
+    task: Task, data_sets: Grouped | Stack, start: np.ndarray, mesh: jax.sharding.Mesh | None
+) -> BatchFitter | None:
     """Trace the model for a compiled batch of fits, at the parameters `start`. Return None if no batch is possible.
 
     The trace needs one example, which is the longest data set with harmless numbers in the place of its values.
     """
-    longest = sets[int(np.argmax(sets.lengths))]
+    longest = data_sets[int(np.argmax(data_sets.lengths))]
     if longest.y.ndim != 1:
         return None
 
@@ -383,19 +389,21 @@ def _trace_batch(task: Task, sets: Grouped | Stack, start: np.ndarray, mesh: jax
 
     # Unequal lengths and missing inputs are filled with dummy points, which requires a model that treats each point
     # alone.
-    needs_padding = np.ptp(sets.lengths) > 0 or (isinstance(sets, Grouped) and _has_gaps(sets.whole.x))
-    return batch_for(task, stand_in, start, mesh, pads=bool(needs_padding))
+    needs_padding = np.ptp(data_sets.lengths) > 0 or (
+        isinstance(data_sets, Grouped) and _has_missing_inputs(data_sets.whole.x)
+    )
+    return make_batch_fitter(task, stand_in, start, mesh, has_padding=bool(needs_padding))
 
 
-def _has_gaps(x: PyTree) -> bool:
+def _has_missing_inputs(x: PyTree) -> bool:
     """Return whether any input is masked or not finite."""
     return not all(np.isfinite(np.sum(fill_masked(array))) for array in jax.tree.leaves(x))
 
 
 def _fit_in_batch(
     fits: Fits,
-    batch: Batch,
-    sets: Grouped | Stack,
+    batch: BatchFitter,
+    data_sets: Grouped | Stack,
     indices: np.ndarray,
     candidate_starts: np.ndarray,
     is_suspect: np.ndarray,
@@ -409,7 +417,7 @@ def _fit_in_batch(
     task = batch.task
 
     # Arrange the data sets as rows of one length. `is_usable` is false for those with bad data.
-    data, is_real_point = sets.some(indices)
+    data, is_real_point = data_sets.take_as_rows(indices)
     block, is_usable = _make_block(data, is_real_point)
 
     # The user's initial values are one row for all data sets, or one for each. `ends` has the results: the parameters,
@@ -423,7 +431,7 @@ def _fit_in_batch(
     point_counts = np.broadcast_to(
         block.y.shape[1] if block.weights is None else block.weights.sum(axis=1), len(indices)
     )
-    free_counts = np.isfinite(np.einsum("kii->ki", ends.inverse)).sum(axis=1)
+    free_counts = np.isfinite(np.einsum("kii->ki", ends.inverse_curvature)).sum(axis=1)
     freedom = point_counts - free_counts
     is_done = ends.is_minimum & is_usable & (freedom > 0)
     reduced_chi2 = ends.chi2 / freedom
@@ -432,12 +440,14 @@ def _fit_in_batch(
     # Store the results. Unless the errors are absolute, the covariance is scaled by the reduced χ².
     done = indices[is_done]
     has_absolute_errors = data.options["absolute_sigma"] or data.options["loss"] == "poisson"
-    fits.values[done] = ends.values[is_done]
-    fits.covariance[done] = ends.inverse[is_done] * (1.0 if has_absolute_errors else reduced_chi2[is_done, None, None])
+    fits.values[done] = ends.parameters[is_done]
+    fits.covariance[done] = ends.inverse_curvature[is_done] * (
+        1.0 if has_absolute_errors else reduced_chi2[is_done, None, None]
+    )
     fits.chi2[done] = ends.chi2[is_done]
     fits.r2[done] = (1 - _compute_model_squares(batch, block, ends) / total_squares)[is_done]
     fits.points[done] = point_counts[is_done]
-    fits.omitted[done] = (sets.lengths[indices] - point_counts)[is_done]
+    fits.omitted[done] = (data_sets.lengths[indices] - point_counts)[is_done]
     fits.status[done] = "converged"
     fits.verdict[done] = Verdict.LOCAL_MINIMUM
 
@@ -448,29 +458,35 @@ def _fit_in_batch(
         if not task.is_local:
             is_suspect[indices[rows]] |= checks.is_suspect
         for position in np.flatnonzero(checks.is_poor).tolist():
-            label = sets.labels[int(indices[rows[position]])]
+            label = data_sets.labels[int(indices[rows[position]])]
             fits.reasons[label] = "; ".join(checks.judgment(position).warnings)
     return indices[~is_done]
 
 
-def _choose_starts(batch: Batch, block: Block, initial_values: np.ndarray, candidates: np.ndarray) -> np.ndarray:
+def _choose_starts(
+    batch: BatchFitter, block: DataBlock, initial_values: np.ndarray, candidates: np.ndarray
+) -> np.ndarray:
     """Fill the NaN in each data set's row of initial values from the candidate that gives it the lowest objective."""
     starts = [np.where(np.isnan(initial_values), candidate, initial_values) for candidate in candidates]
     if len(starts) == 1:
         return starts[0]
     rows = np.arange(len(initial_values))
-    values = np.nan_to_num([batch.normal(block, rows, start).value for start in starts], nan=np.inf)
+    values = np.nan_to_num([batch.normal_equations(block, rows, start).value for start in starts], nan=np.inf)
     return np.array(starts)[np.argmin(values, axis=0), rows]
 
 
-def _restore_signs(task: Task, block: Block, ends: Ends, initial_values: np.ndarray) -> Ends:
+def _restore_signs(
+    task: Task, block: DataBlock, batch_results: BatchResults, initial_values: np.ndarray
+) -> BatchResults:
     """Flip the signs of fitted parameters back to those of their initial values, where the model's symmetry allows it.
 
-    `ends` has the results of a batch, with a row for each data set of `block`; a parameter without an initial value
+    `batch_results` has the results of a batch, with a row for each data set of `block`; a parameter without an initial value
     (NaN) is to be positive. The symmetry is tested once for each pattern of wrong signs, and applied to all fits with
     that pattern. Return the results with the parameters and the inverse curvature flipped.
     """
-    has_wrong_sign = (ends.values * np.nan_to_num(initial_values, nan=1.0) < 0) & ends.is_minimum[:, None]
+    has_wrong_sign = (batch_results.parameters * np.nan_to_num(initial_values, nan=1.0) < 0) & batch_results.is_minimum[
+        :, None
+    ]
     rows = np.flatnonzero(has_wrong_sign.any(axis=1))
     _, first_of_pattern, pattern_of_row = np.unique(
         has_wrong_sign[rows], axis=0, return_index=True, return_inverse=True
@@ -480,31 +496,38 @@ def _restore_signs(task: Task, block: Block, ends: Ends, initial_values: np.ndar
         """Test the symmetry on one data set, and return −1 for each parameter that is to flip, and 1 for the others."""
         # An input with two axes has a row for each data set; any other is common to all.
         x = jax.tree.map(lambda array: array[row] if array.ndim == 2 else array, block.x)
-        point = ends.values[row]
+        point = batch_results.parameters[row]
         mirrored = normalize_signs(
             lambda p: np.asarray(task.model(p, x)), point, initial_values[row], task.lower, task.upper
         )
         return np.where(mirrored == point, 1, -1)
 
-    signs = np.ones(ends.values.shape)
+    signs = np.ones(batch_results.parameters.shape)
     for pattern, row in enumerate(rows[first_of_pattern].tolist()):
         signs[rows[pattern_of_row.ravel() == pattern]] = find_signs(row)
-    values = ends.values * signs
-    inverse = ends.inverse * signs[:, None] * signs[..., None]
+    values = batch_results.parameters * signs
+    inverse = batch_results.inverse_curvature * signs[:, None] * signs[..., None]
 
     # A mirror image need not be a minimum if it or the original is at or beyond a bound. Such a fit loses its
     # certificate, and so is run again alone.
-    is_inside = (task.lower < np.minimum(values, ends.values)) & (np.maximum(values, ends.values) < task.upper)
-    is_minimum = ends.is_minimum & np.all(is_inside | (signs == 1), axis=1)
-    return Ends(values, ends.chi2, inverse, is_minimum)
+    is_inside = (task.lower < np.minimum(values, batch_results.parameters)) & (
+        np.maximum(values, batch_results.parameters) < task.upper
+    )
+    is_minimum = batch_results.is_minimum & np.all(is_inside | (signs == 1), axis=1)
+    return BatchResults(values, batch_results.chi2, inverse, is_minimum)
 
 
 def _check_residuals(
-    batch: Batch, block: Block, ends: Ends, rows: np.ndarray, point_counts: np.ndarray, total_squares: np.ndarray
-) -> Iterator[tuple[np.ndarray, Checks]]:
-    """Test the residuals of the fits in these `rows` of a block, and yield the rows of each chunk with their `Checks`.
+    batch: BatchFitter,
+    block: DataBlock,
+    batch_results: BatchResults,
+    rows: np.ndarray,
+    point_counts: np.ndarray,
+    total_squares: np.ndarray,
+) -> Iterator[tuple[np.ndarray, ResidualChecks]]:
+    """Test the residuals of the fits in these `rows` of a block, and yield the rows of each chunk with their `ResidualChecks`.
 
-    `ends` has the results of the batch. `point_counts` and `total_squares`, the weighted sums of squares about the
+    `batch_results` has the results of the batch. `point_counts` and `total_squares`, the weighted sums of squares about the
     mean, have an entry for each row of the block. The chunks are small enough for the processor's cache.
     """
     if not len(rows):
@@ -512,9 +535,9 @@ def _check_residuals(
     is_counts = batch.problem.loss == "poisson"
     has_absolute_errors = is_counts or batch.problem.absolute_sigma
     free_count = int(np.count_nonzero(batch.task.lower < batch.task.upper))
-    residuals = batch.residuals(block, rows, ends.values[rows])
+    residuals = batch.residuals(block, rows, batch_results.parameters[rows])
 
-    chunk_size = max(_CHECKED_POINTS // block.y.shape[1], 1)
+    chunk_size = max(_POINTS_PER_CHECK // block.y.shape[1], 1)
     for start in range(0, len(rows), chunk_size):
         chunk = rows[start : start + chunk_size]
         counts = point_counts[chunk]
@@ -522,21 +545,23 @@ def _check_residuals(
         weighted_data = block.y[chunk] / sigma
 
         # For counts, χ² is a deviance, so the best constant is measured by its deviance too.
-        checks = Checks(
+        checks = ResidualChecks(
             series=[_sort_along_input(block, chunk, residuals[start : start + chunk_size], counts)],
-            model_squares=ends.chi2[chunk],
+            model_squares=batch_results.chi2[chunk],
             constant_squares=_compute_null_deviance(block, chunk, counts) if is_counts else total_squares[chunk],
             data_squares=np.sum(weighted_data**2, axis=1),
             point_counts=counts,
-            parameter_count=free_count,
-            chi2=ends.chi2[chunk] if has_absolute_errors else None,
+            num_parameters=free_count,
+            chi2=batch_results.chi2[chunk] if has_absolute_errors else None,
             min_variance=1.0 if is_counts else 0.0,  # that of Pearson's residuals
             data=weighted_data,
         )
         yield chunk, checks
 
 
-def _sort_along_input(block: Block, rows: np.ndarray, residuals: np.ndarray, point_counts: np.ndarray) -> Series:
+def _sort_along_input(
+    block: DataBlock, rows: np.ndarray, residuals: np.ndarray, point_counts: np.ndarray
+) -> ResidualSeries:
     """Sort the residuals of some rows of a block along their first input. Missing points go to the end."""
     length = block.y.shape[1]
     inputs = [x for x in jax.tree.leaves(block.x) if np.shape(x)[-1:] == (length,)] or [np.arange(length)]
@@ -546,10 +571,10 @@ def _sort_along_input(block: Block, rows: np.ndarray, residuals: np.ndarray, poi
 
     order = order_along(x, is_only_input=len(inputs) == 1)
     values = np.take(residuals, order, axis=1) if x.ndim == 1 else np.take_along_axis(residuals, order, axis=1)
-    return Series(values, np.take_along_axis(x, order, axis=-1), point_counts)
+    return ResidualSeries(values, np.take_along_axis(x, order, axis=-1), point_counts)
 
 
-def _compute_null_deviance(block: Block, rows: np.ndarray, point_counts: np.ndarray) -> np.ndarray:
+def _compute_null_deviance(block: DataBlock, rows: np.ndarray, point_counts: np.ndarray) -> np.ndarray:
     """Compute the Poisson deviance of some rows of counts from their means."""
     y = block.y[rows]
     weights = 1.0 if block.weights is None else np.broadcast_to(block.weights, block.y.shape)[rows]
@@ -557,10 +582,10 @@ def _compute_null_deviance(block: Block, rows: np.ndarray, point_counts: np.ndar
     return np.sum(weights * deviance_residuals(means, y, np) ** 2, axis=1)
 
 
-def _make_block(data: DataSet, exists: np.ndarray | None) -> tuple[Block, np.ndarray]:
-    """Turn data sets that are stored as rows into a `Block` of finite floats, for a compiled batch of fits.
+def _make_block(data: DataSet, is_not_padding: np.ndarray | None) -> tuple[DataBlock, np.ndarray]:
+    """Turn data sets that are stored as rows into a `DataBlock` of finite floats, for a compiled batch of fits.
 
-    `exists` masks the points that are not padding, or is None without padding. The block's `is_present` are that mask
+    `is_not_padding` masks the points that are not padding, or is None without padding. The block's `is_present` are that mask
     without the missing points. Also return a mask of the usable rows; the others have bad data, and are fitted alone to
     get their error message.
     """
@@ -580,7 +605,7 @@ def _make_block(data: DataSet, exists: np.ndarray | None) -> tuple[Block, np.nda
 
     # A point is missing if any of its numbers is not finite. A finite sum shows cheaply that an array has no such
     # entry.
-    is_present = exists
+    is_present = is_not_padding
     is_usable = np.ones(len(y), bool)
     for array, original in zip(jax.tree.leaves((x, y, sigma)), jax.tree.leaves(originals), strict=True):
         if np.isfinite(np.sum(array)):
@@ -596,18 +621,23 @@ def _make_block(data: DataSet, exists: np.ndarray | None) -> tuple[Block, np.nda
         is_usable &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
     if data.options["loss"] == "poisson":
         is_usable &= np.all(y >= 0, axis=1)
-    return Block(x, y, sigma, is_present), is_usable
+    return DataBlock(x, y, sigma, is_present), is_usable
 
 
-def _compute_model_squares(batch: Batch, block: Block, ends: Ends) -> np.ndarray:
+def _compute_model_squares(batch: BatchFitter, block: DataBlock, batch_results: BatchResults) -> np.ndarray:
     """Return each fit's sum of squares for R². That is χ², except for counts, whose χ² is a deviance."""
     if batch.problem.loss != "poisson":
-        return ends.chi2
+        return batch_results.chi2
     least_squares = dataclasses.replace(batch, problem=batch.problem.replaced(loss="linear"))
-    return 2 * least_squares.normal(block, np.arange(len(ends.values)), ends.values).value
+    return (
+        2
+        * least_squares.normal_equations(
+            block, np.arange(len(batch_results.parameters)), batch_results.parameters
+        ).value
+    )
 
 
-def _compute_total_squares(block: Block) -> np.ndarray:
+def _compute_total_squares(block: DataBlock) -> np.ndarray:
     """Compute the weighted sum of squares of each data set about its mean."""
     if block.sigma is None and block.weights is None:
         return np.var(block.y, axis=1) * block.y.shape[1]

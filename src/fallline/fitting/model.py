@@ -16,12 +16,13 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import ArrayLike, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
-from ..core.objectives.constraint_forms import ConstraintSpec, listed
-from ._signature import find_parameters, get_name
-from .formula import Formula, parse
+from ..core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
+from ._signature import find_parameters, get_function_name
+from .formula import Formula, parse_formula
 
-__all__ = ["Model", "constraints_of", "of_formula", "of_function", "of_parameters"]
+__all__ = ["Model", "as_function_of_parameters", "convert_constraints", "model_from_formula", "model_from_function"]
 
 ParameterValues = Mapping[str, npt.ArrayLike | None] | Sequence[npt.ArrayLike | None] | npt.ArrayLike | None
 """Numbers for the parameters of a model: by name, in their order, or one for all."""
@@ -66,17 +67,17 @@ class Model:
     def __name__(self) -> str:
         return self.text
 
-    def vector(self, argument: str, given: Any, missing: float = np.nan) -> np.ndarray:
+    def to_parameter_vector(self, argument_name: str, given: Any, fill_value: float = np.nan) -> np.ndarray:
         """Convert an argument such as `p0` or `lower` to an array with the parameters along its last axis.
 
         `given` may have numbers by name, in the order of the parameters, or one for all. An entry that is left out or
-        None becomes `missing`. An entry may be an array with a number for each of several data sets, which gives the
-        result leading axes. `argument` names the value in error messages.
+        None becomes `fill_value`. An entry may be an array with a number for each of several data sets, which gives the
+        result leading axes. `argument_name` names the value in error messages.
         """
         if isinstance(given, Mapping) or hasattr(given, "to_dict"):  # or a pandas series
             by_name = dict(given)
             for name in by_name:
-                check_choice(argument, name, self.names)
+                check_choice(argument_name, name, self.names)
             entries = [by_name.get(name) for name in self.names]
         elif np.iterable(given):
             entries = given
@@ -84,26 +85,32 @@ class Model:
             entries = [given] * len(self.names)
 
         try:
-            arrays = [np.asarray(missing if entry is None else entry, float) for entry in entries]
+            arrays = [np.asarray(fill_value if entry is None else entry, float) for entry in entries]
             columns = np.broadcast_arrays(*arrays)
         except (TypeError, ValueError):
-            raise InputError(argument, repr(entries), "numbers") from None
+            raise InputError(argument_name, got=repr(entries), expected="numbers") from None
         if len(columns) != len(self.names):
-            raise InputError(argument, f"{len(columns)} numbers", f"one for each of {', '.join(self.names)}")
+            raise InputError(
+                argument_name, got=f"{len(columns)} numbers", expected=f"one for each of {', '.join(self.names)}"
+            )
         return np.stack(columns, axis=-1)
 
 
-def of_function(function: object, p0: object, inputs: PyTree = None, declared: Collection[str] = ()) -> Model:
+def model_from_function(
+    function: object, p0: object, inputs: PyTree = None, declared_names: Collection[str] = ()
+) -> Model:
     """Make a model of `function(x, a, b)`; `_signature.py` says which of its arguments are parameters.
 
-    `inputs` are those of the fit, for trial calls. The `declared` names have a start, a bound or a fixed value.
+    `inputs` are those of the fit, for trial calls. The `declared_names` names have a start, a bound or a fixed value.
     """
     if not callable(function):
-        raise InputError("model", type(function).__name__, "a function model(x, a, b), or a formula")
-    text = get_name(function)
-    parameters = find_parameters(function, p0, inputs, declared)
+        raise InputError("model", got=type(function).__name__, expected="a function model(x, a, b), or a formula")
+    text = get_function_name(function)
+    parameters = find_parameters(function, p0, inputs, declared_names)
     if not parameters.names:
-        raise InputError("model", f"{text} without named parameters", "model(x, a, b), or a start p0 for model(x, *p)")
+        raise InputError(
+            "model", got=f"{text} without named parameters", expected="model(x, a, b), or a start p0 for model(x, *p)"
+        )
     if not parameters.is_positional:
         function = functools.partial(_by_keywords, function, parameters.names)
     return Model(function, parameters.names, text, defaults=parameters.defaults, warnings=parameters.warnings)
@@ -114,7 +121,7 @@ def _by_keywords(function: Callable[..., PyTree], names: Sequence[str], x: PyTre
     return function(x, **dict(zip(names, p, strict=True)))
 
 
-def of_formula(formula: Formula, columns: Collection[str], order: Sequence[str] = ()) -> Model:
+def model_from_formula(formula: Formula, columns: Collection[str], order: Sequence[str] = ()) -> Model:
     """Make a model of a formula, whose inputs are a dictionary of `columns` and whose other names are parameters.
 
     The parameters in `order` come first, and then the others as they appear in the formula.
@@ -133,20 +140,22 @@ def choose_namespace(arrays: Sequence[object]) -> ModuleType:
     return jnp if any(isinstance(array, jax.Array) for array in arrays) else np
 
 
-def of_parameters(argument: str, given: object, names: Sequence[str]) -> Callable[[PyTree], PyTree]:
+def as_function_of_parameters(argument_name: str, given: object, names: Sequence[str]) -> Callable[[PyTree], PyTree]:
     """Turn the user's formula or function `given` of the parameters into a function of the parameter vector.
 
     `names` are the parameters in the order of that vector. A formula is a text that uses these names, and a function
-    takes some of them as arguments of the same names. `argument` names `given` in error messages.
+    takes some of them as arguments of the same names. `argument_name` names `given` in error messages.
     """
     if isinstance(given, str):
-        formula = parse(given, columns=names, parameters=names)
+        formula = parse_formula(given, columns=names, parameters=names)
         for name in formula.names:
-            check_choice(argument, name, names)
+            check_choice(argument_name, name, names)
         return lambda p: formula(dict(zip(names, p, strict=True)), choose_namespace([p]))
 
     if not callable(given):
-        raise InputError(argument, repr(given), "a formula of the parameters, or a function of them by name")
+        raise InputError(
+            argument_name, got=repr(given), expected="a formula of the parameters, or a function of them by name"
+        )
 
     # A function with `**kwargs` gets all parameters. Any other gets those that it names, and must not require others.
     signature = inspect.signature(given).parameters.values()
@@ -155,21 +164,21 @@ def of_parameters(argument: str, given: object, names: Sequence[str]) -> Callabl
     else:
         passed_names = [entry.name for entry in signature if entry.default is entry.empty or entry.name in names]
     for name in passed_names:
-        check_choice(argument, name, names)
+        check_choice(argument_name, name, names)
     return lambda p: given(**{name: p[names.index(name)] for name in passed_names})
 
 
-def constraints_of(given: object, names: Sequence[str]) -> list[Any]:
+def convert_constraints(given: object, names: Sequence[str]) -> list[Any]:
     """Convert texts such as "k <= 2*a", and functions that should be 0, to constraints for `minimize`.
 
     Any other constraint, such as one of SciPy's, is passed on as it is.
     """
     constraints = []
-    for _, constraint in listed(given):
+    for _, constraint in list_named_constraints(given):
         if isinstance(constraint, str):
             constraints += _parse_constraints(constraint, names)
         elif callable(constraint):
-            constraints.append(ConstraintSpec(of_parameters("constraints", constraint, names), 0.0, 0.0))
+            constraints.append(ConstraintSpec(as_function_of_parameters("constraints", constraint, names), 0.0, 0.0))
         else:
             constraints.append(constraint)
     return constraints
@@ -180,9 +189,12 @@ def _parse_constraints(text: str, names: Sequence[str]) -> list[ConstraintSpec]:
     parts = re.split(r"(<=|>=|==|=|≤|≥|<|>)", text)
     relations = parts[1::2]
     if not relations:
-        raise InputError("constraints", repr(text), "two formulas with =, <= or >= between them")
-    sides = [of_parameters("constraints", side, names) for side in parts[::2]]
+        raise InputError("constraints", got=repr(text), expected="two formulas with =, <= or >= between them")
+    sides = [as_function_of_parameters("constraints", side, names) for side in parts[::2]]
     return [
         ConstraintSpec(lambda p, left=left, right=right: left(p) - right(p), *_LIMITS_BY_RELATION[relation[0]])
         for left, relation, right in zip(sides, relations, sides[1:], strict=False)
     ]
+
+
+serve_old_names(__name__)

@@ -11,7 +11,9 @@ import jax.scipy.special
 import numpy as np
 from jaxtyping import PyTree
 
-__all__ = ["through_jax"]
+from .._deprecated import serve_old_names
+
+__all__ = ["redirect_numpy_to_jax"]
 
 
 class _NumpyTracer(np.lib.mixins.NDArrayOperatorsMixin):
@@ -51,22 +53,25 @@ class _NumpyTracer(np.lib.mixins.NDArrayOperatorsMixin):
         if name.startswith("_"):
             raise AttributeError(name)
         attribute = getattr(self.tracer, name)
-        return _accept_wrappers(attribute) if callable(attribute) else _wrap(attribute)
+        return _accept_wrappers(attribute) if callable(attribute) else _wrap_tracers(attribute)
 
 
-def _wrap(tree: PyTree) -> PyTree:
+def _wrap_tracers(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: _NumpyTracer(leaf) if isinstance(leaf, jax.Array) else leaf, tree)
 
 
-def _unwrap(tree: PyTree) -> PyTree:
+def _unwrap_tracers(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: leaf.tracer if isinstance(leaf, _NumpyTracer) else leaf, tree)
 
 
 def _accept_wrappers(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
     """Make a JAX function take and return wrapped tracers."""
-    return lambda *args, **options: _wrap(function(*_unwrap(args), **_unwrap(options)))
+    return lambda *args, **options: _wrap_tracers(function(*_unwrap_tracers(args), **_unwrap_tracers(options)))
 
 
-def through_jax(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+def redirect_numpy_to_jax(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
     """Make a NumPy function take and return JAX's tracers. It fails if it calls something that JAX does not have."""
-    return lambda *args: _unwrap(function(*_wrap(args)))
+    return lambda *args: _unwrap_tracers(function(*_wrap_tracers(args)))
+
+
+serve_old_names(__name__)

@@ -27,7 +27,7 @@ _MAX_LEGEND_ENTRIES = 10
 _TITLE_WIDTH = 70  # characters
 
 
-class _Fitted(Protocol):
+class _PlottableFit(Protocol):
     """What a plot reads of a `Fit`."""
 
     curves: list[Curve]
@@ -40,7 +40,7 @@ class _Fitted(Protocol):
     def predict(self) -> Callable[..., Any]: ...
 
 
-def plot_fit(fit: _Fitted, reader: Reader, ax: Axes | None = None) -> Figure:
+def plot_fit(fit: _PlottableFit, reader: Reader, ax: Axes | None = None) -> Figure:
     """Draw each data set of a fit with its curve into `ax`, or into a new figure with the residuals below.
 
     `reader` has the labels of the axes, and knows whether the input was dates. Return the figure.
@@ -87,7 +87,7 @@ def _has_one_real_input(curve: Curve) -> bool:
 
 
 def _draw_over_input(
-    fit: _Fitted, curve: Curve, reader: Reader, axes: Axes, residual_axes: Axes | None, color: str
+    fit: _PlottableFit, curve: Curve, reader: Reader, axes: Axes, residual_axes: Axes | None, color: str
 ) -> None:
     """Draw a data set over its one input, with the curve, the terms of a sum, the confidence band and the residuals."""
     (x,), input_structure = jax.tree.flatten(curve.data.x)
@@ -109,7 +109,7 @@ def _draw_over_input(
     sigma = curve.data.sigma
     has_error_bars = np.shape(sigma) in ((), y.shape) and len(y) <= _MAX_ERROR_BARS
     _draw_points(_restore_dates(x, reader), y, sigma if has_error_bars else None, residuals, axes, residual_axes, color)
-    axes.plot(grid_on_axis, curve.at(fit.values, grid_inputs), color=color, gid="curve")
+    axes.plot(grid_on_axis, curve.evaluate_at(fit.values, grid_inputs), color=color, gid="curve")
     if len(fit.curves) == 1:
         draw_terms(axes, grid_on_axis, fit.predict(grid_inputs, components=True), (np.nanmin(y), np.nanmax(y)))
     if fit.uncertainty is not None:
@@ -119,7 +119,9 @@ def _draw_over_input(
         axes.set_xscale("log")
 
 
-def _draw_over_fitted_values(fit: _Fitted, curve: Curve, axes: Axes, residual_axes: Axes | None, color: str) -> None:
+def _draw_over_fitted_values(
+    fit: _PlottableFit, curve: Curve, axes: Axes, residual_axes: Axes | None, color: str
+) -> None:
     """Draw a data set with several inputs or complex values over its fitted values, with the diagonal as its curve."""
     y = np.ravel(np.ma.filled(curve.data.y, np.nan))
     fitted = np.ravel(fit.predict(group=curve.label))

@@ -15,7 +15,8 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from .._engine.problem.active_set import ActiveSet
+from .._deprecated import serve_old_names
+from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.conversion import real_vector
 from .._engine.problem.matrices import dense
 from .._engine.problem.problem import HostProblem
@@ -27,20 +28,20 @@ from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import Status
 from ..core.running._job import mark_if_stopped
-from ..solvers._intervals import confidence_interval, quantile_of
-from ..solvers._results import solution_of
-from ..solvers.covariance import Uncertainty, inverse_curvature, rounded
+from ..solvers._intervals import confidence_interval, two_sided_quantile
+from ..solvers._results import build_solution
+from ..solvers.covariance import Uncertainty, format_to_error, invert_curvature
 from ._fitted_curve import Curve
 from ._task import Task
 from .data_sets import Reader
-from .model import of_parameters
+from .model import as_function_of_parameters
 
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-__all__ = ["Band", "Curve", "Estimate", "Fit", "Search", "pickled_by_value"]
+__all__ = ["Band", "Curve", "Estimate", "Fit", "Search", "reduce_with_pickled_model"]
 
 _MEDIAN_OF_CHI2 = 0.455  # the median square of a standard normal variable
 
@@ -60,7 +61,7 @@ class Estimate(NamedTuple):
     def __str__(self) -> str:
         if np.ndim(self.value):
             return f"{self.value} ± {self.error}"
-        return f"{rounded(self.value, self.error)} ± {rounded(self.error, self.error)}"
+        return f"{format_to_error(self.value, self.error)} ± {format_to_error(self.error, self.error)}"
 
 
 class Band(NamedTuple):
@@ -135,7 +136,7 @@ class Fit(Result):
 
         # These four stay in the solver's variables; `_sure` is the uncertainty there. Saved fits hold them by these
         # names.
-        solution = mark_if_stopped(solution_of(solver, solved))
+        solution = mark_if_stopped(build_solution(solver, solved))
         self._x = solved.run.x
         self._units = units * np.ones(len(self._x))
         self._sure = solution.uncertainty
@@ -180,7 +181,7 @@ class Fit(Result):
             residuals_by_curve = [residuals]
         free_per_curve = math.ceil(free_count / len(self.curves))
         self.judgments = [
-            curve.judgment(self.values, free_per_curve, curve_residuals)
+            curve.judge_residuals(self.values, free_per_curve, curve_residuals)
             for curve, curve_residuals in zip(self.curves, residuals_by_curve, strict=True)
         ]
 
@@ -189,7 +190,7 @@ class Fit(Result):
         warnings = list(self.solution.warnings)
 
         # A Poisson fit fails if the model's mean runs against 0 at some point.
-        if not self.success and any(curve.has_no_counts(self.values) for curve in self.curves):
+        if not self.success and any(curve.predicts_zero_counts(self.values) for curve in self.curves):
             warnings.append("the model reaches 0, below which counts have no likelihood: bound it by `lower`")
         warnings += self.curves[0].model.warnings
         if len(self.curves) == 1:
@@ -212,7 +213,9 @@ class Fit(Result):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle everything but the problem, which holds compiled code."""
-        return pickled_by_value(self, {name: value for name, value in vars(self).items() if name != "_problem"})
+        return reduce_with_pickled_model(
+            self, {name: value for name, value in vars(self).items() if name != "_problem"}
+        )
 
     # ---- parameters --------------------------------------------------------------------------------
 
@@ -251,7 +254,9 @@ class Fit(Result):
     @property
     def residuals(self) -> np.ndarray:
         """The data minus the model, NaN for omitted points; in a global fit, one data set after the other."""
-        parts = [np.ma.filled(curve.data.y, np.nan) - curve.at(self.values, curve.data.x) for curve in self.curves]
+        parts = [
+            np.ma.filled(curve.data.y, np.nan) - curve.evaluate_at(self.values, curve.data.x) for curve in self.curves
+        ]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     @property
@@ -263,12 +268,12 @@ class Fit(Result):
         """Compute R² for other values of the parameters."""
         if not self._total_squares:
             return np.nan
-        return 1 - sum(curve.squares(values) for curve in self.curves) / self._total_squares
+        return 1 - sum(curve.sum_of_squares(values) for curve in self.curves) / self._total_squares
 
     @functools.cached_property
     def _total_squares(self) -> float:
         """The weighted sum of squares that the best constant for each data set leaves."""
-        return sum(curve.squares(None) for curve in self.curves)
+        return sum(curve.sum_of_squares(None) for curve in self.curves)
 
     @functools.cached_property
     def r2(self) -> float:
@@ -298,15 +303,17 @@ class Fit(Result):
 
     # ---- what follows from the parameters ----------------------------------------------------------
 
-    def _quantile(self, level: float) -> float:
+    def _interval_quantile(self, level: float) -> float:
         """Return how many standard errors an interval of this confidence level reaches to each side."""
-        return quantile_of(level, None if self._is_absolute else self.freedom)
+        return two_sided_quantile(level, None if self._is_absolute else self.freedom)
 
     def _require_uncertainty(self) -> Uncertainty:
         """Return the uncertainty in the solver's variables, or raise an `InputError` that says why there is none."""
         if self._sure is None:
             cause = "no degree of freedom" if self.success else f"the status '{self.status.name}'"
-            raise InputError("fit", f"one without standard errors, since it has {cause}", "a converged fit with errors")
+            raise InputError(
+                "fit", got=f"one without standard errors, since it has {cause}", expected="a converged fit with errors"
+            )
         return self._sure
 
     @functools.cached_property
@@ -328,20 +335,20 @@ class Fit(Result):
             multipliers = self._multipliers
             if problem.constraints is not None and multipliers is None:
                 multipliers = np.zeros(len(problem.constraints.least))
-            active_set = ActiveSet(problem, self._x, multipliers, holds=False)
-            inverse = inverse_curvature(active_set, is_linear=True) if active_set.is_finite else None
+            active_set = ActiveSetModel(problem, self._x, multipliers, may_be_held=False)
+            inverse = invert_curvature(active_set, uses_gauss_newton=True) if active_set.is_finite else None
         if inverse is None:  # the model has no derivative at the bound
             return uncertainty
 
-        # Embed the result among all parameters, with NaN for the fixed ones. `flat` has as rows the directions that the
+        # Embed the result among all parameters, with NaN for the fixed ones. `flat_directions` has as rows the directions that the
         # data do not determine.
         count = len(self._x)
         covariance = np.full((count, count), np.nan)
-        covariance[np.ix_(active_set.free, active_set.free)] = dense(inverse.matrix) * self._noise_variance
+        covariance[np.ix_(active_set.is_free, active_set.is_free)] = dense(inverse.matrix) * self._noise_variance
         flat_directions = None
-        if len(inverse.flat):
-            flat_directions = np.zeros((len(inverse.flat), count))
-            flat_directions[:, active_set.free] = inverse.flat
+        if len(inverse.flat_directions):
+            flat_directions = np.zeros((len(inverse.flat_directions), count))
+            flat_directions[:, active_set.is_free] = inverse.flat_directions
 
         # `rest` and `errors` were derived from the old covariance, so they are cleared.
         return dataclasses.replace(uncertainty, covariance=covariance, flat=flat_directions, rest=None, errors=None)
@@ -407,7 +414,9 @@ class Fit(Result):
 
         **Arguments:** `quantity` — a formula such as `"log(2)/k"`, or a function that takes parameters by name.
         """
-        return self._propagate_errors(of_parameters("quantity", quantity, self.names), np.arange(len(self.names)))
+        return self._propagate_errors(
+            as_function_of_parameters("quantity", quantity, self.names), np.arange(len(self.names))
+        )
 
     def curve(self, group: Hashable = None) -> Curve:
         """Return the data set with the label `group`. A fit of one data set needs no label."""
@@ -415,7 +424,7 @@ class Fit(Result):
             if len(self.curves) == 1 or curve.label == group:
                 return curve
         labels = ", ".join(repr(curve.label) for curve in self.curves[:_MAX_LISTED_LABELS])
-        raise InputError("group", repr(group), f"one of {labels}")
+        raise InputError("group", got=repr(group), expected=f"one of {labels}")
 
     def predict(
         self,
@@ -443,7 +452,9 @@ class Fit(Result):
         if not components:
             return self._predict_curve(curve, inputs, band, level, sigma, is_at_data=x is None)
         if band == "prediction":
-            raise InputError("band", repr(band), "'confidence' or None for components, which are not measured")
+            raise InputError(
+                "band", got=repr(band), expected="'confidence' or None for components, which are not measured"
+            )
         terms = curve.terms(self.values).items()
         return {
             text: self._predict_curve(term, inputs, band, level, sigma=None, is_at_data=False) for text, term in terms
@@ -459,11 +470,11 @@ class Fit(Result):
         `is_at_data` says that the inputs are those of the fit.
         """
         if band is None:
-            return curve.at(self.values, inputs)[()]  # an array without axes becomes a scalar
+            return curve.evaluate_at(self.values, inputs)[()]  # an array without axes becomes a scalar
         check_choice("band", band, ("confidence", "prediction"))
 
         # `places` are the indices of this data set's parameters among all of the fit.
-        value, error = self._propagate_errors(lambda p: curve.at(p, inputs), curve.places)
+        value, error = self._propagate_errors(lambda p: curve.evaluate_at(p, inputs), curve.places)
         if band == "prediction":
             noise = self._estimate_noise(curve, value, sigma, is_at_data)
             if np.iscomplexobj(error):
@@ -471,7 +482,7 @@ class Fit(Result):
             else:
                 error = np.hypot(error, noise)
 
-        half_width = self._quantile(level) * error
+        half_width = self._interval_quantile(level) * error
         lower = value - half_width
         if curve.residuals.loss == "poisson":  # counts are not negative
             lower = np.maximum(lower, 0)
@@ -511,7 +522,7 @@ class Fit(Result):
         # The objective is χ²/2. It rises by this much at one standard error from its minimum.
         rise = 0.5 * (1 if self._is_absolute else self.reduced_chi2)
         limits = confidence_interval(
-            self._problem, self._require_uncertainty(), index, self._quantile(level), rise, method
+            self._problem, self._require_uncertainty(), index, self._interval_quantile(level), rise, method
         )
         low, high = np.multiply(limits, self._units[index]).tolist()
         return low, high
@@ -588,7 +599,7 @@ def _rescale_solution(solution: Solution, solver_x: np.ndarray, units: np.ndarra
     return dataclasses.replace(solution, x=x, x64=x, uncertainty=uncertainty, certificate=certificate)
 
 
-def pickled_by_value(result: Result, state: dict[str, object]) -> tuple[object, ...]:
+def reduce_with_pickled_model(result: Result, state: dict[str, object]) -> tuple[object, ...]:
     """Return the value of `__reduce__` for a result whose model may be a lambda or a local function."""
     import cloudpickle
 
@@ -604,3 +615,6 @@ def _unpickled(kind: type[Result], state: bytes) -> Result:
 
 def _escape_unprintable(text: str) -> str:
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
+
+
+serve_old_names(__name__)

@@ -17,46 +17,50 @@ from .._engine.solver import DefaultSolver
 from ..core.errors import InputError
 from ..core.objectives.residuals import Residuals
 from ..core.results.status import Ending
-from ..core.running._job import stopped_by
-from ._loss_scale import at_scale, fit_with_scale, needs_scale
-from .many import Grouped, Stack, spread_indices
+from ..core.running._job import current_stop_reason
+from ._loss_scale import fit_with_estimated_scale, needs_loss_scale, with_loss_scale
+from .many import Grouped, Stack, evenly_spaced_indices
 from .result import Curve, Fit
-from .single import Task, hosted_fit, is_better, searched
+from .single import Task, hosted_fit, search_minima_in_groups, should_replace_fit
 
 __all__ = ["fit_shared", "joined"]
 
-_SAMPLED_SETS = 7  # data sets that are searched alone for the starts of the shared parameters
+_NUM_SAMPLED_SETS = 7  # data sets that are searched alone for the starts of the shared parameters
 _MAX_SEARCHED_SETS = 50  # up to so many, each data set is searched for the starts of its own parameters
-_PATIENCE = 7  # searches in a row without a gain, after which the suspect data sets are put down to the model
-_MIN_GAIN = 0.99  # the sum of squares must fall below this fraction for a search to count as a gain
+_MAX_SEARCHES_WITHOUT_GAIN = (
+    7  # searches in a row without a gain, after which the suspect data sets are put down to the model
+)
+_MAX_IMPROVED_CHI2_RATIO = 0.99  # the sum of squares must fall below this fraction for a search to count as a gain
 _MAX_SUSPECT_FRACTION = 0.05  # of the data sets, which chance may explain
 
 
-def fit_shared(task: Task, sets: Grouped | Stack, shared: Collection[str], progress: bool | str) -> Fit:
-    """Fit all data sets at once. The `shared` parameters keep their names, and the others get names like `a[label]`."""
-    if not needs_scale(sets.whole):
-        return _fit_at_fixed_scale(task, sets, shared, progress, previous=None)
+def fit_shared(task: Task, data_sets: Grouped | Stack, shared_names: Collection[str], progress: bool | str) -> Fit:
+    """Fit all data sets at once. The `shared_names` parameters keep their names, and the others get names like `a[label]`."""
+    if not needs_loss_scale(data_sets.whole):
+        return _fit_at_fixed_scale(task, data_sets, shared_names, progress, previous=None)
 
     def fit_at(scale: float, previous: Fit | None) -> Fit:
-        scaled = dataclasses.replace(sets, whole=at_scale(sets.whole, scale))
-        return _fit_at_fixed_scale(task, scaled, shared, progress, previous)
+        scaled = dataclasses.replace(data_sets, whole=with_loss_scale(data_sets.whole, scale))
+        return _fit_at_fixed_scale(task, scaled, shared_names, progress, previous)
 
-    return fit_with_scale([_build_residuals(task, sets, index) for index in range(len(sets))], fit_at)
+    return fit_with_estimated_scale(
+        [_build_residuals(task, data_sets, index) for index in range(len(data_sets))], fit_at
+    )
 
 
-def _build_residuals(task: Task, sets: Grouped | Stack, index: int) -> Residuals:
+def _build_residuals(task: Task, data_sets: Grouped | Stack, index: int) -> Residuals:
     """Build the residuals of one data set as part of a global fit. An error in its data names its label."""
     try:
-        return sets[index].residuals(task.model).replaced(is_part=True)
+        return data_sets[index].build_residual_problem(task.model).replaced(is_part=True)
     except InputError as error:
         got = f"unusable data ({error})"
-        raise InputError(f"data set {sets.labels[index]!r}", got, "data that can be fitted") from None
+        raise InputError(f"data set {data_sets.labels[index]!r}", got, expected="data that can be fitted") from None
 
 
 class _GlobalProblem:
     """All data sets with one vector of parameters, in which each that is not shared has a copy for each data set."""
 
-    def __init__(self, task: Task, sets: Grouped | Stack, is_shared: np.ndarray, progress: bool | str):
+    def __init__(self, task: Task, data_sets: Grouped | Stack, is_shared: np.ndarray, progress: bool | str):
         """Lay out the parameters of a global fit in one vector, and build a `Curve` for each data set.
 
         The vector follows the order of the model's parameters. One that `is_shared` appears once, and any other once
@@ -64,19 +68,21 @@ class _GlobalProblem:
         """
         self.task = task
         self.progress = progress
-        self.copy_counts = np.where(is_shared, 1, len(sets))
+        self.copy_counts = np.where(is_shared, 1, len(data_sets))
 
         names = list[str]()
         for name, is_common in zip(task.model.names, is_shared, strict=True):
-            names += [name] if is_common else [f"{name}[{label}]" for label in sets.labels]
+            names += [name] if is_common else [f"{name}[{label}]" for label in data_sets.labels]
         self.names = tuple(names)
 
         # `places` are the indices in that vector of the parameters that one data set uses.
         first_copies = np.cumsum(self.copy_counts) - self.copy_counts
         self.curves = list[Curve]()
-        for index, label in enumerate(sets.labels):
+        for index, label in enumerate(data_sets.labels):
             places = first_copies + np.where(is_shared, 0, index)
-            self.curves.append(Curve(task.model, sets[index], _build_residuals(task, sets, index), places, label))
+            self.curves.append(
+                Curve(task.model, data_sets[index], _build_residuals(task, data_sets, index), places, label)
+            )
 
     def fit_from(self, starts: np.ndarray) -> Fit:
         """Run the default solver on all data sets together, from a row of initial values for each."""
@@ -90,7 +96,7 @@ class _GlobalProblem:
         free_count = np.count_nonzero(problem.lower < problem.upper)
         if point_count < free_count:
             expected = f"at least as many as all data sets have parameters, {free_count}"
-            raise InputError("y", f"{point_count} numbers", expected)
+            raise InputError("y", got=f"{point_count} numbers", expected=expected)
 
         solver = DefaultSolver(problem, task.steps, RunOptions(progress=self.progress))
         solved = solver.solve(problem.like)
@@ -99,34 +105,34 @@ class _GlobalProblem:
     def try_to_improve(self, fit: Fit, starts: np.ndarray) -> Fit:
         """Fit from other starts, and return the result if it is better than `fit`, or else `fit`."""
         alternative = self.fit_from(starts)
-        return alternative if is_better(alternative, fit) else fit
+        return alternative if should_replace_fit(alternative, fit) else fit
 
 
 def _fit_at_fixed_scale(
-    task: Task, sets: Grouped | Stack, shared: Collection[str], progress: bool | str, previous: Fit | None
+    task: Task, data_sets: Grouped | Stack, shared_names: Collection[str], progress: bool | str, previous: Fit | None
 ) -> Fit:
-    """Fit all data sets together, with the `shared` parameters in common and a given scale of any robust loss.
+    """Fit all data sets together, with the `shared_names` parameters in common and a given scale of any robust loss.
 
     Missing initial values are searched for, and a fit that looks poor is followed by searches for a better minimum.
     With a `previous` fit, made at another scale, the solver only continues from its parameters.
     """
     # A fixed parameter, whose bounds are equal, needs no copies either.
-    is_shared = np.isin(task.model.names, list(shared)) | (task.lower == task.upper)
-    problem = _GlobalProblem(task, sets, is_shared, progress)
+    is_shared = np.isin(task.model.names, list(shared_names)) | (task.lower == task.upper)
+    problem = _GlobalProblem(task, data_sets, is_shared, progress)
     if previous is not None:
-        return problem.fit_from(_split_values(previous))
+        return problem.fit_from(_parameters_by_data_set(previous))
 
     residuals = [curve.residuals for curve in problem.curves]
     fit = problem.fit_from(_find_starts(task, residuals, is_shared))
 
     # No further search is made for a local fit, after a time limit or Ctrl-C, or if the steps are used up.
-    if task.is_local or stopped_by() or fit.status.ending is Ending.STEP_LIMIT:
+    if task.is_local or current_stop_reason() or fit.status.ending is Ending.STEP_LIMIT:
         return fit
 
     # The user's initial values may have misled the fit. Then all are searched for.
     is_free = task.lower < task.upper
     has_initial_values = not np.isnan(task.start[..., is_free]).all()
-    if has_initial_values and _is_suspect(fit):
+    if has_initial_values and _is_fit_suspect(fit):
         unguided_task = dataclasses.replace(task, start=np.where(is_free, np.nan, task.lower))
         fit = problem.try_to_improve(fit, _find_starts(unguided_task, residuals, is_shared))
 
@@ -135,12 +141,12 @@ def _fit_at_fixed_scale(
     return fit if better_starts is None else problem.try_to_improve(fit, better_starts)
 
 
-def _split_values(fit: Fit) -> np.ndarray:
+def _parameters_by_data_set(fit: Fit) -> np.ndarray:
     """Return a row of the fitted parameters for each data set."""
     return np.array([fit.values[curve.places] for curve in fit.curves])
 
 
-def _is_suspect(fit: Fit) -> bool:
+def _is_fit_suspect(fit: Fit) -> bool:
     """Return whether a global fit has failed or has warnings, or more of its data sets look poor than by chance."""
     suspect_count = sum(judgment.is_suspect for judgment in fit.judgments)
     return not fit.success or bool(fit.warnings) or suspect_count > _MAX_SUSPECT_FRACTION * len(fit.curves)
@@ -153,27 +159,29 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
     gain, since then the model is probably at fault. Return a row of starts for each data set, with the better values in
     place, or None if no search has brought a gain.
     """
-    starts = _split_values(fit)
+    starts = _parameters_by_data_set(fit)
     if is_shared.all() or not np.isfinite(starts).all():
         return None
-    held_task = task.member(0).hold(is_shared, starts[0])
+    held_task = task.for_data_set(0).with_fixed_parameters(is_shared, starts[0])
 
     has_any_gain = False
     searches_without_gain = 0
     for index, (curve, judgment) in enumerate(zip(fit.curves, fit.judgments, strict=True)):
-        if searches_without_gain == _PATIENCE:
+        if searches_without_gain == _MAX_SEARCHES_WITHOUT_GAIN:
             break
         if not judgment.is_suspect:
             continue
 
         # NaN asks to search for every parameter that is not held. The result has groups of points, so that
         # `groups[0][0]` is the best point.
-        groups = searched(held_task, curve.residuals, np.full(len(is_shared), np.nan), hint=starts[index])
+        groups = search_minima_in_groups(
+            held_task, curve.residuals, np.full(len(is_shared), np.nan), hint=starts[index]
+        )
 
         # `places` are the indices of this data set's parameters among all of the fit.
         new_values = fit.values.copy()
         new_values[curve.places] = groups[0][0] if groups else starts[index]
-        if curve.squares(new_values) < _MIN_GAIN * curve.squares(fit.values):
+        if curve.sum_of_squares(new_values) < _MAX_IMPROVED_CHI2_RATIO * curve.sum_of_squares(fit.values):
             starts[index] = new_values[curve.places]
             has_any_gain = True
             searches_without_gain = 0
@@ -188,7 +196,7 @@ def _find_starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -
     `problems` has the residuals of each data set. The values that the user has not given (NaN) are searched for. A
     search returns groups of points, so that `groups[0][0]` is its best point.
     """
-    starts = np.array([task.member(index).start for index in range(len(problems))])
+    starts = np.array([task.for_data_set(index).start for index in range(len(problems))])
     starts[:, is_shared] = starts[0, is_shared]
     if not np.isnan(starts).any():
         return starts
@@ -196,8 +204,8 @@ def _find_starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -
     # Search a few data sets alone. The median of their minima starts the shared parameters, and all others too if the
     # data sets are too many to search each one.
     minima = []
-    for index in spread_indices(len(problems), _SAMPLED_SETS):
-        groups = searched(task.member(index), problems[index], starts[index])
+    for index in evenly_spaced_indices(len(problems), _NUM_SAMPLED_SETS):
+        groups = search_minima_in_groups(task.for_data_set(index), problems[index], starts[index])
         if groups:
             minima.append(groups[0][0])
     if not minima:
@@ -211,17 +219,19 @@ def _find_starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -
     for index, problem in enumerate(problems):
         is_missing = np.isnan(starts[index])
         if is_missing.any():
-            groups = searched(task.member(index).hold(is_shared, shared_values), problem, starts[index])
+            groups = search_minima_in_groups(
+                task.for_data_set(index).with_fixed_parameters(is_shared, shared_values), problem, starts[index]
+            )
             starts[index] = groups[0][0] if groups else np.where(is_missing, median, starts[index])
     return starts
 
 
 def joined(
-    task: Task, curves: list[Curve], starts: np.ndarray, widths: np.ndarray, names: tuple[str, ...]
+    task: Task, curves: list[Curve], starts: np.ndarray, copy_counts: np.ndarray, names: tuple[str, ...]
 ) -> HostProblem:
     """Join the data sets of a global fit into one least-squares problem in all parameters, which have these `names`.
 
-    `starts` has a row of initial values for each data set. `widths` has the number of copies of each parameter of the
+    `starts` has a row of initial values for each data set. `copy_counts` has the number of copies of each parameter of the
     model: 1 if it is shared, and otherwise the number of data sets. Each curve's `places` are the indices of its
     parameters in the joint vector.
     """
@@ -239,8 +249,8 @@ def joined(
     magnitude = float(np.linalg.norm([objective.magnitude for objective in objectives]))
     return HostProblem(
         Squares(residuals, objectives[0].loss, magnitude),
-        np.repeat(task.lower, widths),
-        np.repeat(task.upper, widths),
+        np.repeat(task.lower, copy_counts),
+        np.repeat(task.upper, copy_counts),
         joint_start,
         _join_constraints(part_problems, indices),
         lower_bound=0.0,

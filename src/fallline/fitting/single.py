@@ -7,37 +7,38 @@ import functools
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.loop import Run, RunOptions
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
-from .._engine.solver import DEFAULT_STEPS, LOWER, DefaultSolver, Solved
+from .._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
 from ..core.errors import InputError
 from ..core.objectives.residuals import Residuals
 from ..core.results.status import Ending
-from ..core.running._job import stopped_by
-from ._loss_scale import at_scale, fit_with_scale, needs_scale
+from ..core.running._job import current_stop_reason
+from ._loss_scale import fit_with_estimated_scale, needs_loss_scale, with_loss_scale
 from ._search.symmetry import normalize_signs
 from ._symbolic import calls_numpy
 from ._task import Task
 from .data_sets import DataSet
 from .formula_functions import operators_in
-from .model import Model, constraints_of
+from .model import Model, convert_constraints
 from .result import Curve, Fit, Search
-from .starts import search
+from .starts import search_initial_values
 
-__all__ = ["Task", "fit_one", "hosted_fit", "is_better", "problem_in_units", "searched"]
+__all__ = ["Task", "fit_one", "hosted_fit", "problem_in_units", "search_minima_in_groups", "should_replace_fit"]
 
 _MAX_CANDIDATES = 4  # distinct minima of the search from which the default solver is run
 _SAME_CURVE_TOLERANCE = 1e-4  # the search's objective values for one curve differ by less than this fraction
-_EXACT_FIT = 1e-20  # a fraction of the data's sum of squares, below which objective values are rounding errors
+_EXACT_FIT_FRACTION = 1e-20  # a fraction of the data's sum of squares, below which objective values are rounding errors
 _MAX_COMPILED_PARAMETERS = 7  # of a formula; the Hessian of six peaks takes five seconds to compile
 _MAX_DIFFERENCED_POINTS = 20_000  # up to which finite differences of a larger formula take less time than that
-_KINKS = {"abs", "maximum", "minimum"}  # which the default solver relaxes if it can trace them
+_NONSMOOTH_FUNCTIONS = {"abs", "maximum", "minimum"}  # which the default solver relaxes if it can trace them
 _SIMILAR_SCALE_RATIO = 3  # two scales of a robust loss within this ratio give the same local minima
-_SAME_MAGNITUDE = 0.1  # in the logarithm of the product of all parameters; points at one minimum differ by less
+_SAME_LOG_MAGNITUDE = 0.1  # in the logarithm of the product of all parameters; points at one minimum differ by less
 _MAX_BINARY_EXPONENT = 200  # beyond it, products of a few such parameters leave the range of float64
-_ROUGH_STEPS = 100  # after which a run goes on only if it is the best
+_ROUGH_RUN_STEPS = 100  # after which a run goes on only if it is the best
 _MAX_INFEASIBILITY = 1e-6  # a rough run that violates the constraints by more is ranked last
 
 
@@ -51,8 +52,10 @@ def hosted_fit(task: Task, residuals: Residuals, start: np.ndarray) -> HostProbl
 
 def build_host_problem(task: Task, residuals: Residuals, start: np.ndarray) -> HostProblem:
     """Build the problem for the default solver, with the bounds, constraints and parameter names of the task."""
-    constraints = constraints_of(task.constraints, task.model.names)
-    problem = ProblemSpec(residuals, start, constraints=constraints, lower=task.lower, upper=task.upper).on_host()
+    constraints = convert_constraints(task.constraints, task.model.names)
+    problem = ProblemSpec(
+        residuals, start, constraints=constraints, lower=task.lower, upper=task.upper
+    ).to_host_problem()
     return dataclasses.replace(problem, given_names=task.model.names)
 
 
@@ -63,7 +66,7 @@ def _is_worth_tracing(model: Model, residuals: Residuals) -> bool:
     operators = operators_in(model.formula.tree)
     is_slow_to_compile = len(model.names) > _MAX_COMPILED_PARAMETERS or "voigt" in operators
     has_many_points = np.size(residuals.targets) > _MAX_DIFFERENCED_POINTS
-    return not is_slow_to_compile or has_many_points or bool(operators & _KINKS)
+    return not is_slow_to_compile or has_many_points or bool(operators & _NONSMOOTH_FUNCTIONS)
 
 
 def _choose_units(task: Task, start: np.ndarray) -> np.ndarray:
@@ -118,40 +121,42 @@ class _LocalFit:
         mirrored = normalize_signs(problem.objective.function.probe, run.x, self.start, problem.lower, problem.upper)
         if mirrored is run.x:
             return run
-        return self.solver.run(mirrored, self.task.steps - run.steps, run)
+        return self.solver.run_algorithm(mirrored, self.task.steps - run.steps, run)
 
-    def finish(self, run: Run) -> Fit:
+    def finish_and_certify(self, run: Run) -> Fit:
         """Continue a run to its end and certify it. If it has moved on, its signs are restored again."""
-        solved = self.solver.finish(run)
+        solved = self.solver.finish_and_certify(run)
         if solved.run is not run:
             mirrored_run = self.restore_signs(solved.run)
             if mirrored_run is not solved.run:
-                solved = self.solver.finish(mirrored_run)
+                solved = self.solver.finish_and_certify(mirrored_run)
         return self.make_result(solved, Search())
 
     def has_suspect_residuals(self, run: Run) -> bool:
         """Return whether the residuals at the end of a run suggest that a better minimum exists."""
         free_count = int(np.count_nonzero(self.task.lower < self.task.upper))
         residuals = self.solver.problem.objective.function.values(run.x)
-        return self.curve.judgment(run.x * self.units, free_count, residuals).is_suspect
+        return self.curve.judge_residuals(run.x * self.units, free_count, residuals).is_suspect
 
 
-def searched(task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarray | None = None) -> list[np.ndarray]:
+def search_minima_in_groups(
+    task: Task, residuals: Residuals, initial_values: np.ndarray, hint: np.ndarray | None = None
+) -> list[np.ndarray]:
     """Search for minima of a fit, and return the points that were reached in groups of equal value, the best first.
 
     Each group is an array with a row of parameters for each point, all of which are taken to give the same curve. In
     the first few groups, the first row has the most natural signs and magnitudes. The list is empty if the model was
-    never finite. `given` has the initial values, NaN for those that are to be searched for, and `hint` is a point to
+    never finite. `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a point to
     improve on.
     """
     try:
-        minima = search(task.model, residuals, given, task.lower, task.upper, hint)
+        minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
     except TimeoutError as error:
         got = f"{task.model.text!r}, which gives {error} wherever it starts"
-        raise InputError("model", got, "starts p0 at which it returns sooner") from None
+        raise InputError("model", got, expected="starts p0 at which it returns sooner") from None
     except Exception:
         # Building the problem raises a clearer error if the model itself is at fault.
-        hosted_fit(task, residuals, np.clip(np.nan_to_num(given, nan=1.0), task.lower, task.upper))
+        hosted_fit(task, residuals, np.clip(np.nan_to_num(initial_values, nan=1.0), task.lower, task.upper))
         raise
     values = minima.values
     if not len(values):
@@ -160,7 +165,7 @@ def searched(task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarr
     # The points are sorted by value. A new group begins where the value rises by more than a tolerance and rounding
     # errors.
     weighted_targets = residuals.targets / (1 if residuals.sigma is None else residuals.sigma)
-    rounding_level = _EXACT_FIT * float(np.sum(np.abs(weighted_targets) ** 2))
+    rounding_level = _EXACT_FIT_FRACTION * float(np.sum(np.abs(weighted_targets) ** 2))
     is_higher = values[1:] > values[:-1] * (1 + _SAME_CURVE_TOLERANCE) + rounding_level
     groups = np.split(minima.points, np.flatnonzero(is_higher) + 1)
 
@@ -169,7 +174,7 @@ def searched(task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarr
 
     for index, group in enumerate(groups[:_MAX_CANDIDATES]):
         group = _sort_by_simplicity(group)
-        group[0] = normalize_signs(predict, group[0], task.member(0).start, task.lower, task.upper)
+        group[0] = normalize_signs(predict, group[0], task.for_data_set(0).start, task.lower, task.upper)
         groups[index] = group
     return groups
 
@@ -177,7 +182,7 @@ def searched(task: Task, residuals: Residuals, given: np.ndarray, hint: np.ndarr
 def _sort_by_simplicity(points: np.ndarray) -> np.ndarray:
     """Sort points that give one curve by magnitude, since an alias has a large frequency; then by their minus signs."""
     log_magnitudes = np.sum(np.log(np.abs(points) + 1e-300), axis=1)
-    magnitude_classes = np.floor((log_magnitudes - log_magnitudes.min()) / _SAME_MAGNITUDE)
+    magnitude_classes = np.floor((log_magnitudes - log_magnitudes.min()) / _SAME_LOG_MAGNITUDE)
     negative_counts = np.count_nonzero(points < 0, axis=1)
     return points[np.lexsort((negative_counts, magnitude_classes))]
 
@@ -188,25 +193,25 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
     If the loss is robust and the user has given no scale for it, fitting alternates with estimating that scale from the
     residuals.
     """
-    if not needs_scale(data):
+    if not needs_loss_scale(data):
         return _fit_at_fixed_scale(task, data, progress)
 
     def fit_at(scale: float, previous: Fit | None) -> Fit:
         """Fit at this scale of the loss, starting from the `previous` fit at another scale if there is one."""
         if previous is None:
-            return _fit_at_fixed_scale(task, at_scale(data, scale), progress)
+            return _fit_at_fixed_scale(task, with_loss_scale(data, scale), progress)
 
         # A similar scale has the same minima, so no new search is needed.
         is_similar = abs(np.log(scale / (previous.loss_scale or scale))) < np.log(_SIMILAR_SCALE_RATIO)
         next_task = dataclasses.replace(task, start=previous.values, is_local=task.is_local or is_similar)
-        result = _fit_at_fixed_scale(next_task, at_scale(data, scale), progress)
+        result = _fit_at_fixed_scale(next_task, with_loss_scale(data, scale), progress)
 
         # A single start means that no new search was made, so the earlier one still describes the result.
         if result.search.tried == 1:
             result.search = previous.search
         return result
 
-    return fit_with_scale([data.residuals(task.model)], fit_at)
+    return fit_with_estimated_scale([data.build_residual_problem(task.model)], fit_at)
 
 
 def _fit_at_fixed_scale(task: Task, data: DataSet, progress: bool | str) -> Fit:
@@ -219,7 +224,7 @@ def _fit_at_fixed_scale(task: Task, data: DataSet, progress: bool | str) -> Fit:
     is_free = task.lower < task.upper
     start = np.where(is_free, task.start, task.lower)
     options = RunOptions(progress=progress)
-    curve = Curve(task.model, data, data.residuals(task.model), places=np.arange(len(start)))
+    curve = Curve(task.model, data, data.build_residual_problem(task.model), places=np.arange(len(start)))
     if not np.isnan(start).any():
         return _fit_from_start(task, curve, start, options)
 
@@ -228,11 +233,11 @@ def _fit_at_fixed_scale(task: Task, data: DataSet, progress: bool | str) -> Fit:
 
     # The initial values that were given may have misled the search. Then it is repeated without them.
     has_initial_values = not np.isnan(start[is_free]).all()
-    may_search_again = has_initial_values and not task.is_local and not stopped_by()
-    if may_search_again and (result is None or _is_suspect(result)):
+    may_search_again = has_initial_values and not task.is_local and not current_stop_reason()
+    if may_search_again and (result is None or _is_fit_suspect(result)):
         hint = None if result is None else result.values
         second_result = _fit_by_search(task, curve, np.full(len(start), np.nan), options, hint)
-        if second_result is not None and (result is None or is_better(second_result, result)):
+        if second_result is not None and (result is None or should_replace_fit(second_result, result)):
             result = second_result
 
     if result is None:
@@ -244,22 +249,22 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
     """Fit from a complete set of initial values, and search for a better minimum if the result looks poor.
 
     The fit from the user's values is preferred unless the search does clearly better. A run is the solver's rough
-    result after a limited number of steps; `finish` continues it to its end, certifies it, and returns a `Fit`.
+    result after a limited number of steps; `finish_and_certify` continues it to its end, certifies it, and returns a `Fit`.
     """
     # The solver's variables are the parameters divided by `local.units`.
     local_fit = _LocalFit(task, curve, start, options)
-    run = local_fit.solver.run(start / local_fit.units, min(task.steps, _ROUGH_STEPS))
+    run = local_fit.solver.run_algorithm(start / local_fit.units, min(task.steps, _ROUGH_RUN_STEPS))
     has_converged = run.status.ending is Ending.CONVERGED
     run = local_fit.restore_signs(run)
-    if task.is_local or stopped_by() or run.steps >= task.steps:
-        return local_fit.finish(run)
+    if task.is_local or current_stop_reason() or run.steps >= task.steps:
+        return local_fit.finish_and_certify(run)
 
     # Finish the run now if it looks good, or if the problem has only one minimum. A suspect run is finished later, and
     # only if it may win, since certifying a flat point takes longer than the search.
     local_result = None
-    if (has_converged and not local_fit.has_suspect_residuals(run)) or _is_convex(curve):
-        local_result = local_fit.finish(run)
-        if not _is_suspect(local_result):
+    if (has_converged and not local_fit.has_suspect_residuals(run)) or _is_linear_in_parameters(curve):
+        local_result = local_fit.finish_and_certify(run)
+        if not _is_fit_suspect(local_result):
             return local_result
 
     # Search for all parameters (NaN), with the end of the run as a point to improve on.
@@ -268,9 +273,9 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
     if local_result is None:
         if search_result is not None and _beats_run(search_result, run, has_converged):
             return search_result
-        local_result = local_fit.finish(run)
+        local_result = local_fit.finish_and_certify(run)
 
-    if search_result is not None and is_better(search_result, local_result):
+    if search_result is not None and should_replace_fit(search_result, local_result):
         return search_result
     return local_result
 
@@ -282,22 +287,22 @@ def _beats_run(result: Fit, run: Run, has_converged: bool) -> bool:
     """
     if result.status.ending is Ending.INFEASIBLE:
         return False
-    margin = _estimate_chance_gain(result) if has_converged else -LOWER * result.value
+    margin = _estimate_chance_gain(result) if has_converged else -MIN_RELATIVE_DECREASE * result.value
     return not result.value + margin >= run.value  # also true if the run's value is NaN
 
 
-def _is_convex(curve: Curve) -> bool:
+def _is_linear_in_parameters(curve: Curve) -> bool:
     """Return whether the fit is known to have a single minimum, since its formula is linear in the parameters."""
     model = curve.model
     problem = curve.residuals
-    is_linear = model.formula is not None and len(model.formula.linear(model.names)) == len(model.names)
+    is_linear = model.formula is not None and len(model.formula.find_linear_names(model.names)) == len(model.names)
     return is_linear and not problem.is_robust and problem.sigma_x is None
 
 
-def _is_suspect(fit: Fit) -> bool:
+def _is_fit_suspect(fit: Fit) -> bool:
     """Return whether other initial values may give a better fit."""
     looks_poor = bool(fit.solution.warnings) or fit.judgments[0].is_suspect
-    return not fit.success or (looks_poor and not _is_convex(fit.curves[0]))
+    return not fit.success or (looks_poor and not _is_linear_in_parameters(fit.curves[0]))
 
 
 def _estimate_chance_gain(fit: Fit) -> float:
@@ -305,29 +310,29 @@ def _estimate_chance_gain(fit: Fit) -> float:
     return (2 * np.log(fit.points) + 4) * fit.value / max(fit.freedom, 1)
 
 
-def is_better(found: Fit, given: Fit) -> bool:
-    """Tell whether the fit `found` by a search should replace the fit from the `given` initial values.
+def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
+    """Tell whether the fit `searched_fit` by a search should replace the fit from the `fit_from_start` initial values.
 
     A converged fit is replaced only for a gain beyond what a search finds in mere noise, since the user's start may be
     the known position of a line that is too weak to be seen. Any real gain suffices if the given fit has a fault: a
     warning of the solver, or poor residuals where those of the other fit are fine. If both are poor, the larger gain is
     required, since the other may be just an alias of the same frequency.
     """
-    if found.status.ending is Ending.INFEASIBLE:
+    if searched_fit.status.ending is Ending.INFEASIBLE:
         return False
-    is_infeasible = given.status.ending is Ending.INFEASIBLE
-    old_value = np.inf if is_infeasible else np.nan_to_num(given.value, nan=np.inf)
+    is_infeasible = fit_from_start.status.ending is Ending.INFEASIBLE
+    old_value = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
 
-    # `LOWER` is the relative difference from which two values count as different. A tie goes to a converged fit.
-    if not given.success:
-        factor = 1 + LOWER if found.success else 1 - LOWER
-        return bool(found.value < old_value * factor)
+    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. A tie goes to a converged fit.
+    if not fit_from_start.success:
+        factor = 1 + MIN_RELATIVE_DECREASE if searched_fit.success else 1 - MIN_RELATIVE_DECREASE
+        return bool(searched_fit.value < old_value * factor)
 
-    was_poor = any(judgment.warnings for judgment in given.judgments)
-    is_poor = any(judgment.warnings for judgment in found.judgments)
-    has_fault = bool(given.solution.warnings) or (was_poor and not is_poor)
-    required_gain = 0 if has_fault else _estimate_chance_gain(found)
-    return bool(found.value < old_value * (1 - LOWER) - required_gain)
+    was_poor = any(judgment.warnings for judgment in fit_from_start.judgments)
+    is_poor = any(judgment.warnings for judgment in searched_fit.judgments)
+    has_fault = bool(fit_from_start.solution.warnings) or (was_poor and not is_poor)
+    required_gain = 0 if has_fault else _estimate_chance_gain(searched_fit)
+    return bool(searched_fit.value < old_value * (1 - MIN_RELATIVE_DECREASE) - required_gain)
 
 
 def _fit_by_search(
@@ -338,7 +343,7 @@ def _fit_by_search(
     `hint` is a point for the search to improve on. Return None if the model was not finite at any point tried.
     """
     # The search returns groups of points of equal value, the best first; `groups[0][0]` is its best point.
-    groups = searched(task, curve.residuals, start, hint)
+    groups = search_minima_in_groups(task, curve.residuals, start, hint)
     if not groups:
         return None
     local = _LocalFit(task, curve, groups[0][0], options)
@@ -353,21 +358,21 @@ def _fit_by_search(
         # The search ends near a minimum, so that a long run means that a term is leaving for infinity. Lower the step
         # limit, unless the user has set one.
         if task.steps == DEFAULT_STEPS:
-            solver = dataclasses.replace(solver, steps=2 * _ROUGH_STEPS)
+            solver = dataclasses.replace(solver, steps=2 * _ROUGH_RUN_STEPS)
 
     # The solver's variables are the parameters divided by `local.units`.
-    solved, summary = _finish_best(solver, [group / local.units for group in groups], candidate_count)
+    solved, summary = _finish_best_start(solver, [group / local.units for group in groups], candidate_count)
     return local.make_result(solved, summary)
 
 
-def _finish_best(solver: DefaultSolver, groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:
+def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:
     """Run the solver briefly from each of the first `count` groups of starts, and finish the lowest run.
 
     Each group is an array of points that give the same curve, of which the first is used. Return the finished run, and
     a summary of the search: how many starts there were, how many led to this value, and the other minima.
     """
-    rough_solver = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_STEPS))
-    runs = [rough_solver.run(group[0], rough_solver.steps) for group in groups[:count]]
+    rough_solver = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_RUN_STEPS))
+    runs = [rough_solver.run_algorithm(group[0], rough_solver.steps) for group in start_groups[:count]]
 
     def rank(index: int) -> tuple[bool, float]:
         """Sort feasible runs before infeasible ones, and then by value, with NaN last."""
@@ -377,21 +382,23 @@ def _finish_best(solver: DefaultSolver, groups: list[np.ndarray], count: int) ->
     ranking = sorted(range(len(runs)), key=rank)
     lowest = runs[ranking[0]].value
 
-    # `LOWER` is the relative difference from which two values count as different. If the lowest is NaN, nothing ties.
-    tied = [index for index, run in enumerate(runs) if abs(run.value - lowest) <= LOWER * lowest] or ranking[:1]
+    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. If the lowest is NaN, nothing ties.
+    tied = [
+        index for index, run in enumerate(runs) if abs(run.value - lowest) <= MIN_RELATIVE_DECREASE * lowest
+    ] or ranking[:1]
 
     # Of the runs that are tied for the lowest value, the first that converges is taken.
-    best = solver.finish(runs[tied[0]])
+    best = solver.finish_and_certify(runs[tied[0]])
     for index in tied[1:]:
-        if best.ending is Ending.CONVERGED:
+        if best.termination is Ending.CONVERGED:
             break
-        alternative = solver.finish(runs[index])
-        if alternative.ending is Ending.CONVERGED:
+        alternative = solver.finish_and_certify(runs[index])
+        if alternative.termination is Ending.CONVERGED:
             best = alternative
 
     summary = Search(
-        tried=sum(map(len, groups)),
-        reached=sum(len(groups[index]) for index in tied),
+        tried=sum(map(len, start_groups)),
+        reached=sum(len(start_groups[index]) for index in tied),
         others=_list_distinct_minima(solver.problem, [runs[index] for index in ranking if index not in tied]),
     )
     return best, summary
@@ -401,8 +408,11 @@ def _list_distinct_minima(problem: HostProblem, runs: list[Run]) -> list[np.ndar
     """Return the points of the runs, which are sorted by value, that converged to a minimum with a new value."""
     minima: list[Run] = []
     for run in runs:
-        has_converged = Solved(run).ending is Ending.CONVERGED
-        is_new = not minima or run.value > minima[-1].value * (1 + LOWER)
+        has_converged = Solved(run).termination is Ending.CONVERGED
+        is_new = not minima or run.value > minima[-1].value * (1 + MIN_RELATIVE_DECREASE)
         if has_converged and is_new and is_factorized_minimum(problem, run.x, run.multipliers):
             minima.append(run)
     return [run.x for run in minima]
+
+
+serve_old_names(__name__)

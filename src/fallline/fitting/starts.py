@@ -15,25 +15,26 @@ import dataclasses
 import jax
 import numpy as np
 
+from .._deprecated import serve_old_names
 from .._global.search import search_box
 from ..core.objectives.losses import loss_derivatives
 from ..core.objectives.residuals import Residuals
-from ._limited_calls import trial_call
-from ._residual_checks import judge
-from ._search.curves import SAMPLE_SIZE, Curves
-from ._search.draws import Draws
-from ._search.features import despike, find_features
-from ._search.projection import Projection
-from ._search.pursuit import MIN_GAIN, POLISH_STEPS, Candidate, Pursuit
+from ._limited_calls import try_limited_call
+from ._residual_checks import judge_fit_residuals
+from ._search.curves import SAMPLE_SIZE, ResidualEvaluator
+from ._search.draws import ParameterSampler
+from ._search.features import find_features, remove_spikes
+from ._search.projection import VariableProjection
+from ._search.pursuit import MIN_RELATIVE_GAIN, POLISH_STEPS, Candidate, MatchingPursuit
 from ._search.structure import Term, find_linear_parameters, find_terms
 from ._symbolic import input_names, trace_formula
 from .formula import Formula
 from .model import Model
 
-__all__ = ["Found", "search", "starts"]
+__all__ = ["FoundMinima", "find_starts_and_values", "search_initial_values"]
 
 # The joint draws are made in groups. Each gives two starts: its best point, and its first, which may lead elsewhere.
-_GROUPS = 24
+_NUM_DRAW_GROUPS = 24
 _DRAWS_PER_GROUP = 64
 _MAX_REDRAW_ROUNDS = 6
 _REDRAWS_PER_ROUND = 32
@@ -49,42 +50,44 @@ _MAX_JOINT_PARAMETERS = (
     5  # nonlinear parameters of a sum for which joint draws are worth their time even if the fit is good
 )
 _MAX_ATTEMPTS = 12  # of the last stage
-_BOX_ATTEMPTS = (1, 7)  # those that use the global search in a box: an early one and a late one
+_BOX_SEARCH_ATTEMPTS = (1, 7)  # those that use the global search in a box: an early one and a late one
 _BOX_CALLS_PER_PARAMETER = 300
-_QUANTILES = 256  # of the draws of a parameter, which map it to the unit interval
-_TRIAL_POINTS = 32  # at which the cost and the structure of the model are probed
+_NUM_QUANTILES = 256  # of the draws of a parameter, which map it to the unit interval
+_NUM_TRIAL_POINTS = 32  # at which the cost and the structure of the model are probed
 
 # The fraction of draws that may have any magnitude: in the first stage if the units are unknown, and in later ones.
-_FEW_WILD = 0.05
-_MANY_WILD = 0.3
+_FIRST_ANY_MAGNITUDE_FRACTION = 0.05
+_LATER_ANY_MAGNITUDE_FRACTION = 0.3
 
 
 @dataclasses.dataclass(frozen=True)
-class Found:
+class FoundMinima:
     """Points near minima as rows, the best first, and their objective values."""
 
     points: np.ndarray
     values: np.ndarray
 
 
-def search(
+def search_initial_values(
     model: Model,
     problem: Residuals,
-    given: np.ndarray,
+    initial_values: np.ndarray,
     lower: np.ndarray,
     upper: np.ndarray,
     hint: np.ndarray | None = None,
-) -> Found:
-    """Search for minima of a fit. Parameters that are not NaN in `given` start there. `hint` is a point to refine."""
+) -> FoundMinima:
+    """Search for minima of a fit. Parameters that are not NaN in `initial_values` start there. `hint` is a point to refine."""
     with np.errstate(all="ignore"):
-        return _Search(model, problem, np.where(lower < upper, given, lower), lower, upper, hint).run()
+        return _InitialValueSearch(
+            model, problem, np.where(lower < upper, initial_values, lower), lower, upper, hint
+        ).run()
 
 
-def starts(
-    model: Model, problem: Residuals, given: np.ndarray, lower: np.ndarray, upper: np.ndarray
+def find_starts_and_values(
+    model: Model, problem: Residuals, initial_values: np.ndarray, lower: np.ndarray, upper: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Run `search`, and return its points and their values as a pair."""
-    minima = search(model, problem, given, lower, upper)
+    """Run `search_initial_values`, and return its points and their values as a pair."""
+    minima = search_initial_values(model, problem, initial_values, lower, upper)
     return minima.points, minima.values
 
 
@@ -96,27 +99,27 @@ def _find_formula(model: Model, problem: Residuals) -> Formula | None:
     return trace_formula(function, model.names, problem.inputs, np.ones(len(model.names)))
 
 
-def _weigh_data(problem: Residuals, curves: Curves) -> tuple[np.ndarray, np.ndarray]:
+def _weigh_data(problem: Residuals, evaluator: ResidualEvaluator) -> tuple[np.ndarray, np.ndarray]:
     """Return the weighted data as a real vector, and the square roots of their first weights under a robust loss.
 
     For such a loss, points far from the median of their neighbors are replaced by it and get a small weight.
     """
     # Up to the sign, the weighted data are the residuals of the model 0.
-    zero = 0j if curves.part_count == 2 else 0.0
-    data = np.ravel(curves.problem.replaced(model=lambda *_: zero).misfit(None, np))
-    data = np.concatenate([np.real(data), np.imag(data)][: curves.part_count])
+    zero = 0j if evaluator.num_parts == 2 else 0.0
+    data = np.ravel(evaluator.problem.replaced(model=lambda *_: zero).misfit(None, np))
+    data = np.concatenate([np.real(data), np.imag(data)][: evaluator.num_parts])
     if not problem.is_robust:
         return data, np.ones(len(data))
 
-    smoothed = despike(data, curves.x)
+    smoothed = remove_spikes(data, evaluator.x)
     weights = loss_derivatives(problem.loss, ((data - smoothed) / problem.loss_scale) ** 2, np)[0]
     return smoothed, np.sqrt(weights)
 
 
-class _Search:
+class _InitialValueSearch:
     """One search for the minima of a fit.
 
-    `full` and `sample` give the objective as a function of the nonlinear parameters, on all data points and on a
+    `full_projection` and `sample_projection` give the objective as a function of the nonlinear parameters, on all data points and on a
     sample of them. `candidates` collects the points at which local runs have ended.
     """
 
@@ -124,39 +127,39 @@ class _Search:
         self,
         model: Model,
         problem: Residuals,
-        given: np.ndarray,
+        initial_values: np.ndarray,
         lower: np.ndarray,
         upper: np.ndarray,
         hint: np.ndarray | None,
     ):
         """Measure the model's cost, and find the data's peaks and frequencies and the linear parameters.
 
-        `given` has the initial values, NaN for those that are to be searched for, and `hint` is a point to refine, or
-        None. Parameters are referred to by their indices: `free` ones are not fixed by equal bounds, `nonlinear` ones
-        are the free ones that cannot be solved for, and `unknown` ones are the nonlinear ones without an initial value.
+        `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a point to refine, or
+        None. Parameters are referred to by their indices: `free_indices` ones are not fixed by equal bounds, `nonlinear_indices` ones
+        are the free ones that cannot be solved for, and `unknown_indices` ones are the nonlinear ones without an initial value.
         """
         self.problem = problem
         self.hint = hint
         self.candidates = list[Candidate]()
-        self.all_parameters = range(len(given))
-        self.free = np.flatnonzero(lower < upper).tolist()
+        self.all_indices = range(len(initial_values))
+        self.free_indices = np.flatnonzero(lower < upper).tolist()
 
         # Random values are drawn in the units of the data, which a formula reveals for each parameter.
         columns = dict(zip(input_names(problem.inputs, model.names), jax.tree.leaves(problem.inputs), strict=True))
         formula = _find_formula(model, problem)
-        self.draws = Draws(model.names, formula, columns, problem.targets, given, (lower, upper))
-        self.random = self.draws.random
-        trials = self.draws.draw(self.all_parameters, _TRIAL_POINTS)
+        self.sampler = ParameterSampler(model.names, formula, columns, problem.targets, initial_values, (lower, upper))
+        self.random = self.sampler.random
+        trials = self.sampler.draw(self.all_indices, _NUM_TRIAL_POINTS)
         self.base_point = trials[0]  # it supplies the parameters that a stage does not draw
 
         # Costs are counted in evaluations at one data point, and long data will be sampled. An expensive model gets
         # only a fraction of the draws.
-        curves = Curves(problem, trials if hint is None else np.vstack([hint, trials]))
-        cost = min(curves.cost, SAMPLE_SIZE + curves.effort.overhead)
+        curves = ResidualEvaluator(problem, trials if hint is None else np.vstack([hint, trials]))
+        cost = min(curves.cost_per_row, SAMPLE_SIZE + curves.work_tally.overhead)
         self.draw_fraction = float(np.clip(_MAX_CHEAP_COST / cost, _MIN_DRAW_FRACTION, 1))
-        self.group_count = _GROUPS if self.draw_fraction > 1 / 4 else _GROUPS // 4
-        self.effort = curves.effort
-        self.max_work = _MAX_WORK + _EXTRA_WORK_PER_POINT * curves.point_count
+        self.num_groups = _NUM_DRAW_GROUPS if self.draw_fraction > 1 / 4 else _NUM_DRAW_GROUPS // 4
+        self.work_tally = curves.work_tally
+        self.max_work = _MAX_WORK + _EXTRA_WORK_PER_POINT * curves.num_points
 
         data, root_weights = _weigh_data(problem, curves)
         self.features = find_features(data, curves.x)
@@ -164,39 +167,43 @@ class _Search:
         # A projection gives the objective as a function of the nonlinear parameters. `full` uses all data points, and
         # `sample` a subset that favors those under the peaks.
         loss = problem.loss if problem.is_robust else "linear"
-        full = Projection(curves, [], lower, upper, loss, problem.loss_scale, root_weights, self.draws.input_range)
+        full = VariableProjection(
+            curves, [], lower, upper, loss, problem.loss_scale, root_weights, self.sampler.input_range
+        )
         importance = np.zeros(len(data))
         if curves.x is not None:
-            importance = np.tile(self.features.weigh_points(curves.x), curves.part_count)
+            importance = np.tile(self.features.weigh_points(curves.x), curves.num_parts)
         sample, _ = full.subsample(importance, self.random)
 
-        linear = self._find_linear_parameters(model, formula, sample.curves, trials)
-        self.full = full.with_linear(linear)
-        self.sample = sample.with_linear(linear)
-        self.nonlinear = [i for i in self.free if i not in linear]
-        self.unknown = [i for i in self.nonlinear if np.isnan(given[i])]
+        linear = self._find_linear_parameters(model, formula, sample.evaluator, trials)
+        self.full_projection = full.with_linear_indices(linear)
+        self.sample_projection = sample.with_linear_indices(linear)
+        self.nonlinear_indices = [i for i in self.free_indices if i not in linear]
+        self.unknown_indices = [i for i in self.nonlinear_indices if np.isnan(initial_values[i])]
 
     def _find_linear_parameters(
-        self, model: Model, formula: Formula | None, curves: Curves, trials: np.ndarray
+        self, model: Model, formula: Formula | None, evaluator: ResidualEvaluator, trials: np.ndarray
     ) -> list[int]:
         """Return the indices of free parameters in which the model is linear: by its formula, or else numerically."""
         if formula is not None:
-            linear_names = formula.linear([model.names[i] for i in self.free])
+            linear_names = formula.find_linear_names([model.names[i] for i in self.free_indices])
             return [model.names.index(name) for name in linear_names]
-        probes = np.vstack([trials, self.draws.draw(self.all_parameters, _TRIAL_POINTS, _MANY_WILD)])
+        probes = np.vstack(
+            [trials, self.sampler.draw(self.all_indices, _NUM_TRIAL_POINTS, _LATER_ANY_MAGNITUDE_FRACTION)]
+        )
         probes = probes[: int(len(probes) * self.draw_fraction)]
-        return find_linear_parameters(curves, probes, self.free, self.random)
+        return find_linear_parameters(evaluator, probes, self.free_indices, self.random)
 
-    def run(self) -> Found:
+    def run(self) -> FoundMinima:
         """Search until the fit is good, the work is spent or the user stops it. Return all finite points reached."""
         # The watch ends the block early after a time limit or Ctrl-C, and keeps the best point that was evaluated.
-        watch = self.full.curves.watch
+        watch = self.full_projection.evaluator.monitor
         with watch.until_stopped():
             if self.hint is not None:
                 self._refine(self.hint[None])
 
             # If all nonlinear parameters have initial values, there is nothing to draw, and one local run suffices.
-            if self.unknown:
+            if self.unknown_indices:
                 self._run_stages()
             else:
                 self._refine(self.base_point[None])
@@ -206,7 +213,7 @@ class _Search:
         finite = [candidate for candidate in self.candidates if np.isfinite(candidate.value)]
         finite.sort(key=lambda candidate: candidate.value)
         points = np.array([candidate.point for candidate in finite]).reshape(len(finite), len(self.base_point))
-        return Found(points, values=np.array([candidate.value for candidate in finite]))
+        return FoundMinima(points, values=np.array([candidate.value for candidate in finite]))
 
     def _run_stages(self) -> None:
         """Run the stages of the search, each of which adds the minima that it finds to `candidates`.
@@ -219,27 +226,29 @@ class _Search:
             self._place_terms(pursuit, self.base_point, pursuit.terms)
 
         # A sum of many terms that all have amplitudes is served better by placing them than by joint draws.
-        suits_pursuit = pursuit is not None and all(term.linear for term in pursuit.terms)
-        if not suits_pursuit or len(self.nonlinear) <= _MAX_JOINT_PARAMETERS:
+        suits_pursuit = pursuit is not None and all(term.amplitude_indices for term in pursuit.terms)
+        if not suits_pursuit or len(self.nonlinear_indices) <= _MAX_JOINT_PARAMETERS:
             has_good_fit = pursuit is not None and not self._is_best_suspect()
-            group_count = self.group_count // 2 if has_good_fit else self.group_count
+            group_count = self.num_groups // 2 if has_good_fit else self.num_groups
 
             # Without a formula the units are guessed, so a few draws may have any magnitude.
-            wild_fraction = 0.0 if self.draws.has_units else _FEW_WILD
+            wild_fraction = 0.0 if self.sampler.has_units else _FIRST_ANY_MAGNITUDE_FRACTION
             self._refine_as_needed(self._draw_jointly(group_count, wild_fraction))
 
         self._retry_while_suspect(pursuit)
 
         if pursuit is not None:
             # If another stage has found the best point, its terms have not yet been tried in other places.
-            if self._get_best().value < min(candidate.value for candidate in pursuit.candidates) * (1 - MIN_GAIN):
-                self.candidates.append(pursuit.improve(self._get_best(), self.max_work))
+            if self._best_candidate().value < min(candidate.value for candidate in pursuit.candidates) * (
+                1 - MIN_RELATIVE_GAIN
+            ):
+                self.candidates.append(pursuit.improve(self._best_candidate(), self.max_work))
 
             # The pursuit refines only roughly, so the best point gets a final, accurate run.
             self.candidates += pursuit.candidates
-            self._refine(self._get_best().point[None])
+            self._refine(self._best_candidate().point[None])
 
-    def _retry_while_suspect(self, pursuit: Pursuit | None) -> None:
+    def _retry_while_suspect(self, pursuit: MatchingPursuit | None) -> None:
         """Make further attempts to find a lower minimum, for as long as the residuals of the best fit look poor.
 
         The attempts also end when the budget of work is spent, or after several in a row without a gain. `pursuit` is
@@ -247,25 +256,25 @@ class _Search:
         """
         # Allow about as many fruitless attempts as there are parameters to draw. With few parameters, a fit that stays
         # poor is nearly always the fault of the model.
-        patience = max(len(self.unknown) - 1, 1)
-        lowest_value = self._get_best().value
+        patience = max(len(self.unknown_indices) - 1, 1)
+        lowest_value = self._best_candidate().value
         last_gainful_attempt = -1
         for attempt in range(_MAX_ATTEMPTS):
-            if self._get_best().value < lowest_value * (1 - MIN_GAIN):
-                lowest_value = self._get_best().value
+            if self._best_candidate().value < lowest_value * (1 - MIN_RELATIVE_GAIN):
+                lowest_value = self._best_candidate().value
                 last_gainful_attempt = attempt - 1
 
             has_stalled = attempt - last_gainful_attempt > patience and np.isfinite(lowest_value)
-            if self.effort.work > self.max_work or has_stalled or not self._is_best_suspect():
+            if self.work_tally.work > self.max_work or has_stalled or not self._is_best_suspect():
                 break
 
             # A model with an adaptive solver is limited in its Python calls. Raise that limit, since the minimum may
             # lie where this solver is slow.
-            if self.effort.call_limit is not None:
-                self.effort.call_limit.limit *= 4
+            if self.work_tally.call_limit is not None:
+                self.work_tally.call_limit.limit *= 4
             self._make_attempt(attempt, pursuit)
 
-    def _make_attempt(self, attempt: int, pursuit: Pursuit | None) -> None:
+    def _make_attempt(self, attempt: int, pursuit: MatchingPursuit | None) -> None:
         """Try one more way to find a lower minimum, chosen by the `attempt`, and add the results to `candidates`.
 
         For a sum of terms (with a `pursuit`), three of every four attempts place terms anew: the two widest, two random
@@ -274,73 +283,75 @@ class _Search:
         """
         phase = attempt % 4
         if pursuit is not None and phase < 3:
-            best_point = self._get_best().point
+            best_point = self._best_candidate().point
             terms = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))]
             if phase == 0:
                 terms = pursuit.find_widest_terms(best_point)
             elif phase == 1:
                 terms = terms[:2]
             self._place_terms(pursuit, best_point, terms)
-        elif attempt in _BOX_ATTEMPTS:
+        elif attempt in _BOX_SEARCH_ATTEMPTS:
             self._refine(self._search_quantile_box())
         else:
-            self._refine_as_needed(self._draw_jointly(self.group_count, _MANY_WILD))
+            self._refine_as_needed(self._draw_jointly(self.num_groups, _LATER_ANY_MAGNITUDE_FRACTION))
 
-    def _place_terms(self, pursuit: Pursuit, point: np.ndarray, terms: list[Term]) -> None:
+    def _place_terms(self, pursuit: MatchingPursuit, point: np.ndarray, terms: list[Term]) -> None:
         """Place these terms anew in a point, improve the result, and keep it as a candidate."""
         self.candidates.append(pursuit.improve(pursuit.place_terms(point, terms), self.max_work))
 
-    def _prepare_pursuit(self) -> Pursuit | None:
+    def _prepare_pursuit(self) -> MatchingPursuit | None:
         """Find the terms of the model's sum, and return the search that places them one at a time.
 
         Return None if the model has fewer than two terms, or is so expensive that it gets the smallest fraction of the
         draws. This also replaces `base_point`, which supplies the parameters of the terms that are not placed yet.
         """
-        if len(self.nonlinear) < 2 or self.draw_fraction <= _MIN_DRAW_FRACTION:
+        if len(self.nonlinear_indices) < 2 or self.draw_fraction <= _MIN_DRAW_FRACTION:
             return None
 
         # The terms show in the model's values at trial points, but a narrow or distant peak vanishes there. So in a
         # quarter of the trials each parameter is a position within the data, and in another quarter a number near 1.
-        trials = self.draws.draw(self.all_parameters, 24)
-        quarter_shape = (6, len(self.nonlinear))
-        trials[:6, self.nonlinear] = self.random.uniform(*self.draws.input_range, quarter_shape)
-        trials[6:12, self.nonlinear] = self.random.uniform(0.3, 1, quarter_shape)
-        on_few_points = dataclasses.replace(self.sample, curves=self.sample.curves.thin_out())
-        terms = find_terms(on_few_points, trials, self.nonlinear)
+        trials = self.sampler.draw(self.all_indices, 24)
+        quarter_shape = (6, len(self.nonlinear_indices))
+        trials[:6, self.nonlinear_indices] = self.random.uniform(*self.sampler.input_range, quarter_shape)
+        trials[6:12, self.nonlinear_indices] = self.random.uniform(0.3, 1, quarter_shape)
+        on_few_points = dataclasses.replace(
+            self.sample_projection, evaluator=self.sample_projection.evaluator.thin_out()
+        )
+        terms = find_terms(on_few_points, trials, self.nonlinear_indices)
         if len(terms) < 2:
             return None
 
         # A term that is not yet placed has the amplitude 0. It must still be finite at the base point, since 0 · NaN is
         # NaN. So take the first of several draws at which the model is finite.
-        points = self.draws.draw(self.all_parameters, 16)
-        _, values = self.sample.solve_linear(points)
+        points = self.sampler.draw(self.all_indices, 16)
+        _, values = self.sample_projection.solve_linear_parameters(points)
         is_finite = np.isfinite(values)
         self.base_point = points[np.argmax(is_finite)]
 
         # If there is none, make the drawn values positive, which is the likeliest to be allowed.
         if not is_finite.any():
-            self.base_point = np.where(np.isnan(self.draws.initial_values), np.abs(self.base_point), self.base_point)
-        return Pursuit(self.full, self.draws, terms)
+            self.base_point = np.where(np.isnan(self.sampler.initial_values), np.abs(self.base_point), self.base_point)
+        return MatchingPursuit(self.full_projection, self.sampler, terms)
 
-    def _get_best(self) -> Candidate:
+    def _best_candidate(self) -> Candidate:
         return min(self.candidates, key=lambda candidate: candidate.value, default=Candidate(self.base_point, np.inf))
 
     def _is_best_suspect(self) -> bool:
         """Return whether the residuals of the best candidate suggest that a better minimum exists."""
-        best = self._get_best()
-        problem = self.full.curves.problem
-        predicted = trial_call(problem.predicted, best.point, problem.inputs) if np.isfinite(best.value) else None
-        return predicted is None or judge(self.problem, len(self.free), predicted).is_suspect
+        best = self._best_candidate()
+        problem = self.full_projection.evaluator.problem
+        predicted = try_limited_call(problem.predicted, best.point, problem.inputs) if np.isfinite(best.value) else None
+        return predicted is None or judge_fit_residuals(self.problem, len(self.free_indices), predicted).is_suspect
 
     def _refine_as_needed(self, points: np.ndarray) -> None:
         """Refine all points; or for a model with an adaptive solver, the best first and only while the fit is suspect.
 
         Runs from poor points drift to stiff rates, where each call takes as long as the limit allows.
         """
-        if self.effort.call_limit is None:
+        if self.work_tally.call_limit is None:
             self._refine(points)
             return
-        _, values = self.sample.solve_linear(points)
+        _, values = self.sample_projection.solve_linear_parameters(points)
         for point in points[np.argsort(values, kind="stable")]:
             self._refine(point[None])
             if not self._is_best_suspect():
@@ -352,19 +363,21 @@ class _Search:
         The runs use a sample of the data points. If that is not all of them, the results are valued on all data, and
         the best one is polished there.
         """
-        points, values = self.sample.refine(points, self.nonlinear, _REFINEMENT_STEPS, tolerance=1e-10)
+        points, values = self.sample_projection.refine(
+            points, self.nonlinear_indices, _REFINEMENT_STEPS, tolerance=1e-10
+        )
 
-        is_sampled = self.sample.curves is not self.full.curves
+        is_sampled = self.sample_projection.evaluator is not self.full_projection.evaluator
         if is_sampled and len(points):
             # Runs whose values agree to six digits have reached one minimum. One of each is evaluated on all data.
             rounded_values = np.round(np.log(values + 1e-300), 6)
             _, first_runs, minimum_of_run = np.unique(rounded_values, return_index=True, return_inverse=True)
-            minima, full_values = self.full.solve_linear(points[first_runs])
+            minima, full_values = self.full_projection.solve_linear_parameters(points[first_runs])
 
             # Polish the best minimum on all data.
             best = np.argmin(full_values, keepdims=True)
-            minima[best], full_values[best] = self.full.refine(
-                minima[best], self.nonlinear, POLISH_STEPS, tolerance=1e-8
+            minima[best], full_values[best] = self.full_projection.refine(
+                minima[best], self.nonlinear_indices, POLISH_STEPS, tolerance=1e-8
             )
 
             # All runs that reached the best minimum get the polished point, and each run gets the value of its minimum.
@@ -372,23 +385,23 @@ class _Search:
             values = full_values[minimum_of_run]
         self.candidates += [Candidate(point, float(value)) for point, value in zip(points, values, strict=True)]
 
-    def _draw_unknown(self, count: int, wild_fraction: float) -> np.ndarray:
+    def _draw_unknown(self, count: int, any_magnitude_fraction: float) -> np.ndarray:
         """Draw rows of the unknown parameters. Every third row puts them at a peak or frequency of the data."""
-        values = self.draws.draw(self.unknown, count, wild_fraction)
-        values[2::3], _ = self.draws.draw_at_features(self.unknown, len(values[2::3]), self.features)
+        values = self.sampler.draw(self.unknown_indices, count, any_magnitude_fraction)
+        values[2::3], _ = self.sampler.draw_at_features(self.unknown_indices, len(values[2::3]), self.features)
         return values
 
-    def _draw_jointly(self, group_count: int, wild_fraction: float) -> np.ndarray:
+    def _draw_jointly(self, num_groups: int, any_magnitude_fraction: float) -> np.ndarray:
         """Draw all unknown parameters in independent groups, and return two starts from each group.
 
         One is the group's best draw, improved by redrawing some parameters at a time. The other is its first finite
-        draw, which is unbiased and may lead to another minimum. `wild_fraction` of the draws may have any magnitude.
+        draw, which is unbiased and may lead to another minimum. `any_magnitude_fraction` of the draws may have any magnitude.
         """
-        groups = np.arange(group_count)
+        groups = np.arange(num_groups)
         group_size = int(_DRAWS_PER_GROUP * self.draw_fraction)
-        points = np.tile(self.base_point, (group_count * group_size, 1))
-        points[:, self.unknown] = self._draw_unknown(len(points), wild_fraction)
-        points, values = self._evaluate_in_groups(points, group_count)
+        points = np.tile(self.base_point, (num_groups * group_size, 1))
+        points[:, self.unknown_indices] = self._draw_unknown(len(points), any_magnitude_fraction)
+        points, values = self._evaluate_in_groups(points, num_groups)
 
         # The points have the shape (groups, draws, parameters). `argmax` finds the first finite value of each group.
         first_points = points[groups, np.argmax(values < np.inf, axis=1)]
@@ -396,8 +409,10 @@ class _Search:
         best_values = values.min(axis=1)
 
         # In each round, redraw a few parameters in several copies of each group's best point, and keep any improvement.
-        for _ in range(min(_MAX_REDRAW_ROUNDS, 2 * len(self.unknown) - 1)):
-            points, values = self._evaluate_in_groups(self._mutate(best_points, wild_fraction), group_count)
+        for _ in range(min(_MAX_REDRAW_ROUNDS, 2 * len(self.unknown_indices) - 1)):
+            points, values = self._evaluate_in_groups(
+                self._redraw_some_parameters(best_points, any_magnitude_fraction), num_groups
+            )
             is_improved = values.min(axis=1) < best_values
             best_points = np.where(is_improved[:, None], points[groups, np.argmin(values, axis=1)], best_points)
             best_values = np.minimum(best_values, values.min(axis=1))
@@ -405,19 +420,19 @@ class _Search:
         is_finite = best_values < np.inf
         return np.concatenate([best_points[is_finite], first_points[is_finite]])
 
-    def _evaluate_in_groups(self, points: np.ndarray, group_count: int) -> tuple[np.ndarray, np.ndarray]:
+    def _evaluate_in_groups(self, points: np.ndarray, num_groups: int) -> tuple[np.ndarray, np.ndarray]:
         """Return the points and their objective values on the sample, both with a leading axis for the group."""
-        _, values = self.sample.solve_linear(points)
-        return points.reshape(group_count, -1, points.shape[1]), values.reshape(group_count, -1)
+        _, values = self.sample_projection.solve_linear_parameters(points)
+        return points.reshape(num_groups, -1, points.shape[1]), values.reshape(num_groups, -1)
 
-    def _mutate(self, points: np.ndarray, wild_fraction: float) -> np.ndarray:
+    def _redraw_some_parameters(self, points: np.ndarray, any_magnitude_fraction: float) -> np.ndarray:
         """Make several copies of each point, and in each draw one or a few of the unknown parameters anew."""
-        unknown_count = len(self.unknown)
+        unknown_count = len(self.unknown_indices)
         copies = np.repeat(points, int(_REDRAWS_PER_ROUND * self.draw_fraction), axis=0)
         is_redrawn = self.random.random((len(copies), unknown_count)) < 0.3 / unknown_count**0.5
         is_redrawn[np.arange(len(copies)), self.random.integers(unknown_count, size=len(copies))] = True
-        new_values = self._draw_unknown(len(copies), wild_fraction)
-        copies[:, self.unknown] = np.where(is_redrawn, new_values, copies[:, self.unknown])
+        new_values = self._draw_unknown(len(copies), any_magnitude_fraction)
+        copies[:, self.unknown_indices] = np.where(is_redrawn, new_values, copies[:, self.unknown_indices])
         return copies
 
     def _search_quantile_box(self) -> np.ndarray:
@@ -426,21 +441,24 @@ class _Search:
         The search needs a box, but the parameters may be unbounded and span many magnitudes. So it runs in the unit
         cube, where a coordinate u stands for the u-quantile of random draws of that parameter.
         """
-        quantiles = np.sort(self.draws.draw(self.unknown, _QUANTILES), axis=0)
-        levels = np.linspace(0, 1, _QUANTILES)
+        quantiles = np.sort(self.sampler.draw(self.unknown_indices, _NUM_QUANTILES), axis=0)
+        levels = np.linspace(0, 1, _NUM_QUANTILES)
 
         def to_parameters(cube_points: np.ndarray) -> np.ndarray:
             points = np.tile(self.base_point, (len(cube_points), 1))
-            for axis, parameter in enumerate(self.unknown):
+            for axis, parameter in enumerate(self.unknown_indices):
                 points[:, parameter] = np.interp(cube_points[:, axis], levels, quantiles[:, axis])
             return points
 
         def objective(cube_points: np.ndarray) -> np.ndarray:
             """Evaluate the fit on the sample of the data, with the best linear parameters for each point."""
-            _, values = self.sample.solve_linear(to_parameters(cube_points))
+            _, values = self.sample_projection.solve_linear_parameters(to_parameters(cube_points))
             return values
 
-        dimension = len(self.unknown)
+        dimension = len(self.unknown_indices)
         calls = int(_BOX_CALLS_PER_PARAMETER * dimension * self.draw_fraction)
         result = search_box(objective, np.zeros(dimension), np.ones(dimension), calls=calls, seed=self.random)
         return to_parameters(result.points)
+
+
+serve_old_names(__name__)

@@ -16,31 +16,34 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from .._engine.certificate.rule import default_tolerance, is_nondegenerate_minimum
-from .._engine.problem.objectives import MIN_GRAM, PROBE
-from .._engine.trust_region.batched import Normal, trust_region_in_batch
-from ..core.compilation._bounded_jit import BoundedProgram
+from .._engine.problem.objectives import GEODESIC_PROBE_FRACTION, MIN_ENTRIES_FOR_GRAM
+from .._engine.trust_region.batched import NormalEquations, trust_region_in_batch
+from ..core.compilation._bounded_jit import BoundedCacheJit
 from ..core.errors import InputError
 from ..core.objectives.residuals import Residuals
-from ..core.tracing.pointwise import is_pointwise
-from ..core.tracing.program import Static
+from ..core.tracing.pointwise import treats_rows_independently
+from ..core.tracing.program import StaticPart
 from ._residual_checks import MIN_EXPECTED_COUNT
-from .batched import solved
+from .batched import solve_positive_definite
 from .data_sets import DataSet
-from .numpy_tracing import through_jax
+from .numpy_tracing import redirect_numpy_to_jax
 from .single import Task
 
-__all__ = ["Batch", "Block", "Ends", "batch_for"]
+__all__ = ["BatchFitter", "BatchResults", "DataBlock", "make_batch_fitter"]
 
 _POINTS_PER_CALL = 100_000  # of all data sets in one compiled call, which then stay in the processor's cache
 _MIN_ROWS_PER_CALL = 8  # data sets on each device, however long they are, so that the overhead of a call is shared
 _MAX_STEPS = 60  # a fit that takes more is run alone, so that it does not hold up the batch
-_MIN_GAIN = 1e-9  # relative gain at which Gauss–Newton ends; one step with the exact Hessian then gives all digits
+_MIN_RELATIVE_GAIN = (
+    1e-9  # relative gain at which Gauss–Newton ends; one step with the exact Hessian then gives all digits
+)
 _MAX_CONDITION = 1e9  # of JᵀJ with a unit diagonal; a worse fit needs the whitening of the default solver
 _EPS = float(np.finfo(float).eps)
 
 
-class Block(NamedTuple):
+class DataBlock(NamedTuple):
     """Data sets of one length. An array with two axes has a row for each; any other is common to all.
 
     `weights` is a mask that is false for missing points, or None if there are none.
@@ -52,21 +55,21 @@ class Block(NamedTuple):
     weights: np.ndarray | None
 
 
-class Ends(NamedTuple):
+class BatchResults(NamedTuple):
     """For each data set: its parameters, χ², the inverse of its curvature, and whether this is a certified minimum."""
 
-    values: np.ndarray
+    parameters: np.ndarray
     chi2: np.ndarray
-    inverse: np.ndarray
+    inverse_curvature: np.ndarray
     is_minimum: np.ndarray
 
 
 # A kernel computes something for one data set. `static` and `constants` are the two halves of the problem without its
 # data: the part that is compiled in, and its arrays.
-_Kernel = Callable[[Static, list[Array], Block, Array], Array]
+_Kernel = Callable[[StaticPart, list[Array], DataBlock, Array], Array]
 
 
-def _compute_residuals(static: Static, constants: list[Array], data: Block, p: Array) -> Array:
+def _compute_residuals(static: StaticPart, constants: list[Array], data: DataBlock, p: Array) -> Array:
     """Compute the weighted residuals r of one data set at the parameters p. Missing points give 0."""
     r = static.join(constants).replaced(inputs=data.x, targets=data.y, sigma=data.sigma).residuals(p)
     return r if data.weights is None else jnp.where(data.weights, r, 0)
@@ -76,26 +79,28 @@ def _sum_each(terms: list[Array]) -> Array:
     return jnp.stack([jnp.sum(term) for term in terms])
 
 
-def _compute_normal_equations(static: Static, constants: list[Array], data: Block, p: Array) -> Array:
+def _compute_normal_equations(static: StaticPart, constants: list[Array], data: DataBlock, p: Array) -> Array:
     """Compute ‖r‖², Jᵀr and the upper triangle of JᵀJ as one vector, for the residuals r and their Jacobian J."""
     r, jvp = jax.linearize(functools.partial(_compute_residuals, static, constants, data), p)
     columns = [r, *map(jvp, np.eye(len(p)))]
     return _sum_each([left * right for i, left in enumerate(columns) for right in columns[i:]])
 
 
-def _compute_curvature_along_step(static: Static, constants: list[Array], data: Block, point_and_step: Array) -> Array:
+def _compute_curvature_along_step(
+    static: StaticPart, constants: list[Array], data: DataBlock, point_and_step: Array
+) -> Array:
     """Compute Jᵀr″ for geodesic acceleration, where r″ is the second derivative of the residuals along a step.
 
     J is the Jacobian of the residuals r. `point_and_step` has the parameters p, followed by the step v. With h =
-    `PROBE`, r″ ≈ 2 (r(p + h v) − r(p) − h J v) / h², as in the default solver. The result is 0 where that difference is
+    `GEODESIC_PROBE_FRACTION`, r″ ≈ 2 (r(p + h v) − r(p) − h J v) / h², as in the default solver. The result is 0 where that difference is
     lost in rounding errors. `static` and `constants` are the two halves of the traced problem.
     """
     p, step = jnp.split(point_and_step, 2)
     residuals = functools.partial(_compute_residuals, static, constants, data)
     r, jvp = jax.linearize(residuals, p)
     jacobian_columns = list(map(jvp, np.eye(len(p))))
-    linear_change = jvp(PROBE * step)
-    remainder = residuals(p + PROBE * step) - r - linear_change
+    linear_change = jvp(GEODESIC_PROBE_FRACTION * step)
+    remainder = residuals(p + GEODESIC_PROBE_FRACTION * step) - r - linear_change
 
     # The rounding errors of r are proportional to r itself and to each parameter's contribution to it.
     squared_contributions = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
@@ -106,10 +111,10 @@ def _compute_curvature_along_step(static: Static, constants: list[Array], data: 
     squared_norms = sums[:3]
     remainder_norm, linear_norm, magnitude = jnp.sqrt(squared_norms)
     is_above_rounding = remainder_norm > 200 * _EPS * magnitude + 1e-7 * linear_norm
-    return jnp.where(is_above_rounding, 2 / PROBE**2 * sums[3:], 0)
+    return jnp.where(is_above_rounding, 2 / GEODESIC_PROBE_FRACTION**2 * sums[3:], 0)
 
 
-def _compute_hessian(static: Static, constants: list[Array], data: Block, p: Array) -> Array:
+def _compute_hessian(static: StaticPart, constants: list[Array], data: DataBlock, p: Array) -> Array:
     """Compute the upper triangle of the Hessian of ½‖r‖² for the residuals r, by forward mode twice."""
     axes = np.eye(len(p))
 
@@ -123,7 +128,7 @@ def _compute_hessian(static: Static, constants: list[Array], data: Block, p: Arr
     return _sum_each([differentiate(differentiate(half_squares, first), second)(p) for first, second in pairs])
 
 
-def _compute_test_residuals(static: Static, constants: list[Array], data: Block, p: Array) -> Array:
+def _compute_test_residuals(static: StaticPart, constants: list[Array], data: DataBlock, p: Array) -> Array:
     """Compute the residuals that are tested for patterns: the weighted ones, or for counts Pearson's, of mean 0."""
     problem = static.join(constants)
     if problem.loss != "poisson":
@@ -133,8 +138,10 @@ def _compute_test_residuals(static: Static, constants: list[Array], data: Block,
     return r if data.weights is None else jnp.where(data.weights, r, 0)
 
 
-@functools.partial(BoundedProgram, static=("function", "static"))
-def _map_over_data_sets(function: _Kernel, static: Static, constants: list[Array], block: Block, p: Array) -> Array:
+@functools.partial(BoundedCacheJit, static=("function", "static"))
+def _map_over_data_sets(
+    function: _Kernel, static: StaticPart, constants: list[Array], block: DataBlock, p: Array
+) -> Array:
     axes = jax.tree.map(lambda array: 0 if array.ndim == 2 else None, block)
     return jax.vmap(functools.partial(function, static, constants), (axes, 0))(block, p)
 
@@ -147,39 +154,39 @@ def _unpack_symmetric(upper_triangles: np.ndarray, n: int) -> np.ndarray:
 
 
 @dataclasses.dataclass(frozen=True)
-class Batch:
+class BatchFitter:
     """A traced problem for data sets of one length."""
 
     task: Task
     problem: Residuals
     mesh: jax.sharding.Mesh | None
 
-    def run(self, function: _Kernel, block: Block, which: np.ndarray, p: np.ndarray) -> np.ndarray:
-        """Evaluate `function` for the data sets of a block with the ascending indices `which`, each at its row of `p`.
+    def map_over_data_sets(self, function: _Kernel, block: DataBlock, indices: np.ndarray, p: np.ndarray) -> np.ndarray:
+        """Evaluate `function` for the data sets of a block with the ascending indices `indices`, each at its row of `p`.
 
         `function` computes an array for one data set, and is vectorized over many in each compiled call. Return these
         arrays stacked on a leading axis.
         """
         # The data come from the block. The rest of the problem is split into its arrays and the part that is compiled
         # in.
-        constants, static = Static.split(self.problem.replaced(inputs=None, targets=None, sigma=None, kept=None))
+        constants, static = StaticPart.split(self.problem.replaced(inputs=None, targets=None, sigma=None, kept=None))
         rows_per_call = self._choose_rows_per_call(block)
         results = []
-        for start in range(0, len(which), rows_per_call):
+        for start in range(0, len(indices), rows_per_call):
             end = start + rows_per_call
 
             # All calls take the same number of data sets, so that they share one compilation. `resize` fills up the
             # last one with repetitions, which are cut off at the end.
-            rows = np.resize(which[start:end], rows_per_call)
+            rows = np.resize(indices[start:end], rows_per_call)
             points = np.resize(p[start:end], (rows_per_call, *p.shape[1:]))
 
-            are_consecutive = end <= len(which) and rows[-1] - rows[0] == rows_per_call - 1
+            are_consecutive = end <= len(indices) and rows[-1] - rows[0] == rows_per_call - 1
             selection = slice(rows[0], rows[-1] + 1) if are_consecutive else rows  # a slice needs no copy
-            data = self._select(block, selection)
+            data = self._select_rows(block, selection)
             results.append(_map_over_data_sets(function, static, constants, data, self._shard(points)))
-        return np.concatenate(results)[: len(which)]
+        return np.concatenate(results)[: len(indices)]
 
-    def _choose_rows_per_call(self, block: Block) -> int:
+    def _choose_rows_per_call(self, block: DataBlock) -> int:
         """Choose how many data sets a compiled call takes: a power of two for each device, so that few sizes occur."""
         row_count, length = block.y.shape[:2]
         rows_in_cache = 2 ** int(np.log2(max(_POINTS_PER_CALL // length, 1)))
@@ -187,7 +194,7 @@ class Batch:
         device_count = 1 if self.mesh is None else self.mesh.size
         return device_count * min(max(rows_in_cache, _MIN_ROWS_PER_CALL), all_rows)
 
-    def _select(self, block: Block, rows: slice | np.ndarray) -> Block:
+    def _select_rows(self, block: DataBlock, rows: slice | np.ndarray) -> DataBlock:
         return jax.tree.map(lambda array: self._shard(array[rows]) if np.ndim(array) == 2 else array, block)
 
     def _shard(self, rows: np.ndarray) -> np.ndarray | Array:
@@ -196,27 +203,31 @@ class Batch:
             return rows
         return jax.device_put(rows, jax.NamedSharding(self.mesh, jax.P(self.mesh.axis_names)))
 
-    def normal(self, block: Block, which: np.ndarray, p: np.ndarray) -> Normal:
+    def normal_equations(self, block: DataBlock, indices: np.ndarray, p: np.ndarray) -> NormalEquations:
         """Compute the objective ½‖r‖², JᵀJ and Jᵀr of some data sets of a block."""
-        products = _unpack_symmetric(self.run(_compute_normal_equations, block, which, p), p.shape[1] + 1)
-        return Normal(products[:, 0, 0] / 2, products[:, 1:, 1:], products[:, 0, 1:])
+        products = _unpack_symmetric(
+            self.map_over_data_sets(_compute_normal_equations, block, indices, p), p.shape[1] + 1
+        )
+        return NormalEquations(products[:, 0, 0] / 2, products[:, 1:, 1:], products[:, 0, 1:])
 
-    def residuals(self, block: Block, which: np.ndarray, p: np.ndarray) -> np.ndarray:
+    def residuals(self, block: DataBlock, indices: np.ndarray, p: np.ndarray) -> np.ndarray:
         """Compute the residuals of some data sets, for the tests of their pattern."""
-        return self.run(_compute_test_residuals, block, which, p)
+        return self.map_over_data_sets(_compute_test_residuals, block, indices, p)
 
-    def solve(self, block: Block, starts: np.ndarray) -> Ends:
+    def solve(self, block: DataBlock, starts: np.ndarray) -> BatchResults:
         """Fit each data set of a block by Gauss–Newton from its start, then polish and certify the results."""
         task = self.task
         oracle = _BlockOracle(self, block)
         steps = min(_MAX_STEPS, task.steps)
-        x, normal = trust_region_in_batch(oracle.normal, starts, task.lower, task.upper, steps, _MIN_GAIN, oracle.bend)
+        x, normal = trust_region_in_batch(
+            oracle.normal_equations, starts, task.lower, task.upper, steps, _MIN_RELATIVE_GAIN, oracle.geodesic_term
+        )
         return self._polish_and_certify(block, x, normal)
 
-    def _polish_and_certify(self, block: Block, x: np.ndarray, normal: Normal) -> Ends:
+    def _polish_and_certify(self, block: DataBlock, x: np.ndarray, normal_equations: NormalEquations) -> BatchResults:
         """Take one Newton step from each row of parameters `x`, and certify which of the fits are at a minimum.
 
-        `normal` has the objective ½‖r‖², its gradient and JᵀJ (`gram`) at x, for each data set of the block. A minimum
+        `normal_equations` has the objective ½‖r‖², its gradient and JᵀJ (`gram`) at x, for each data set of the block. A minimum
         is certified if the step is tiny, and the exact Hessian is positive definite, well conditioned, and hardly
         changes along the step. Only certified fits keep the step. The result also has χ², and the inverse curvature for
         the standard errors, which is NaN for parameters that are fixed or at a bound.
@@ -224,24 +235,26 @@ class Batch:
         lower = self.task.lower
         upper = self.task.upper
         n = x.shape[1]
-        is_at_active_bound = ((x <= lower) & (normal.gradient > 0)) | ((x >= upper) & (normal.gradient < 0))
+        is_at_active_bound = ((x <= lower) & (normal_equations.gradient > 0)) | (
+            (x >= upper) & (normal_equations.gradient < 0)
+        )
         is_free = ~is_at_active_bound & (lower < upper)
 
         # The variables are scaled so that JᵀJ has a unit diagonal. One that is not free gets a row of the identity.
-        scales = is_free / np.sqrt(np.where(is_free, np.einsum("kii->ki", normal.gram), 1))
+        scales = is_free / np.sqrt(np.where(is_free, np.einsum("kii->ki", normal_equations.gram), 1))
         scale_products = scales[:, None] * scales[..., None]
         identity = np.broadcast_to(np.eye(n), scale_products.shape)
         identity_where_fixed = ~is_free[..., None] * np.eye(n)
 
         def compute_scaled_hessian(p: np.ndarray) -> np.ndarray:
-            upper_triangles = self.run(_compute_hessian, block, np.arange(len(p)), p)
+            upper_triangles = self.map_over_data_sets(_compute_hessian, block, np.arange(len(p)), p)
             return _unpack_symmetric(upper_triangles, n) * scale_products + identity_where_fixed
 
         # One elimination gives both the Newton step and the inverse. It gives NaN unless the Hessian is positive
         # definite.
         hessian = compute_scaled_hessian(x)
-        gradient = normal.gradient * scales
-        solutions = solved(hessian, np.concatenate([gradient[..., None], identity], axis=2))
+        gradient = normal_equations.gradient * scales
+        solutions = solve_positive_definite(hessian, np.concatenate([gradient[..., None], identity], axis=2))
         step = -solutions[..., 0]
         inverse = solutions[..., 1:]
         gain = -np.sum(step * gradient, axis=1) / 2  # the decrease that the quadratic model predicts
@@ -251,7 +264,7 @@ class Batch:
         relative_change = inverse @ (compute_scaled_hessian(np.where(np.isfinite(new_x), new_x, x)) - hessian)
         change_norm = np.sqrt(np.abs(np.einsum("kij,kji->k", relative_change, relative_change)))
         is_minimum = is_nondegenerate_minimum(
-            x, normal.value, step * scales, gain, change_norm, default_tolerance(_EPS)
+            x, normal_equations.value, step * scales, gain, change_norm, default_tolerance(_EPS)
         )
 
         # In the scaled variables, the trace of the inverse stands in for the condition number.
@@ -259,11 +272,11 @@ class Batch:
 
         # Standard errors come from JᵀJ, except that those for counts come from the exact Hessian.
         if self.problem.loss != "poisson":
-            inverse = solved(normal.gram * scale_products + identity_where_fixed, identity)
-        return Ends(
-            values=np.where(is_minimum[:, None], new_x, x),
-            chi2=2 * (normal.value - gain * is_minimum),
-            inverse=np.where(is_free[:, None] & is_free[..., None], inverse * scale_products, np.nan),
+            inverse = solve_positive_definite(normal_equations.gram * scale_products + identity_where_fixed, identity)
+        return BatchResults(
+            parameters=np.where(is_minimum[:, None], new_x, x),
+            chi2=2 * (normal_equations.value - gain * is_minimum),
+            inverse_curvature=np.where(is_free[:, None] & is_free[..., None], inverse * scale_products, np.nan),
             is_minimum=is_minimum,
         )
 
@@ -272,38 +285,38 @@ class Batch:
 class _BlockOracle:
     """The two functions of a block of data sets that the batched trust-region method calls."""
 
-    batch: Batch
-    block: Block
+    fitter: BatchFitter
+    block: DataBlock
 
-    def normal(self, which: np.ndarray, x: np.ndarray) -> Normal:
-        return self.batch.normal(self.block, which, x)
+    def normal_equations(self, indices: np.ndarray, x: np.ndarray) -> NormalEquations:
+        return self.fitter.normal_equations(self.block, indices, x)
 
-    def bend(self, which: np.ndarray, x: np.ndarray, steps: np.ndarray) -> np.ndarray:
+    def geodesic_term(self, indices: np.ndarray, x: np.ndarray, steps: np.ndarray) -> np.ndarray:
         """Compute the curvature term of geodesic acceleration, unless the fits are too large for it to pay."""
-        if self.block.y.shape[1] * x.shape[1] > MIN_GRAM:  # the default solver has the same limit
+        if self.block.y.shape[1] * x.shape[1] > MIN_ENTRIES_FOR_GRAM:  # the default solver has the same limit
             return np.zeros_like(x)
-        return self.batch.run(_compute_curvature_along_step, self.block, which, np.hstack([x, steps]))
+        return self.fitter.map_over_data_sets(_compute_curvature_along_step, self.block, indices, np.hstack([x, steps]))
 
 
-def batch_for(
-    task: Task, first: DataSet, start: np.ndarray, mesh: jax.sharding.Mesh | None, *, pads: bool
-) -> Batch | None:
-    """Trace the model for a batch of data sets like the `first`. Return None if they must be fitted one by one.
+def make_batch_fitter(
+    task: Task, first_data_set: DataSet, start: np.ndarray, mesh: jax.sharding.Mesh | None, *, has_padding: bool
+) -> BatchFitter | None:
+    """Trace the model for a batch of data sets like the `first_data_set`. Return None if they must be fitted one by one.
 
     A batch needs plain least squares or counts, real vectors as data, and a smooth model that JAX can trace. If it
-    `pads` shorter data sets, the model's value at a point must also not depend on the other points.
+    `has_padding` shorter data sets, the model's value at a point must also not depend on the other points.
     """
-    inputs = jax.tree.leaves(first.x)
-    has_plain_loss = first.options["loss"] in ("linear", "poisson")
-    has_plain_errors = first.sigma_x is None and np.ndim(first.sigma) < 2
-    has_plain_data = not np.iscomplexobj(first.y) and all(np.ndim(array) <= 1 for array in inputs)
+    inputs = jax.tree.leaves(first_data_set.x)
+    has_plain_loss = first_data_set.options["loss"] in ("linear", "poisson")
+    has_plain_errors = first_data_set.sigma_x is None and np.ndim(first_data_set.sigma) < 2
+    has_plain_data = not np.iscomplexobj(first_data_set.y) and all(np.ndim(array) <= 1 for array in inputs)
     if task.constraints or not (has_plain_loss and has_plain_errors and has_plain_data):
         return None
 
     # If JAX cannot trace the function as it is, try again with its calls of NumPy redirected to `jax.numpy`.
-    for function in (task.model.function, through_jax(task.model.function)):
+    for function in (task.model.function, redirect_numpy_to_jax(task.model.function)):
         try:
-            problem = first.residuals(dataclasses.replace(task.model, function=function))
+            problem = first_data_set.build_residual_problem(dataclasses.replace(task.model, function=function))
             traced = problem.replaced(integers=()).of_arrays(start, lambda x: x)
         except InputError:
             continue
@@ -314,9 +327,12 @@ def batch_for(
             if not np.allclose(traced.predicted(start, traced.inputs), expected, rtol=1e-9, atol=0, equal_nan=True):
                 return None
         program: Any = traced.model
-        if pads and not is_pointwise(program.jaxpr, len(first.y), len(inputs)):
+        if has_padding and not treats_rows_independently(program.jaxpr, len(first_data_set.y), len(inputs)):
             return None
 
         # `kinks` lists the operations that are not smooth, such as `abs`.
-        return None if traced.kinks(start) else Batch(task, traced, mesh)
+        return None if traced.kinks(start) else BatchFitter(task, traced, mesh)
     return None
+
+
+serve_old_names(__name__)

@@ -12,27 +12,27 @@ import numpy as np
 import scipy
 from jaxtyping import Float, Int
 
-from ..core.errors import InputError, check_count, check_flag, warn
+from ..core.errors import InputError, check_count, check_flag, warn_user
 from ._smoothing import Series
-from .calendar_terms import Terms, season_in, trend_chance
-from .regression import Regression, regression
+from .calendar_terms import Terms, compute_trend_p_value, find_season_in_residuals
+from .regression import Regression, fit_linear_regression
 
 __all__ = [
     "Autoregression",
     "Futures",
     "Lags",
     "bootstrap_parameters",
+    "build_lagged_regression",
     "check_explosion",
-    "choose_terms",
+    "choose_trend_and_season",
     "fit_autoregression",
     "is_auto",
-    "lagged",
     "may_be_random_walk",
     "min_series_length",
     "suggest_lags",
 ]
 
-_MAX_GROWTH = 10  # A fitted model that explodes is followed until it has multiplied a shock by this.
+_MAX_SHOCK_GROWTH = 10  # A fitted model that explodes is followed until it has multiplied a shock by this.
 _MAX_RELATIVE_GROWTH = 100  # A draw is left out if a shock grows this many times as much as in the fitted model.
 _NEGLIGIBLE_NOISE = 1e-14  # Noise below this, relative to the largest value of the series, is rounding.
 
@@ -48,11 +48,11 @@ class Futures(NamedTuple):
     means: Float[np.ndarray, "draws steps"]
     responses: Float[np.ndarray, "draws steps"]
 
-    def of_steps(self) -> tuple[np.ndarray, np.ndarray]:
+    def compute_step_moments(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the mean and the standard deviation of each step."""
         return self.means, np.hypot.accumulate(self.responses, axis=1)
 
-    def of_total(self) -> tuple[np.ndarray, np.ndarray]:
+    def compute_total_moments(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the mean and the standard deviation of the sum of the steps."""
         return self.means.sum(1), np.linalg.norm(np.cumsum(self.responses, axis=1), axis=1)
 
@@ -61,8 +61,8 @@ class Futures(NamedTuple):
 
         A backtest calls this because building SciPy's distributions for each of its forecasts would be slow.
         """
-        step_means, step_deviations = self.of_steps()
-        total_means, total_deviations = self.of_total()
+        step_means, step_deviations = self.compute_step_moments()
+        total_means, total_deviations = self.compute_total_moments()
         means = np.column_stack([step_means, total_means])
         deviations = np.column_stack([step_deviations, total_deviations])
         return scipy.special.ndtr((np.append(y, y.sum()) - means) / deviations).mean(0)
@@ -84,7 +84,7 @@ class Autoregression(NamedTuple):
         """The place of the coefficients φ of the lags in β."""
         return slice(1, 1 + len(self.lags))
 
-    def growth_score(self) -> float:
+    def growth_z_score(self) -> float:
         """Return the number of standard errors by which φ₁ is above 1."""
         standard_error = self.fit.sigma * np.linalg.norm(self.fit.root[:, 1])
         return float((self.fit.beta[1] - 1) / standard_error)
@@ -92,7 +92,7 @@ class Autoregression(NamedTuple):
     def deterministic_part(self, betas: np.ndarray, times: np.ndarray) -> Float[np.ndarray, "draws times"]:
         """Return the constant plus the trend plus the season at these times, for each row of `betas`."""
         constants = betas[:, 0] - betas[:, 1:] @ self.fit.center  # The regression has centered its columns.
-        return constants[:, None] + betas[:, self.phi_slice.stop :] @ self.terms.at(times).T
+        return constants[:, None] + betas[:, self.phi_slice.stop :] @ self.terms.regressors_at(times).T
 
     def predict(self, steps: int, betas: np.ndarray, sigmas: np.ndarray) -> tuple[Futures, Futures]:
         """Forecast the next `steps` values, for draws of the coefficients β and the noise σ, and for their estimate.
@@ -108,18 +108,18 @@ class Autoregression(NamedTuple):
         with np.errstate(over="ignore", invalid="ignore"):
             # The means continue the series without noise, driven by the constant, the trend and the season.
             forcing = self.deterministic_part(betas, len(self.y) + np.arange(steps))
-            means = _continue_series(self.y[-order:], self.lags, phis, forcing)
+            means = _simulate_recurrence(self.y[-order:], self.lags, phis, forcing)
 
             # The responses continue a series of zeros after a shock of the size σ in the first step.
             single_shock = sigmas * (np.arange(steps) == 0)
-            responses = _continue_series(np.zeros(order), self.lags, phis, single_shock)
+            responses = _simulate_recurrence(np.zeros(order), self.lags, phis, single_shock)
 
             # Keep the draws in which a shock does not grow far more than under the estimate.
             shock_growth = np.abs(responses / sigmas).max(1)
             max_growth = min(_MAX_RELATIVE_GROWTH * shock_growth[0], 1e50)  # Squares of responses must stay finite.
             stable_rows = 1 + np.flatnonzero(shock_growth[1:] <= max_growth)
         if not len(stable_rows):
-            raise InputError("steps", steps, "fewer: all samples of the autoregression explode")
+            raise InputError("steps", got=steps, expected="fewer: all samples of the autoregression explode")
         return Futures(means[stable_rows], responses[stable_rows]), Futures(means[:1], responses[:1])
 
 
@@ -127,21 +127,23 @@ def fit_autoregression(y: Series, lags: Lags, terms: Terms) -> Autoregression:
     """Fit an autoregression by least squares. Raise an `InputError` if the series has too little noise for that."""
     fit = _regress_on_past(y, lags, terms)
     if fit.sigma <= _NEGLIGIBLE_NOISE * np.abs(y).max():
-        raise InputError("y", "a series that its own past explains exactly", "one with some noise")
+        raise InputError("y", got="a series that its own past explains exactly", expected="one with some noise")
     rank = len(fit.root)
-    if rank <= len(lags) + terms.size:
-        raise InputError("y", "a series whose earlier values are constant or repeat exactly", "one with more noise")
+    if rank <= len(lags) + terms.num_coefficients:
+        raise InputError(
+            "y", got="a series whose earlier values are constant or repeat exactly", expected="one with more noise"
+        )
     return Autoregression(y, lags, terms, fit)
 
 
 def _regress_on_past(y: Series, lags: Lags, terms: Terms) -> Regression:
     """Regress each value of the series on its earlier values and on the calendar terms."""
-    earlier_values, targets = lagged(y, lags)
+    earlier_values, targets = build_lagged_regression(y, lags)
     times = np.arange(lags[-1], len(y))
-    return regression(np.hstack([earlier_values, terms.at(times)]), targets)
+    return fit_linear_regression(np.hstack([earlier_values, terms.regressors_at(times)]), targets)
 
 
-def lagged(y: Series, lags: Lags) -> tuple[Float[np.ndarray, "rows lags"], Float[np.ndarray, " rows"]]:
+def build_lagged_regression(y: Series, lags: Lags) -> tuple[Float[np.ndarray, "rows lags"], Float[np.ndarray, " rows"]]:
     """Return the regressors and the targets of an autoregression, for lags in ascending order.
 
     There is one row for each value of the series that has an earlier value at every lag.
@@ -150,7 +152,9 @@ def lagged(y: Series, lags: Lags) -> tuple[Float[np.ndarray, "rows lags"], Float
     return y[times[:, None] - lags], y[lags[-1] :]
 
 
-def choose_terms(y: Series, lags: Lags, trend: bool | str, season: int | str | None) -> tuple[Terms, list[str]]:
+def choose_trend_and_season(
+    y: Series, lags: Lags, trend: bool | str, season: int | str | None
+) -> tuple[Terms, list[str]]:
     """Decide on the trend and the season of an autoregression, by F tests where the user's argument is "auto".
 
     Otherwise `trend` is a flag, and `season` a period or None. Return the terms, and a list with a note if there may be
@@ -167,9 +171,9 @@ def choose_terms(y: Series, lags: Lags, trend: bool | str, season: int | str | N
     terms = Terms(trend=not finds_trend and bool(trend), season=period)
 
     # The tests need a few values more than the fit, and residual noise above the rounding errors.
-    min_length = min_series_length(lags) + terms.size
+    min_length = min_series_length(lags) + terms.num_coefficients
     if len(y) < min_length:
-        raise InputError("y", f"{len(y)} values", f"at least {min_length} for these lags and {terms}")
+        raise InputError("y", got=f"{len(y)} values", expected=f"at least {min_length} for these lags and {terms}")
     if len(y) < min_length + 3:
         return terms, []
     fit = _regress_on_past(y, lags, terms)
@@ -177,7 +181,7 @@ def choose_terms(y: Series, lags: Lags, trend: bool | str, season: int | str | N
         return terms, []
 
     if finds_season:
-        period = season_in(fit)
+        period = find_season_in_residuals(fit)
 
         # If the period is among the lags, the autoregression already models the season.
         if period and period not in lags:
@@ -186,7 +190,7 @@ def choose_terms(y: Series, lags: Lags, trend: bool | str, season: int | str | N
 
     if finds_trend:
         with_trend = terms._replace(trend=True)
-        p_value = trend_chance(fit, _regress_on_past(y, lags, with_trend))
+        p_value = compute_trend_p_value(fit, _regress_on_past(y, lags, with_trend))
         if p_value < _CLEAR_TREND_P_VALUE:
             return with_trend, []
         if p_value < _POSSIBLE_TREND_P_VALUE:
@@ -194,7 +198,7 @@ def choose_terms(y: Series, lags: Lags, trend: bool | str, season: int | str | N
     return terms, []
 
 
-def _continue_series(
+def _simulate_recurrence(
     start: np.ndarray, lags: Lags, phis: Float[np.ndarray, "draws lags"], forcing: Float[np.ndarray, "draws steps"]
 ) -> Float[np.ndarray, "draws steps"]:
     """Continue the values `start` by yₜ = Σₖ φₖ yₜ₋ₖ + forcingₜ, once for each row of `phis` and `forcing`."""
@@ -205,7 +209,7 @@ def _continue_series(
 
 
 def bootstrap_parameters(
-    model: Autoregression, draws: int, rng: np.random.Generator
+    model: Autoregression, num_draws: int, rng: np.random.Generator
 ) -> tuple[Float[np.ndarray, "draws coefficients"], Float[np.ndarray, "draws 1"]]:
     """Draw the coefficients β and the noise σ of an autoregression by the studentized bootstrap.
 
@@ -217,22 +221,22 @@ def bootstrap_parameters(
     residual_count = len(fit.residuals)
 
     # The factor corrects the residuals' variance for the fitted coefficients; `freedom` is their degrees of freedom.
-    noise = rng.choice(fit.residuals, (draws, residual_count)) * np.sqrt(residual_count / fit.freedom)
+    noise = rng.choice(fit.residuals, (num_draws, residual_count)) * np.sqrt(residual_count / fit.freedom)
     forcing = model.deterministic_part(fit.beta[None], np.arange(order, len(y))) + noise
-    phis = np.tile(fit.beta[model.phi_slice], (draws, 1))
+    phis = np.tile(fit.beta[model.phi_slice], (num_draws, 1))
 
     betas = []
     sigmas = []
 
     # Each simulated series begins with the same first values as the real one.
-    for simulated in _continue_series(y[:order], lags, phis, forcing):
+    for simulated in _simulate_recurrence(y[:order], lags, phis, forcing):
         refit = _regress_on_past(np.append(y[:order], simulated), lags, terms)
 
         # A refit has no noise if the same residual was drawn every time. It is skipped.
         has_noise = refit.sigma > 1e-6 * fit.sigma
         if has_noise:
             # Each regression centers its columns, so evaluate the refit's intercept at the center of the original fit.
-            intercept = refit.design(fit.center[None]) @ refit.beta
+            intercept = refit.build_design_matrix(fit.center[None]) @ refit.beta
             error = np.append(intercept, refit.beta[1:]) - fit.beta
             betas.append(fit.beta - error * fit.sigma / refit.sigma)
             sigmas.append(fit.sigma**2 / refit.sigma)
@@ -252,13 +256,15 @@ def check_explosion(model: Autoregression, steps: int) -> list[str]:
     if growth_per_step <= 1:
         return []
 
-    # Allow as many steps as it takes a shock to grow by the factor `_MAX_GROWTH`.
-    horizon = 1 + int(math.log(_MAX_GROWTH) / math.log(growth_per_step))
+    # Allow as many steps as it takes a shock to grow by the factor `_MAX_SHOCK_GROWTH`.
+    horizon = 1 + int(math.log(_MAX_SHOCK_GROWTH) / math.log(growth_per_step))
     finding = f"The fitted autoregression explodes, by {100 * (growth_per_step - 1):.3g}% a step"
     if steps > horizon:
-        raise InputError("steps", steps, f"at most {horizon}. {finding}: forecast logarithms or differences instead")
+        raise InputError(
+            "steps", got=steps, expected=f"at most {horizon}. {finding}: forecast logarithms or differences instead"
+        )
     note = f"{finding}; it allows {horizon} steps."
-    warn(note)
+    warn_user(note)
     return [note]
 
 

@@ -23,25 +23,25 @@ from jaxtyping import Float
 
 from .calendar_terms import Terms
 
-__all__ = ["Smoothing", "average", "likely_season", "sample"]
+__all__ = ["Smoothing", "compute_model_posterior", "find_likely_period", "sample_model_forecasts"]
 Series = Float[np.ndarray, " n"]
 
 _CALENDAR_PERIODS = (4, 7, 12, 24, 52)  # These are tried even where they are too weak to be found among all periods.
 _SEASON_P_VALUE = 0.05  # This is lenient, because the weights of the models decide afterwards.
 
 # The prior standard deviations of the slope b and of the season sₜ, in units of σ. With 0 the term is absent.
-_TREND_SIZES = (0.0, 0.1, 1.0)
-_SEASON_SIZES = (0.0, 0.3, 1.0, 3.0, 30.0)
-_FLAT_PRIOR = 1e4  # the prior standard deviation of a coefficient that the data alone are to decide
+_TREND_PRIOR_SCALES = (0.0, 0.1, 1.0)
+_SEASON_PRIOR_SCALES = (0.0, 0.3, 1.0, 3.0, 30.0)
+_FLAT_PRIOR_SCALE = 1e4  # the prior standard deviation of a coefficient that the data alone are to decide
 
 # The ratios of the season's size at the highest level to that at the lowest. They are tried in this order, until the
-# log evidence has fallen from its best by `_MAX_EVIDENCE_FALL`.
+# log evidence has fallen from its best by `_MAX_LOG_EVIDENCE_DROP`.
 _SEASON_RATIOS = (1.0, 1.7, 3.0, 6.0, 15.0, 50.0, 200.0)
-_MAX_EVIDENCE_FALL = 3.0
+_MAX_LOG_EVIDENCE_DROP = 3.0
 _NEGLIGIBLE_LOG_EVIDENCE = 15.0  # A model that is this far below the best would get no sample, so it is dropped.
 
-_MEMORIES = (1.0, 0.97, 0.93, 0.87)  # factors by which a squared residual may lose weight in each step
-_PRIOR_RESIDUALS = 4.0  # At the start of the series, the overall variance counts as this many residuals.
+_FORGETTING_FACTORS = (1.0, 0.97, 0.93, 0.87)  # factors by which a squared residual may lose weight in each step
+_VARIANCE_PRIOR_WEIGHT = 4.0  # At the start of the series, the overall variance counts as this many residuals.
 
 
 class Smoothing(NamedTuple):
@@ -74,13 +74,13 @@ class Smoothing(NamedTuple):
 class _ErrorModel(NamedTuple):
     """The polynomials of the errors' process a(B) u = m(B) noise, and the prior weight of this process."""
 
-    a: np.ndarray
-    m: np.ndarray
-    prior: float
+    ar_polynomial: np.ndarray
+    ma_polynomial: np.ndarray
+    prior_weight: float
 
 
 @functools.cache
-def _error_models(period: int) -> list[_ErrorModel]:
+def _list_error_models(period: int) -> list[_ErrorModel]:
     """List the processes of the errors that are averaged over, each with its AR and MA polynomial and a prior weight.
 
     A polynomial is the list of its coefficients in rising powers of the backshift B. There are three groups of equal
@@ -101,7 +101,7 @@ def _error_models(period: int) -> list[_ErrorModel]:
         for phi, slope_rate in ((0.95, 0.05), (0.9, 0.2), (0.8, 0.6))
     ]
     models = [
-        _ErrorModel(np.asarray(ar_polynomial, float), np.asarray(ma_polynomial, float), prior=1 / len(group))
+        _ErrorModel(np.asarray(ar_polynomial, float), np.asarray(ma_polynomial, float), prior_weight=1 / len(group))
         for group in (stationary, wandering_levels, wandering_slopes)
         for ar_polynomial, ma_polynomial in group
     ]
@@ -131,7 +131,7 @@ def _local_levels(y: Series, period: int) -> Float[np.ndarray, " n+1"]:
     return np.concatenate([np.full(width, means[0]), means])
 
 
-def _season_sizes(y: Series, period: int, growth: float, steps: int = 0) -> Series:
+def _compute_season_amplitudes(y: Series, period: int, growth: float, steps: int = 0) -> Series:
     """Return the size of the season at each time of the series and `steps` more, scaled to a mean of 1 on the series.
 
     The size is linear in the local level, with the slope `growth`. In the future the level is taken as constant.
@@ -142,19 +142,19 @@ def _season_sizes(y: Series, period: int, growth: float, steps: int = 0) -> Seri
     return sizes / sizes[: len(y)].mean()
 
 
-def _design(sizes: Series, period: int) -> Float[np.ndarray, "n k"]:
+def _build_design_matrix(season_amplitudes: Series, period: int) -> Float[np.ndarray, "n k"]:
     """Return the regressors: 1, the time, and a centered indicator of each phase of the season, times its size."""
-    times = np.arange(len(sizes))
+    times = np.arange(len(season_amplitudes))
     indicators = (times[:, None] % period == np.arange(period)) - 1 / period
-    return np.column_stack([np.ones(len(times)), times, indicators * sizes[:, None]])
+    return np.column_stack([np.ones(len(times)), times, indicators * season_amplitudes[:, None]])
 
 
 def _prior_deviations(trend_size: float, season_size: float, period: int) -> np.ndarray:
     """Return the prior standard deviation of the coefficient of each column of the design."""
-    return np.array([_FLAT_PRIOR, trend_size, *[season_size] * period])
+    return np.array([_FLAT_PRIOR_SCALE, trend_size, *[season_size] * period])
 
 
-def _ridge_factors(grams: np.ndarray, deviations: np.ndarray) -> np.ndarray:
+def _factor_ridge_systems(grams: np.ndarray, deviations: np.ndarray) -> np.ndarray:
     """Solve a batch of ridge regressions of y on X by one Cholesky factorization each.
 
     `grams` holds the matrices [X, y]ᵀ[X, y], and `deviations` the diagonals D of prior standard deviations; the two
@@ -168,7 +168,7 @@ def _ridge_factors(grams: np.ndarray, deviations: np.ndarray) -> np.ndarray:
     return np.linalg.cholesky(matrices)
 
 
-def likely_season(y: Series) -> int | None:
+def find_likely_period(y: Series) -> int | None:
     """Return the calendar period whose phases explain the changes of the series best, or None if none is plausible.
 
     The phase of a time is its remainder modulo the period. Each period that fits into the series more than twice gets
@@ -197,7 +197,7 @@ def likely_season(y: Series) -> int | None:
     return best_period if p_values[best_period] < _SEASON_P_VALUE else None
 
 
-def average(
+def compute_model_posterior(
     y: Series, trend: bool | None, periods: Iterable[int], is_season_given: bool
 ) -> tuple[list[Smoothing], np.ndarray]:
     """Return all plausible models of the series y, and their posterior probabilities.
@@ -214,22 +214,22 @@ def average(
         best_log_total = -np.inf
         for season_ratio in _SEASON_RATIOS:
             growth = (season_ratio - 1) / level_range
-            new_models, log_evidence = _weigh_models(y, trend, period, is_season_given, growth)
+            new_models, log_evidence = _compute_model_evidences(y, trend, period, is_season_given, growth)
             models += new_models
             log_evidences.append(log_evidence)
             log_total_evidence = float(scipy.special.logsumexp(log_evidence))
-            if log_total_evidence < best_log_total - _MAX_EVIDENCE_FALL:
+            if log_total_evidence < best_log_total - _MAX_LOG_EVIDENCE_DROP:
                 break
             best_log_total = max(best_log_total, log_total_evidence)
     weights = scipy.special.softmax(np.concatenate(log_evidences))
 
     # All models share the factor (`memory`) by which the best of them discounts old residuals.
     best_model = models[int(np.argmax(weights))]
-    memory = _choose_memory(_fit_model(y, best_model, steps=0).residuals)
+    memory = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
     return [model._replace(memory=memory) for model in models], weights
 
 
-def _choose_memory(residuals: Series) -> float:
+def _choose_forgetting_factor(residuals: Series) -> float:
     """Choose the factor by which old squared residuals are discounted in each step, when the variance is estimated.
 
     For each candidate, every residual is predicted by Student's t distribution from the discounted residuals before
@@ -240,7 +240,7 @@ def _choose_memory(residuals: Series) -> float:
     # Row t holds what the residual before time t adds to the count and to the sum of squares. The first row is the
     # prior, which is worth a few residuals of average size.
     increments = np.column_stack([np.ones(len(squares)), squares])
-    increments = np.vstack([np.full(2, _PRIOR_RESIDUALS), increments[:-1]])
+    increments = np.vstack([np.full(2, _VARIANCE_PRIOR_WEIGHT), increments[:-1]])
 
     def log_posterior(memory: float) -> float:
         """Return the log posterior of a discount factor, up to a constant."""
@@ -256,13 +256,13 @@ def _choose_memory(residuals: Series) -> float:
         )
 
         # In the prior, a constant variance is as likely as all discounts together.
-        log_prior = np.log(len(_MEMORIES) - 1) if memory == 1 else 0.0
+        log_prior = np.log(len(_FORGETTING_FACTORS) - 1) if memory == 1 else 0.0
         return float(np.sum(log_densities)) + log_prior
 
-    return max(_MEMORIES, key=log_posterior)
+    return max(_FORGETTING_FACTORS, key=log_posterior)
 
 
-def _weigh_models(
+def _compute_model_evidences(
     y: Series, trend: bool | None, period: int, is_season_given: bool, growth: float
 ) -> tuple[list[Smoothing], np.ndarray]:
     """Return the models of one period and one growth, and the logarithms of their marginal likelihoods times priors.
@@ -271,24 +271,25 @@ def _weigh_models(
     each process of the errors and a column for each pair of prior standard deviations ("sizes") of the trend and the
     season. Those of negligible weight are left out.
     """
-    size_pairs, log_size_priors = _size_priors(trend, period, is_season_given)
+    size_pairs, log_size_priors = _list_prior_scales(trend, period, is_season_given)
     prior_deviations = np.array([_prior_deviations(*pair, period) for pair in size_pairs])
-    error_models = _error_models(period)
-    log_priors = np.log([model.prior for model in error_models])[:, None] + log_size_priors
+    error_models = _list_error_models(period)
+    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_size_priors
 
-    # Filtering by the AR polynomial `a` over the MA polynomial `m`, and dividing by the noise's scale, makes the errors
+    # Filtering by the AR polynomial `ar_polynomial` over the MA polynomial `ma_polynomial`, and dividing by the noise's scale, makes the errors
     # white. That scale is the square root of the season's size.
-    season_sizes = _season_sizes(y, period, growth)
+    season_sizes = _compute_season_amplitudes(y, period, growth)
     noise_scales = np.sqrt(season_sizes[:, None])
-    regressors_and_y = np.column_stack([_design(season_sizes, period), _standardize(y)])
+    regressors_and_y = np.column_stack([_build_design_matrix(season_sizes, period), _standardize(y)])
     whitened = (
-        scipy.signal.lfilter(model.a, model.m, regressors_and_y, axis=0) / noise_scales for model in error_models
+        scipy.signal.lfilter(model.ar_polynomial, model.ma_polynomial, regressors_and_y, axis=0) / noise_scales
+        for model in error_models
     )
     grams = np.array([matrix.T @ matrix for matrix in whitened])
 
     # The marginal likelihood of a ridge regression follows from one Cholesky factor. Its last diagonal entry is the
     # norm of the penalized residuals, and the others multiply to the root of the posterior precision's determinant.
-    cholesky_factors = _ridge_factors(grams[:, None], prior_deviations)
+    cholesky_factors = _factor_ridge_systems(grams[:, None], prior_deviations)
     log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=2, axis2=3))
     log_determinants = log_diagonals[..., :-1].sum(axis=2)
     log_residual_norms = log_diagonals[..., -1]
@@ -303,7 +304,7 @@ def _weigh_models(
     return models, log_evidence[is_plausible]
 
 
-def _size_priors(
+def _list_prior_scales(
     trend: bool | None, period: int, is_season_given: bool
 ) -> tuple[list[tuple[float, float]], np.ndarray]:
     """List the pairs of prior sizes of the trend and the season, with the logarithms of their unnormalized weights.
@@ -311,13 +312,13 @@ def _size_priors(
     A size is the prior standard deviation of a term's coefficients, and 0 leaves the term out. `trend` None tries
     several sizes, and True takes a flat prior. A `period` of 1 means no season, and `is_season_given` requires one.
     """
-    trend_sizes = {None: _TREND_SIZES, True: (_FLAT_PRIOR,), False: (0.0,)}[trend]
+    trend_sizes = {None: _TREND_PRIOR_SCALES, True: (_FLAT_PRIOR_SCALE,), False: (0.0,)}[trend]
     if period == 1:
         season_sizes = (0.0,)
     elif is_season_given:
-        season_sizes = _SEASON_SIZES[1:]  # without the size 0
+        season_sizes = _SEASON_PRIOR_SCALES[1:]  # without the size 0
     else:
-        season_sizes = _SEASON_SIZES
+        season_sizes = _SEASON_PRIOR_SCALES
     pairs = list(itertools.product(trend_sizes, season_sizes))
 
     # In the prior, having no season is as likely as all sizes of a season together.
@@ -325,33 +326,33 @@ def _size_priors(
     return pairs, np.log([weight_without_season if season_size == 0 else 1 for _, season_size in pairs])
 
 
-class _Fit(NamedTuple):
+class _RidgeFit(NamedTuple):
     """The ridge regression of one model.
 
     **Fields:**
     - `noise`, `design`: the relative size of the noise and the regressors, at the times of the series and after it.
     - `innovations`: the regressors and the standardized series, filtered by a/m.
-    - `factor`, `deviations`: the result of `_ridge_factors`, and the prior standard deviations that went into it.
+    - `cholesky_factor`, `prior_deviations`: the result of `_factor_ridge_systems`, and the prior standard deviations that went into it.
     - `residuals`: the whitened residuals of the posterior mean.
     """
 
     noise: Series
     design: np.ndarray
     innovations: np.ndarray
-    factor: np.ndarray
-    deviations: np.ndarray
+    cholesky_factor: np.ndarray
+    prior_deviations: np.ndarray
     residuals: Series
 
 
-def _fit_model(y: Series, model: Smoothing, steps: int) -> _Fit:
+def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     """Fit the coefficients of one model to the series, and extend its regressors `steps` into the future.
 
     The fit is a ridge regression of the standardized series on a constant, the time and the season.
     """
     n = len(y)
-    season_sizes = _season_sizes(y, model.period, model.growth, steps)
+    season_sizes = _compute_season_amplitudes(y, model.period, model.growth, steps)
     noise_scales = np.sqrt(season_sizes)
-    design = _design(season_sizes, model.period)
+    design = _build_design_matrix(season_sizes, model.period)
 
     # Filtering by the AR polynomial `a` over the MA polynomial `m`, and dividing by the noise's scale, makes the errors
     # white. The last column is the series.
@@ -362,18 +363,18 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _Fit:
     # The regression is solved for coefficients in units of their prior standard deviations. The last row of the
     # Cholesky factor has its right-hand side after forward substitution, so one more solve gives the mean β.
     prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.period)
-    cholesky_factor = _ridge_factors(whitened.T @ whitened, prior_deviations)
+    cholesky_factor = _factor_ridge_systems(whitened.T @ whitened, prior_deviations)
     beta = np.linalg.solve(cholesky_factor[:-1, :-1].T, cholesky_factor[-1, :-1]) * prior_deviations
     residuals = whitened[:, -1] - whitened[:, :-1] @ beta
-    return _Fit(noise_scales, design, innovations, cholesky_factor, prior_deviations, residuals)
+    return _RidgeFit(noise_scales, design, innovations, cholesky_factor, prior_deviations, residuals)
 
 
 def _standardize(y: Series) -> Series:
     return (y - y.mean()) / y.std()
 
 
-def sample(
-    y: Series, model: Smoothing, steps: int, draws: int, random: np.random.Generator
+def sample_model_forecasts(
+    y: Series, model: Smoothing, steps: int, num_draws: int, rng: np.random.Generator
 ) -> tuple[Float[np.ndarray, "1+draws steps"], Float[np.ndarray, "1+draws steps"]]:
     """Forecast the series by one model. Return the means of the next steps, and their responses to one shock.
 
@@ -381,7 +382,7 @@ def sample(
     """
     n = len(y)
     fit = _fit_model(y, model, steps)
-    betas, sigmas = _draw_parameters(fit, model.memory, draws, random)
+    betas, sigmas = _draw_parameters(fit, model.memory, num_draws, rng)
 
     # The innovations are the regressors and the series after the model's whitening filter. Padded with zeros, for no
     # further shocks, the inverse filter continues them into the future. One more column, with a single shock at the
@@ -400,20 +401,20 @@ def sample(
 
 
 def _draw_parameters(
-    fit: _Fit, memory: float, draws: int, random: np.random.Generator
+    fit: _RidgeFit, forgetting_factor: float, num_draws: int, rng: np.random.Generator
 ) -> tuple[Float[np.ndarray, "1+draws k"], Float[np.ndarray, " 1+draws"]]:
     """Return the estimate of the coefficients β and the noise σ of a fit, followed by draws from their posterior.
 
-    For σ, a residual counts less by the factor `memory` for each step of its age.
+    For σ, a residual counts less by the factor `forgetting_factor` for each step of its age.
     """
     n = len(fit.residuals)
-    weights = memory ** np.arange(n)[::-1]
+    weights = forgetting_factor ** np.arange(n)[::-1]
     freedom = weights.sum() * (n - 1) / n
-    residual_norm = fit.factor[-1, -1] * np.sqrt(weights @ fit.residuals**2 / (fit.residuals @ fit.residuals))
-    sigmas = residual_norm / np.sqrt(np.append(freedom, random.chisquare(freedom, draws)))
+    residual_norm = fit.cholesky_factor[-1, -1] * np.sqrt(weights @ fit.residuals**2 / (fit.residuals @ fit.residuals))
+    sigmas = residual_norm / np.sqrt(np.append(freedom, rng.chisquare(freedom, num_draws)))
 
-    size = len(fit.deviations)
-    normals = np.vstack([np.zeros(size), random.standard_normal((draws, size))])
-    right_sides = fit.factor[-1, :-1] + sigmas[:, None] * normals
-    betas = np.linalg.solve(fit.factor[:-1, :-1].T, right_sides.T).T * fit.deviations
+    size = len(fit.prior_deviations)
+    normals = np.vstack([np.zeros(size), rng.standard_normal((num_draws, size))])
+    right_sides = fit.cholesky_factor[-1, :-1] + sigmas[:, None] * normals
+    betas = np.linalg.solve(fit.cholesky_factor[:-1, :-1].T, right_sides.T).T * fit.prior_deviations
     return betas, sigmas

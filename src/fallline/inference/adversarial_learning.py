@@ -47,16 +47,16 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_nonnegative
 from ..core.running.options import WatchOptions
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
-from .critic import Units, as_rows, check_size, play, warned
-from .density_ratio import LOSSES, Networks
+from .critic import Units, check_integer_in_range, issue_warnings, read_sample_matrix, train_players
+from .density_ratio import LOSSES, NetworkFactory
 from .joint_matching import AdversarialModel, Conditional, Gaussian, Implicit, JointMatching
 
 __all__ = ["alice", "gan", "symmetric_vae"]
-_FORMS = ("explicit", "implicit")
-_MAX_EXAMPLES = 1000  # training samples that a model keeps, to measure its own quality
+_TERM_FORMS = ("explicit", "implicit")
+_MAX_STORED_EXAMPLES = 1000  # training samples that a model keeps, to measure its own quality
 
 
 class TrainingOptions(WatchOptions, total=False):
@@ -71,16 +71,16 @@ class TrainingOptions(WatchOptions, total=False):
     steps: int
 
 
-class _Term(NamedTuple):
+class _ExtraLossTerm(NamedTuple):
     """A term that is added to the adversarial loss.
 
-    Its `form` is "explicit" for a squared error or a likelihood, "implicit" for a critic with `critic_inputs` inputs,
+    Its `form` is "explicit" for a squared error or a likelihood, "implicit" for a critic with `num_critic_inputs` inputs,
     and None if the term is left out.
     """
 
     form: str | None
     weight: float
-    critic_inputs: int
+    num_critic_inputs: int
 
 
 def alice(
@@ -133,28 +133,35 @@ def alice(
     [ 3. -2.]
     ```
     """
-    samples, features, latent, networks = _prepare(x, latent, width, hidden, key)
+    samples, features, latent, networks = _read_shared_arguments(x, latent, width, hidden, key)
     check_nonnegative("weight_x", weight_x)
     check_nonnegative("weight_z", weight_z)
-    check_choice("pairing", pairing, _FORMS)
+    check_choice("pairing", pairing, _TERM_FORMS)
     if cycle is not None:
-        check_choice("cycle", cycle, _FORMS)
-    warn_ignored("without `pairs`", pairing=pairs is None and pairing != "explicit")
+        check_choice("cycle", cycle, _TERM_FORMS)
+    warn_of_ignored_options("without `pairs`", pairing=pairs is None and pairing != "explicit")
     if cycle is None and pairs is None:
-        warn_ignored("without `cycle` or `pairs`", weight_x=differs(weight_x, 1.0), weight_z=differs(weight_z, 1.0))
+        warn_of_ignored_options(
+            "without `cycle` or `pairs`",
+            weight_x=differs_from_default(weight_x, 1.0),
+            weight_z=differs_from_default(weight_z, 1.0),
+        )
 
     # Each further term of the loss has a form, a weight, and the input size of its critic if the form is "implicit".
-    terms = {"cycle_x": _Term(cycle, weight_x, 2 * features), "cycle_z": _Term(cycle, weight_z, 2 * latent)}
+    terms = {
+        "cycle_x": _ExtraLossTerm(cycle, weight_x, 2 * features),
+        "cycle_z": _ExtraLossTerm(cycle, weight_z, 2 * latent),
+    }
     known_pairs = None
     if pairs is not None:
         known_pairs = _check_pairs(pairs, features, latent)
-        terms["paired_x"] = _Term(pairing, weight_x, features + latent)
-        terms["paired_z"] = _Term(pairing, weight_z, features + latent)
+        terms["paired_x"] = _ExtraLossTerm(pairing, weight_x, features + latent)
+        terms["paired_z"] = _ExtraLossTerm(pairing, weight_z, features + latent)
 
     # Each network takes its input followed by `latent` normal numbers.
-    decoding = Implicit(networks.dense("decoder", decoder, latent + latent, features), noises=latent)
-    encoding = Implicit(networks.dense("encoder", encoder, features + latent, latent), noises=latent)
-    return _train(samples, latent, networks, (decoding, encoding), loss, terms, known_pairs, **training)
+    decoding = Implicit(networks.make_dense_network("decoder", decoder, latent + latent, features), noises=latent)
+    encoding = Implicit(networks.make_dense_network("encoder", encoder, features + latent, latent), noises=latent)
+    return _train_adversarially(samples, latent, networks, (decoding, encoding), loss, terms, known_pairs, **training)
 
 
 def symmetric_vae(
@@ -181,17 +188,21 @@ def symmetric_vae(
 
     **Raises:** the same errors as `alice`.
     """
-    samples, features, latent, networks = _prepare(x, latent, width, hidden, key)
+    samples, features, latent, networks = _read_shared_arguments(x, latent, width, hidden, key)
     check_nonnegative("likelihood", likelihood)
     decoding = Gaussian(
-        network=networks.dense("decoder", decoder, latent, features), log_spread=np.full(features, -1, samples.dtype)
+        network=networks.make_dense_network("decoder", decoder, latent, features),
+        log_spread=np.full(features, -1, samples.dtype),
     )
     encoding = Gaussian(
-        network=networks.dense("encoder", encoder, features, latent), log_spread=np.full(latent, -1, samples.dtype)
+        network=networks.make_dense_network("encoder", encoder, features, latent),
+        log_spread=np.full(latent, -1, samples.dtype),
     )
-    terms = {"likelihood": _Term("explicit", likelihood, critic_inputs=0)}
+    terms = {"likelihood": _ExtraLossTerm("explicit", likelihood, num_critic_inputs=0)}
     training = {"critic_steps": 5, "generator_steps": 1, **training}
-    return _train(samples, latent, networks, (decoding, encoding), "symmetric-kl", terms, None, **training)
+    return _train_adversarially(
+        samples, latent, networks, (decoding, encoding), "symmetric-kl", terms, None, **training
+    )
 
 
 def gan(
@@ -212,44 +223,50 @@ def gan(
 
     **Raises:** the same errors as `alice`.
     """
-    samples, features, latent, networks = _prepare(x, latent, width, hidden, key)
-    decoding = Implicit(networks.dense("decoder", decoder, latent, features), noises=0)
+    samples, features, latent, networks = _read_shared_arguments(x, latent, width, hidden, key)
+    decoding = Implicit(networks.make_dense_network("decoder", decoder, latent, features), noises=0)
     training.setdefault("generator_steps", 1)
-    return _train(samples, latent, networks, (decoding, None), loss, {}, None, **training)
+    return _train_adversarially(samples, latent, networks, (decoding, None), loss, {}, None, **training)
 
 
-def _prepare(
+def _read_shared_arguments(
     x: ArrayLike, latent: int, width: int, hidden: int, key: Array | int
-) -> tuple[np.ndarray, int, int, Networks]:
+) -> tuple[np.ndarray, int, int, NetworkFactory]:
     """Check the arguments that all three methods share.
 
     Return the samples as an array, the number of entries of one sample, the latent size, and a factory of networks.
     """
-    rows = as_rows("x", x, least=2)
+    rows = read_sample_matrix("x", x, min_rows=2)
     if not np.ptp(rows, axis=0).any():
-        raise InputError("x", f"{len(rows)} times the same sample", "samples that vary")
-    networks = Networks(generator(key, "the training"), rows.dtype, width, hidden)
-    return rows.reshape(np.shape(x)), rows.shape[1], check_size("latent", latent), networks
+        raise InputError("x", got=f"{len(rows)} times the same sample", expected="samples that vary")
+    networks = NetworkFactory(generator(key, "the training"), rows.dtype, width, hidden)
+    return rows.reshape(np.shape(x)), rows.shape[1], check_integer_in_range("latent", latent), networks
 
 
-def _check_pairs(pairs: tuple[ArrayLike, ArrayLike], features: int, latent: int) -> tuple[np.ndarray, np.ndarray]:
+def _check_pairs(
+    pairs: tuple[ArrayLike, ArrayLike], num_features: int, latent_size: int
+) -> tuple[np.ndarray, np.ndarray]:
     """Return the samples and the latent codes of the known pairs as two matrices with equally many rows."""
     if not isinstance(pairs, tuple | list) or len(pairs) != 2:
-        raise InputError("pairs", trees.describe(pairs), "a tuple of samples and their codes, or None")
-    samples = as_rows("pairs[0]", pairs[0], columns=features)
-    codes = as_rows("pairs[1]", pairs[1], columns=latent)
+        raise InputError(
+            "pairs", got=trees.describe_array(pairs), expected="a tuple of samples and their codes, or None"
+        )
+    samples = read_sample_matrix("pairs[0]", pairs[0], num_columns=num_features)
+    codes = read_sample_matrix("pairs[1]", pairs[1], num_columns=latent_size)
     if len(samples) != len(codes):
-        raise InputError("pairs", f"{len(samples)} samples and {len(codes)} codes", "one code for each sample")
+        raise InputError(
+            "pairs", got=f"{len(samples)} samples and {len(codes)} codes", expected="one code for each sample"
+        )
     return samples, codes
 
 
-def _train(
+def _train_adversarially(
     x: np.ndarray,
-    latent: int,
-    networks: Networks,
+    latent_size: int,
+    network_factory: NetworkFactory,
     conditionals: tuple[Conditional, Conditional | None],
     loss: str,
-    terms: dict[str, _Term],
+    extra_terms: dict[str, _ExtraLossTerm],
     pairs: tuple[np.ndarray, np.ndarray] | None,
     /,
     *,
@@ -264,22 +281,22 @@ def _train(
 ) -> AdversarialModel:
     """Train the decoder and the encoder in `conditionals` on the samples `x`, in turns with their critics.
 
-    A GAN has None for its encoder. `latent` is the size of a latent vector, and `networks` makes the critics. `terms`
+    A GAN has None for its encoder. `latent_size` is the size of a latent vector, and `network_factory` makes the critics. `extra_terms`
     are added to the adversarial `loss`, and `pairs` holds samples with their known latent vectors. The keywords are
     those that `alice` describes under `training`.
     """
     check_choice("loss", loss, LOSSES)
     check_nonnegative("noise", noise)
     steps_per_turn = (
-        check_size("critic_steps", critic_steps, 1, 100),
-        check_size("generator_steps", generator_steps, 1, 100),
+        check_integer_in_range("critic_steps", critic_steps, 1, 100),
+        check_integer_in_range("generator_steps", generator_steps, 1, 100),
     )
-    batch_size = check_size("batch_size", batch_size)
+    batch_size = check_integer_in_range("batch_size", batch_size)
 
     # The networks see standardized rows. Known pairs form a second data set, with each code beside its sample.
     rows = x.reshape(len(x), -1)
-    standardize = Units.balanced(rows)
-    warnings = warned(*outlier_warnings("x", rows))
+    standardize = Units.from_rows_with_shared_scale(rows)
+    warnings = issue_warnings(*outlier_warnings("x", rows))
     datasets = [standardize(rows)]
     if pairs is not None:
         paired_samples, paired_codes = pairs
@@ -287,11 +304,11 @@ def _train(
 
     # One critic judges the joint distribution, and each implicit term has a critic of its own.
     has_encoder = conditionals[1] is not None
-    critics = {"joint": networks.critic(critic, rows.shape[1] + (latent if has_encoder else 0))}
-    for name, term in terms.items():
+    critics = {"joint": network_factory.make_critic(critic, rows.shape[1] + (latent_size if has_encoder else 0))}
+    for name, term in extra_terms.items():
         if term.form == "implicit" and term.weight > 0:
-            critics[name] = networks.critic("network", term.critic_inputs)
-    weights = {name: np.asarray(term.weight, x.dtype) for name, term in terms.items() if term.form is not None}
+            critics[name] = network_factory.make_critic("network", term.num_critic_inputs)
+    weights = {name: np.asarray(term.weight, x.dtype) for name, term in extra_terms.items() if term.form is not None}
 
     # Count the normal numbers that one example of the loss needs. It draws from each network once for the joint term,
     # and once more each for the pairs and for the cycles.
@@ -301,15 +318,17 @@ def _train(
         samples=tuple(datasets),
         weights=weights,
         noise=np.asarray(noise, x.dtype) if noise else None,
-        latent=latent,
-        normals=latent + draws_per_network * noises_per_draw,
+        latent=latent_size,
+        normals=latent_size + draws_per_network * noises_per_draw,
         divergence=loss,
         batch_size=batch_size,
     )
 
-    run = play(game, (critics, conditionals), learning_rate, steps, networks.rng, options, steps_per_turn)
+    run = train_players(
+        game, (critics, conditionals), learning_rate, steps, network_factory.rng, options, steps_per_turn
+    )
     _, (decoder, encoder) = run.x
 
     # The model keeps some training samples, to measure its own quality.
-    examples = x[networks.rng.permutation(len(x))[:_MAX_EXAMPLES]]
-    return AdversarialModel(decoder, encoder, standardize, latent, examples, run.status, run.history, warnings)
+    examples = x[network_factory.rng.permutation(len(x))[:_MAX_STORED_EXAMPLES]]
+    return AdversarialModel(decoder, encoder, standardize, latent_size, examples, run.status, run.history, warnings)

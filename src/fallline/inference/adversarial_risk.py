@@ -51,6 +51,7 @@ from jax.tree_util import Partial
 from jaxtyping import Array, Float, Scalar
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import (
@@ -63,7 +64,7 @@ from ..core.errors import (
     check_positive,
     is_traced,
 )
-from ..parts._ignored import warn_ignored
+from ..parts._ignored import warn_of_ignored_options
 from ..parts.attack import worst_inputs
 from ..parts.dense import ACTIVATIONS, DenseNetwork, affine, dense_network
 from ..parts.linear_bounds import dual_norm
@@ -74,7 +75,7 @@ __all__ = [
     "adversarial_risk",
     "from_mlp",
     "interval",
-    "logistic",
+    "logistic_loss",
     "monotone_network",
     "projected_gradient_attack",
     "supremum_transform",
@@ -113,7 +114,9 @@ def monotone_network(layers: Sequence[tuple[ArrayLike, ArrayLike | None, str | C
     network = dense_network(layers)
     outputs = network.weights[-1].shape[0]
     if outputs != 1:
-        raise InputError("layers", f"{outputs} outputs", "one, the score; for several classes certify f_y − f_j")
+        raise InputError(
+            "layers", got=f"{outputs} outputs", expected="one, the score; for several classes certify f_y − f_j"
+        )
     return MonotoneNetwork(network.weights, network.biases, network.activations)
 
 
@@ -125,9 +128,9 @@ def from_mlp(model: eqx.nn.MLP) -> MonotoneNetwork:
     expected = "an equinox.nn.MLP whose layers are listed, or a list for monotone_network"
     missing = [name for name in ("layers", "activation", "final_activation") if not hasattr(model, name)]
     if missing:
-        raise InputError("model", f"{type(model).__name__} without {', '.join(missing)}", expected)
+        raise InputError("model", got=f"{type(model).__name__} without {', '.join(missing)}", expected=expected)
     if getattr(model, "scan", False):
-        raise InputError("model", "an MLP with scan=True", expected)
+        raise InputError("model", got="an MLP with scan=True", expected=expected)
 
     *hidden_layers, last_layer = model.layers
     # Equinox applies no activation at all in an MLP without hidden layers.
@@ -153,10 +156,10 @@ def interval(
     check_nonnegative("radius", radius)
     _check_norm(p)
     _check_network(network)
-    x = as_floats("x", x, _EXPECTED_INPUTS, finite=False)
+    x = as_floats("x", x, _EXPECTED_INPUTS, requires_finite=False)
     input_size = network.weights[0].shape[1]
     if jnp.shape(x)[-1:] != (input_size,):
-        raise InputError("x", trees.describe(x), f"{input_size} columns, as the first layer")
+        raise InputError("x", got=trees.describe_array(x), expected=f"{input_size} columns, as the first layer")
 
     # In the first layer the bounds are exact: over the ball, a neuron varies by ε times the dual norm of its weights.
     # The activations are nondecreasing, so they map the ends of an interval to the ends of its image.
@@ -187,7 +190,7 @@ def tree_transform(
 
     **Raises:** `InputError` as `interval`, and for other labels.
     """
-    inputs = as_floats("x", x, _EXPECTED_INPUTS, finite=False)
+    inputs = as_floats("x", x, _EXPECTED_INPUTS, requires_finite=False)
     labels = as_floats("y", y, _EXPECTED_LABELS)
     _check_labels(inputs, labels)
     low, high = interval(network, inputs, radius, p)
@@ -204,40 +207,46 @@ def supremum_transform(
     _check_network(network)
     depth = len(network.weights)
     if depth > 1:
-        raise InputError("network", f"{depth} layers", "one; tree_transform bounds the transform of several")
+        raise InputError(
+            "network", got=f"{depth} layers", expected="one; tree_transform bounds the transform of several"
+        )
     return tree_transform(network, x, y, radius, p)
 
 
 def _check_norm(p: object) -> None:
     if not isinstance(p, int | float) or p not in (1, 2, math.inf):
-        raise InputError("p", repr(p), "1, 2 or infinity")
+        raise InputError("p", got=repr(p), expected="1, 2 or infinity")
 
 
 def _check_network(network: object) -> None:
     if not isinstance(network, MonotoneNetwork):
-        raise InputError("network", type(network).__name__, "a network from monotone_network")
+        raise InputError("network", got=type(network).__name__, expected="a network from monotone_network")
 
 
 def _check_labels(x: Rows, y: Labels) -> None:
     """Check that there is one label for each row of x and, unless they are traced, that all are −1 or 1."""
     if np.shape(y) != np.shape(x)[:-1]:
-        raise InputError("y", trees.describe(y), f"one label for each row of x, which is {trees.describe(x)}")
+        raise InputError(
+            "y",
+            got=trees.describe_array(y),
+            expected=f"one label for each row of x, which is {trees.describe_array(x)}",
+        )
     if not is_traced(y):
         other_labels = np.setdiff1d(np.asarray(y), (-1, 1))
         if other_labels.size:
-            raise InputError("y", f"labels such as {other_labels[0]}", _EXPECTED_LABELS)
+            raise InputError("y", got=f"labels such as {other_labels[0]}", expected=_EXPECTED_LABELS)
 
 
 # ---- training --------------------------------------------------------------------------------------
 
 
-def logistic(margin: Array) -> Array:
+def logistic_loss(margin: Array) -> Array:
     """Return the logistic loss log(1 + exp(−margin)), with which the transformed loss of a linear model is convex."""
     return jax.nn.softplus(-margin)
 
 
 def transformed_loss(
-    radius: float, p: float = math.inf, *, loss: Callable[[Array], Array] = logistic
+    radius: float, p: float = math.inf, *, loss: Callable[[Array], Array] = logistic_loss
 ) -> Callable[..., Float[Array, " rows"]]:
     """Make a function `(network, (x, y))` that returns an upper bound l(y Tf(x, y)) on each row's adversarial loss.
 
@@ -320,18 +329,20 @@ def adversarial_risk(
     check_flag("held_out", held_out)
     if sum((held_out, norm_bound is not None, rademacher is not None)) != 1:
         got = f"held_out={held_out}, norm_bound={norm_bound}, rademacher={rademacher}"
-        raise InputError("held_out, norm_bound and rademacher", got, "exactly one of them")
+        raise InputError("held_out, norm_bound and rademacher", got, expected="exactly one of them")
     check_positive("margin", margin)
     check_fraction("failure_probability", failure_probability)
     check_positive("failure_probability", failure_probability)
-    x = as_floats("x", x, _EXPECTED_INPUTS, finite=False)
+    x = as_floats("x", x, _EXPECTED_INPUTS, requires_finite=False)
     y = as_floats("y", y, _EXPECTED_LABELS)
 
     # The tree transform gives a lower bound on each example's margin under any change within the radius.
     certified_margins = np.asarray(y * tree_transform(network, x, y, radius, p), np.float64)
     n = certified_margins.size
     if certified_margins.ndim != 1 or n == 0:
-        raise InputError("x", trees.describe(x), "an array of shape (rows, columns) with at least 1 row")
+        raise InputError(
+            "x", got=trees.describe_array(x), expected="an array of shape (rows, columns) with at least 1 row"
+        )
     clean_margins = np.asarray(y * network(jnp.asarray(x)))
     # The comparisons are negated so that a margin of NaN counts as an error.
     clean_error = float(np.mean(~(clean_margins > 0)))
@@ -340,13 +351,13 @@ def adversarial_risk(
     # Held-out examples need only Hoeffding's inequality. On training data, the bound is the mean ramp loss plus a
     # Rademacher term and a deviation term.
     if held_out:
-        warn_ignored("with held_out=True", margin=margin != 1.0)
+        warn_of_ignored_options("with held_out=True", margin=margin != 1.0)
         certified_loss = certified_error
         complexity = 0.0
         deviation = math.sqrt(math.log(1 / failure_probability) / (2 * n))
     else:
         if norm_bound is not None:
-            rademacher = _linear_rademacher(network, np.asarray(x), radius, p, norm_bound)
+            rademacher = _bound_linear_rademacher(network, np.asarray(x), radius, p, norm_bound)
         check_nonnegative("rademacher", rademacher)
         certified_loss = float(np.mean(np.clip(1 - certified_margins / margin, 0, 1)))
         complexity = 2 / margin * float(rademacher or 0.0)
@@ -354,7 +365,9 @@ def adversarial_risk(
     return AdversarialRisk(clean_error, certified_error, certified_loss, complexity, deviation)
 
 
-def _linear_rademacher(network: MonotoneNetwork, x: np.ndarray, radius: float, p: float, norm_bound: float) -> float:
+def _bound_linear_rademacher(
+    network: MonotoneNetwork, x: np.ndarray, radius: float, p: float, norm_bound: float
+) -> float:
     """Bound the Rademacher complexity of the transformed linear classifiers with ‖(θ, b)‖₂ ≤ M = `norm_bound`.
 
     For n rows x and the radius ε, the bound is M r/√n + ε M c/(2√n). The first term is the usual one for linear
@@ -363,10 +376,12 @@ def _linear_rademacher(network: MonotoneNetwork, x: np.ndarray, radius: float, p
     """
     check_positive("norm_bound", norm_bound)
     if len(network.weights) > 1 or network.activations[0] != "identity":
-        raise InputError("norm_bound", norm_bound, "a linear classifier; for other classes give their `rademacher`")
+        raise InputError(
+            "norm_bound", got=norm_bound, expected="a linear classifier; for other classes give their `rademacher`"
+        )
     norm = float(trees.norm(network))
     if norm > norm_bound:
-        raise InputError("norm_bound", norm_bound, f"at least the norm {norm:.6g} of the weights and bias")
+        raise InputError("norm_bound", got=norm_bound, expected=f"at least the norm {norm:.6g} of the weights and bias")
 
     n, dimension = x.shape
     bias_input = 0.0 if network.biases[0] is None else 1.0
@@ -399,3 +414,6 @@ def projected_gradient_attack(
 def _negative_margins(network: MonotoneNetwork, y: Labels, x: Rows) -> Float[Array, " rows"]:
     """Return −y f(x) for each row, which the attack maximizes."""
     return -y * network(x)
+
+
+serve_old_names(__name__)

@@ -20,15 +20,15 @@ from scipy.optimize import brentq
 from scipy.spatial.distance import pdist, squareform
 from scipy.special import betaincinv, gammaincinv
 
-from ..core.errors import InputError, check_flag, check_fraction, warn
+from ..core.errors import InputError, check_flag, check_fraction, warn_user
 from ..parts.balancing import balance
 from ..parts.generators import generator
-from .critic import check_size, two_samples
+from .critic import check_integer_in_range, read_two_samples
 
 __all__ = ["Diversity", "birthday_support", "diversity"]
-_TAIL = 0.025  # the probability with which each end of an interval may fail
+_TAIL_PROBABILITY = 0.025  # the probability with which each end of an interval may fail
 _DUPLICATE_FRACTION = 0.9  # Near-duplicates are closer than this fraction of the distance between real neighbors.
-_PAIRS_SHOWN = 20  # the closest pairs that a result lists
+_NUM_PAIRS_SHOWN = 20  # the closest pairs that a result lists
 _MIN_REAL_SAMPLES = 10  # Fewer do not tell how close different samples come.
 _MAX_DISPERSION_RATIO = 3  # Generated samples that spread more than this many times the real ones are warned of.
 
@@ -104,7 +104,7 @@ def diversity(
     463 to 525 different samples
     ```
     """
-    generated, real = two_samples(2, wide=True, generated=generated, real=real)
+    generated, real = read_two_samples(2, as_float64=True, generated=generated, real=real)
     check_fraction("quantile", quantile)
     if standardize is not None:
         check_flag("standardize", standardize)
@@ -112,19 +112,19 @@ def diversity(
     rescale = balance(real, standardize)
     generated_rows = rescale(generated)
     real_rows = rescale(real)
-    batch_size = check_size("batch_size", batch_size, 10, 20_000)
+    batch_size = check_integer_in_range("batch_size", batch_size, 10, 20_000)
     rng = generator(key, "diversity")
 
     # The real samples set the distance below which two samples collide, and bound how often different ones do.
     real_batch = real_rows[rng.permutation(len(real_rows))[:batch_size]]
-    threshold, real_collision_rate = _calibrate(real_batch, quantile)
+    threshold, real_collision_rate = _calibrate_duplicate_threshold(real_batch, quantile)
     _warn_if_dispersed(generated_rows, real_rows)
 
     # The number of different samples is the inverse of the rate at which pairs collide.
     batch_count = math.ceil(len(generated_rows) / batch_size)
     batches = np.array_split(rng.permutation(len(generated_rows)), batch_count)
     collisions, compared_pairs, variance, closest = _count_collisions(generated_rows, batches, threshold)
-    low_rate, high_rate = _rate_interval(collisions, compared_pairs, variance)
+    low_rate, high_rate = _collision_rate_interval(collisions, compared_pairs, variance)
 
     # If real data might have as many near-duplicates, the samples give only a lower bound.
     is_significant = low_rate > real_collision_rate
@@ -143,7 +143,7 @@ def _warn_if_dispersed(generated: np.ndarray, real: np.ndarray) -> None:
     """Warn if the generated samples spread so much more than the real ones that their units are probably wrong."""
     ratio = math.sqrt(generated.var(axis=0, dtype=float).sum() / real.var(axis=0, dtype=float).sum())
     if ratio > _MAX_DISPERSION_RATIO:
-        warn(f"generated: {ratio:.3g} times as dispersed as `real`, which hides duplicates. Check the units")
+        warn_user(f"generated: {ratio:.3g} times as dispersed as `real`, which hides duplicates. Check the units")
 
 
 def _count_collisions(
@@ -160,7 +160,7 @@ def _count_collisions(
     close_pairs = {}
     for batch in batches:
         # The diagonal is infinite, so a row is not its own duplicate. Each pair is counted from both of its rows.
-        distances = _distances(rows[batch])
+        distances = _pairwise_distances(rows[batch])
         duplicates_per_row = np.sum(distances < threshold, axis=1)
         collisions += int(duplicates_per_row.sum()) // 2
         compared_pairs += math.comb(len(batch), 2)
@@ -169,23 +169,23 @@ def _count_collisions(
         variance += len(batch) * duplicates_per_row.var() - duplicates_per_row.sum() / 2
 
         # A pair can appear once for each of its two rows, so twice as many rows are looked at as pairs are shown.
-        for row in np.argsort(distances.min(axis=1))[: 2 * _PAIRS_SHOWN]:
+        for row in np.argsort(distances.min(axis=1))[: 2 * _NUM_PAIRS_SHOWN]:
             neighbor = distances[row].argmin()
             pair = tuple(sorted((batch[row], batch[neighbor])))
             close_pairs[pair] = distances[row, neighbor]
 
-    closest = sorted(close_pairs, key=lambda pair: close_pairs[pair])[:_PAIRS_SHOWN]
+    closest = sorted(close_pairs, key=lambda pair: close_pairs[pair])[:_NUM_PAIRS_SHOWN]
     return collisions, compared_pairs, variance, np.array(closest)
 
 
-def _distances(rows: np.ndarray) -> np.ndarray:
+def _pairwise_distances(rows: np.ndarray) -> np.ndarray:
     """Return the matrix of Euclidean distances between the rows, with infinity on its diagonal."""
     distances = squareform(pdist(rows))
     np.fill_diagonal(distances, np.inf)
     return distances
 
 
-def _calibrate(real: np.ndarray, quantile: float) -> tuple[float, float]:
+def _calibrate_duplicate_threshold(real: np.ndarray, quantile: float) -> tuple[float, float]:
     """Choose the distance below which two samples count as the same, from the nearest neighbors of `real` samples.
 
     It is a fixed fraction of the `quantile` of the distances from each sample to its nearest neighbor. Return that
@@ -194,8 +194,8 @@ def _calibrate(real: np.ndarray, quantile: float) -> tuple[float, float]:
     real = np.unique(real, axis=0)
     if len(real) < _MIN_REAL_SAMPLES:
         expected = f"at least {_MIN_REAL_SAMPLES}, to tell how close real ones come"
-        raise InputError("real", f"{len(real)} different samples", expected)
-    distances = _distances(real)
+        raise InputError("real", got=f"{len(real)} different samples", expected=expected)
+    distances = _pairwise_distances(real)
     neighbor_distances = np.sort(distances.min(axis=1))
 
     # If the sorted distances jump by a factor of 2 within their lowest tenth, those before the jump belong to
@@ -205,20 +205,20 @@ def _calibrate(real: np.ndarray, quantile: float) -> tuple[float, float]:
     threshold = _DUPLICATE_FRACTION * float(np.quantile(neighbor_distances[last_jump + 1 :], quantile))
 
     collisions = int(np.sum(distances < threshold)) // 2
-    _, highest_rate = _rate_interval(collisions, math.comb(len(real), 2), variance=0.0)
+    _, highest_rate = _collision_rate_interval(collisions, math.comb(len(real), 2), variance=0.0)
     return threshold, highest_rate
 
 
-def _rate_interval(collisions: int, pairs: int, variance: float) -> tuple[float, float]:
+def _collision_rate_interval(num_collisions: int, num_pairs: int, variance: float) -> tuple[float, float]:
     """Return Poisson's 95% interval for the rate of collisions per pair.
 
     The interval is widened if the `variance` of the number of collisions is above that number.
     """
-    overdispersion = max(1.0, variance / max(collisions, 1))
-    effective_count = collisions / overdispersion
-    low = gammaincinv(effective_count, _TAIL) if collisions else 0.0
-    high = gammaincinv(effective_count + 1, 1 - _TAIL)
-    return float(low * overdispersion / pairs), min(float(high * overdispersion / pairs), 1.0)
+    overdispersion = max(1.0, variance / max(num_collisions, 1))
+    effective_count = num_collisions / overdispersion
+    low = gammaincinv(effective_count, _TAIL_PROBABILITY) if num_collisions else 0.0
+    high = gammaincinv(effective_count + 1, 1 - _TAIL_PROBABILITY)
+    return float(low * overdispersion / num_pairs), min(float(high * overdispersion / num_pairs), 1.0)
 
 
 def birthday_support(collisions: int, trials: int, batch_size: int) -> Diversity:
@@ -230,26 +230,26 @@ def birthday_support(collisions: int, trials: int, batch_size: int) -> Diversity
 
     **Raises:** `InputError` for counts that are not whole, more collisions than trials, and a batch of one sample.
     """
-    trials = check_size("trials", trials, 1, 10**9)
-    collisions = check_size("collisions", collisions, 0, trials)
-    batch_size = check_size("batch_size", batch_size, 2)
+    trials = check_integer_in_range("trials", trials, 1, 10**9)
+    collisions = check_integer_in_range("collisions", collisions, 0, trials)
+    batch_size = check_integer_in_range("batch_size", batch_size, 2)
     misses = trials - collisions
 
     # Convert the Clopper–Pearson interval for the probability of a duplicate into numbers of different samples. A
     # higher probability means fewer of them.
     count, at_least, at_most = None, 1.0, math.inf
     if misses:
-        highest_probability = betaincinv(collisions + 1, misses, 1 - _TAIL)
-        at_least = _support_size(highest_probability, batch_size)
+        highest_probability = betaincinv(collisions + 1, misses, 1 - _TAIL_PROBABILITY)
+        at_least = _solve_support_size(highest_probability, batch_size)
     if collisions:
-        lowest_probability = betaincinv(collisions, misses + 1, _TAIL)
-        at_most = _support_size(lowest_probability, batch_size)
+        lowest_probability = betaincinv(collisions, misses + 1, _TAIL_PROBABILITY)
+        at_most = _solve_support_size(lowest_probability, batch_size)
     if collisions and misses:
-        count = _support_size(collisions / trials, batch_size)
+        count = _solve_support_size(collisions / trials, batch_size)
     return Diversity(count, at_least, at_most, collisions, trials)
 
 
-def _support_size(probability: float, batch_size: int) -> float:
+def _solve_support_size(probability: float, batch_size: int) -> float:
     """Return the number N of equally likely samples with which a batch has a duplicate with this probability γ.
 
     For a batch of s samples, N solves Π_{i<s} (1 − i/N) = 1 − γ. It lies above s − 1, and at most s above

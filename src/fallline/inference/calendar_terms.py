@@ -8,10 +8,11 @@ import numpy as np
 import scipy
 from jaxtyping import Float, Int
 
+from .._deprecated import serve_old_names
 from .regression import Regression
 
-__all__ = ["Terms", "season_in", "trend_chance"]
-_LONGEST_PERIOD = 60  # that is looked for
+__all__ = ["Terms", "compute_trend_p_value", "find_season_in_residuals"]
+_MAX_SEASON_PERIOD = 60  # that is looked for
 _SEASON_P_VALUE = 1e-5  # A season is accepted below this p-value, which is small because many periods are tried.
 
 
@@ -22,11 +23,11 @@ class Terms(NamedTuple):
     season: int | None = None
 
     @property
-    def size(self) -> int:
+    def num_coefficients(self) -> int:
         """The number of coefficients: one for the trend, and one for each phase of the season but the first."""
         return self.trend + (self.season or 1) - 1
 
-    def at(self, times: Int[np.ndarray, " times"]) -> Float[np.ndarray, "times size"]:
+    def regressors_at(self, times: Int[np.ndarray, " times"]) -> Float[np.ndarray, "times size"]:
         """Return the regressors at these times: the time itself, and an indicator of each phase but the first."""
         period = self.season or 1
         phase_indicators = times[:, None] % period == np.arange(1, period)
@@ -42,15 +43,15 @@ class Terms(NamedTuple):
         return " and ".join(parts)
 
 
-def trend_chance(without: Regression, with_trend: Regression) -> float:
+def compute_trend_p_value(fit_without_trend: Regression, fit_with_trend: Regression) -> float:
     """Return the p-value of the F test that compares a fit without a trend with the same fit with one."""
-    squares_without = without.residuals @ without.residuals
-    squares_with = with_trend.residuals @ with_trend.residuals
-    statistic = max(squares_without / squares_with - 1, 0) * with_trend.freedom
-    return float(scipy.special.fdtrc(1, with_trend.freedom, statistic))
+    squares_without = fit_without_trend.residuals @ fit_without_trend.residuals
+    squares_with = fit_with_trend.residuals @ fit_with_trend.residuals
+    statistic = max(squares_without / squares_with - 1, 0) * fit_with_trend.freedom
+    return float(scipy.special.fdtrc(1, fit_with_trend.freedom, statistic))
 
 
-def season_in(fit: Regression) -> int | None:
+def find_season_in_residuals(fit: Regression) -> int | None:
     """Find the period of a season in the residuals of a fit, or return None if there is no significant one.
 
     The phase of a time is its remainder modulo the period. Among the periods that the series has at least three times,
@@ -62,7 +63,7 @@ def season_in(fit: Regression) -> int | None:
 
     # For each period, compute the fraction of the sum of squares that the means of its phases leave unexplained.
     unexplained = {}
-    for period in range(2, min(fit.freedom // 3, _LONGEST_PERIOD) + 1):
+    for period in range(2, min(fit.freedom // 3, _MAX_SEASON_PERIOD) + 1):
         phases = np.arange(count) % period
         explained = np.sum(np.bincount(phases, residuals) ** 2 / np.bincount(phases))
         unexplained[period] = max(1 - explained, 1e-300)
@@ -76,3 +77,6 @@ def season_in(fit: Regression) -> int | None:
     f_statistic = max(1 / unexplained[best_period] - 1, 0) * remaining_freedom / (best_period - 1)
     p_value = scipy.special.fdtrc(best_period - 1, remaining_freedom, f_statistic)
     return best_period if p_value < _SEASON_P_VALUE else None
+
+
+serve_old_names(__name__)

@@ -1,6 +1,6 @@
 """One run of a NumPyro program, in which each random choice is made as its gradient estimator (strategy) requires.
 
-A `Run` draws the values, and notes the choices through which no derivative flows. Running the program again with the
+A `ProgramRun` draws the values, and notes the choices through which no derivative flows. Running the program again with the
 same key and some of those choices changed gives the continuations that `expectation` combines.
 """
 
@@ -25,9 +25,9 @@ from ..parts.surrogates import bernoulli_alternatives, normal_alternatives, scor
 if TYPE_CHECKING:
     from numpyro.distributions import Distribution
 
-PATHWISE = ("reparam", "implicit")
+PATHWISE_STRATEGIES = ("reparam", "implicit")
 
-ENUMERATING = ("enum", "enum_sequential")
+ENUMERATING_STRATEGIES = ("enum", "enum_sequential")
 
 Plates = tuple[tuple[str, int], ...]
 """The name of each plate around a site, and its axis, counted from the right."""
@@ -37,8 +37,10 @@ Site = dict[str, Any]
 
 Baseline = float | Array | Callable[[dict[str, Array]], float | Array]
 
-_LARGE_PLATE = 1000  # rows from which NumPyro's draw, which lists all indices, takes as long as a small step
-_MIN_SPARSITY = 10  # with at most a tenth of the rows in a minibatch, each redraw leaves a tenth of the repetitions
+_MIN_LARGE_PLATE_ROWS = 1000  # rows from which NumPyro's draw, which lists all indices, takes as long as a small step
+_MIN_SUBSAMPLING_RATIO = (
+    10  # with at most a tenth of the rows in a minibatch, each redraw leaves a tenth of the repetitions
+)
 
 
 def load_numpyro() -> ModuleType:
@@ -46,7 +48,7 @@ def load_numpyro() -> ModuleType:
     try:
         import numpyro
     except ImportError:
-        raise InputError("program", "a call without NumPyro", "pip install 'fallline[numpyro]'") from None
+        raise InputError("program", got="a call without NumPyro", expected="pip install 'fallline[numpyro]'") from None
     return numpyro
 
 
@@ -73,10 +75,10 @@ def strategy(name: str, *, baseline: Baseline | None = None, average: int = 1) -
 
     **Raises:** `InputError` for an unknown name, and for a baseline with another strategy than `"reinforce"`.
     """
-    check_choice("strategy", name, (*PATHWISE, *ENUMERATING, "reinforce", "mvd"))
+    check_choice("strategy", name, (*PATHWISE_STRATEGIES, *ENUMERATING_STRATEGIES, "reinforce", "mvd"))
     check_count("average", average, 1)
     if baseline is not None and name != "reinforce":
-        raise InputError("baseline", f"one for {name!r}", "None: only 'reinforce' has a baseline")
+        raise InputError("baseline", got=f"one for {name!r}", expected="None: only 'reinforce' has a baseline")
     if baseline is not None and not callable(baseline):
         check_finite_number("baseline", baseline)
     return Strategy(name, baseline, int(average))
@@ -87,7 +89,9 @@ def as_strategies(strategies: Mapping[str, Strategy | str] | None) -> dict[str, 
     if strategies is None:
         return {}
     if not isinstance(strategies, Mapping):
-        raise InputError("strategies", repr(strategies), "strategies by the names of sites, such as {'z': 'enum'}")
+        raise InputError(
+            "strategies", got=repr(strategies), expected="strategies by the names of sites, such as {'z': 'enum'}"
+        )
     return {site: entry if isinstance(entry, Strategy) else strategy(entry) for site, entry in strategies.items()}
 
 
@@ -97,13 +101,13 @@ class Term(eqx.Module):
     value: Array
     plates: Plates = eqx.field(static=True, default=())
 
-    def axis(self, plate: str | None) -> int | None:
+    def find_plate_axis(self, plate: str | None) -> int | None:
         """Return the axis of a plate, or None if the term is outside it."""
         return next((axis for name, axis in self.plates if name == plate), None)
 
-    def by_row(self, plate: str | None) -> Array:
+    def sum_by_plate_row(self, plate: str | None) -> Array:
         """Sum the entries of each row of the plate. If the term is outside the plate, sum all entries to a scalar."""
-        axis = self.axis(plate)
+        axis = self.find_plate_axis(plate)
         if axis is None:
             return jnp.sum(self.value)
         return jnp.moveaxis(self.value, axis, 0).reshape(self.value.shape[axis], -1).sum(axis=1)
@@ -138,7 +142,7 @@ def _draw_distinct_rows(size: int, rows: int, *, rng_key: Array) -> Array:
     return indices
 
 
-def plates_of(site: Site, inner_axes: int = 0) -> Plates:
+def list_site_plates(site: Site, inner_axes: int = 0) -> Plates:
     """List the plates of a NumPyro site, for an array with `inner_axes` axes to the right of the site's batch."""
     return tuple((frame.name, frame.dim - inner_axes) for frame in site["cond_indep_stack"])
 
@@ -161,19 +165,19 @@ class Choice(eqx.Module):
     weights: tuple[Array, ...]
 
 
-_CURRENT_RUN: contextvars.ContextVar[Run] = contextvars.ContextVar("run")
+_CURRENT_RUN: contextvars.ContextVar[ProgramRun] = contextvars.ContextVar("run")
 
 
-def current_run() -> Run:
+def get_current_run() -> ProgramRun:
     """Return the run that is under way."""
     run = _CURRENT_RUN.get(None)
     if run is None:
-        raise InputError("objective", "a call on its own", "a call inside `fit` or `expectation`")
+        raise InputError("objective", got="a call on its own", expected="a call inside `fit` or `expectation`")
     return run
 
 
 @dataclasses.dataclass
-class Run:
+class ProgramRun:
     """One run of a program. Its draws are numbered in their order.
 
     **Fields:**
@@ -195,14 +199,14 @@ class Run:
     def __post_init__(self) -> None:
         """Set up the records that the run fills."""
         self.choices: dict[int, Choice] = {}  # the draws without a derivative, by number
-        self.averages: dict[int, int] = {}  # how often each averaged draw is to be repeated, by number
+        self.repetitions_by_draw: dict[int, int] = {}  # how often each averaged draw is to be repeated, by number
         self.drawn_sites: set[str] = set()
         self.values: dict[str, Array] = {}  # of the sites so far
-        self.costs: list[Array] = []  # from `add_cost`
-        self.particle: tuple[Array, ...] = ()  # the current index in each enclosing `repeat`
+        self.added_costs: list[Array] = []  # from `add_cost`
+        self.particle: tuple[Array, ...] = ()  # the current index in each enclosing `repeat_for_particles`
 
         self.minibatches: dict[str, Array] = {}  # the rows that were drawn for each plate
-        self.scales: dict[str, float] = {}  # for each of those plates, all its rows over those drawn
+        self.minibatch_scales: dict[str, float] = {}  # for each of those plates, all its rows over those drawn
         self.weighted_plates: set[str | None] = set()  # those whose rows have importance weights of their own
 
         self._root_key = self.key
@@ -213,7 +217,7 @@ class Run:
     def __call__(self, program: Callable[[], PyTree]) -> PyTree:
         """Run the program, with this object as the handler of all its NumPyro statements."""
         handler = load_numpyro().primitives.Messenger()
-        handler.process_message = self._process
+        handler.process_message = self._process_site
         token = _CURRENT_RUN.set(self)
         try:
             with handler:
@@ -221,24 +225,26 @@ class Run:
         finally:
             _CURRENT_RUN.reset(token)
 
-    def terms(self, program: Callable[[], PyTree]) -> list[Term]:
+    def collect_terms(self, program: Callable[[], PyTree]) -> list[Term]:
         """Run a program that returns a scalar, and list the terms whose sum that is, followed by the added costs."""
         result = self(program)
         if not eqx.is_array_like(result) or jnp.shape(result) != () or jnp.iscomplexobj(result):
-            raise InputError("objective", f"a program that returns {trees.describe(result)}", "one real scalar")
+            raise InputError(
+                "objective", got=f"a program that returns {trees.describe_array(result)}", expected="one real scalar"
+            )
         total, terms = self._last_total
         if result is not total:
             terms = [Term(1.0 * jnp.asarray(result))]
-        return [*terms, *map(Term, self.costs)]
+        return [*terms, *map(Term, self.added_costs)]
 
-    def total(self, terms: Sequence[Term]) -> Array:
+    def sum_terms(self, terms: Sequence[Term]) -> Array:
         """Sum the terms. If the program returns this very array, the rows of its terms can be treated apart."""
         total = jnp.asarray(sum(jnp.sum(term.value) for term in terms))
         self._last_total = (total, terms)
         return total
 
     @contextlib.contextmanager
-    def setting(self, **fields: object) -> Generator[None]:
+    def override_fields(self, **fields: object) -> Generator[None]:
         """Give some fields other values for a part of the program."""
         previous = {name: getattr(self, name) for name in fields}
         vars(self).update(fields)
@@ -247,15 +253,15 @@ class Run:
         finally:
             vars(self).update(previous)
 
-    def repeat(self, program: Callable[[], PyTree], particles: int) -> PyTree:
+    def repeat_for_particles(self, program: Callable[[], PyTree], particles: int) -> PyTree:
         """Run a part of the program independently for each of the `particles`, and stack the results on a leading axis.
 
         The draws that the particles record in `choices` are stacked in the same way, and added to those of this run.
         """
 
         def run_particle(key: Array, index: Array) -> tuple[PyTree, dict[int, Choice]]:
-            """Run the program with its own key and records. `particle` has the index in each enclosing `repeat`."""
-            with self.setting(key=key, particle=(*self.particle, index), values=dict(self.values), choices={}):
+            """Run the program with its own key and records. `particle` has the index in each enclosing `repeat_for_particles`."""
+            with self.override_fields(key=key, particle=(*self.particle, index), values=dict(self.values), choices={}):
                 return program(), self.choices
 
         keys = jax.random.split(self._next_key(), particles)
@@ -275,7 +281,7 @@ class Run:
         self._key_count += 1
         return jax.random.fold_in(self._root_key if is_shared else self.key, self._key_count)
 
-    def _process(self, site: Site) -> None:
+    def _process_site(self, site: Site) -> None:
         """Handle one statement of the NumPyro program, by filling in its record."""
         if site["type"] == "sample":
             self._process_sample(site)
@@ -286,7 +292,9 @@ class Run:
             substitutions = [values for _, values in site["kwargs"].get("substitute_stack", ())]
             self._substituted_sites = {name for values in substitutions if isinstance(values, dict) for name in values}
         elif site["type"] == "mutable":
-            raise InputError("program", f"the mutable site {site['name']!r}", "a program without mutable state")
+            raise InputError(
+                "program", got=f"the mutable site {site['name']!r}", expected="a program without mutable state"
+            )
 
     def _process_plate(self, site: Site) -> None:
         """Choose the rows of a plate. A minibatch is drawn once, so that model, guide and all particles share it."""
@@ -296,10 +304,10 @@ class Run:
             site["value"] = jnp.arange(size)
             site["args"] = (size, None)
         elif site["value"] is None and name not in self.minibatches:
-            is_large = size >= max(_LARGE_PLATE, _MIN_SPARSITY * batch_size)
+            is_large = size >= max(_MIN_LARGE_PLATE_ROWS, _MIN_SUBSAMPLING_RATIO * batch_size)
             draw = _draw_distinct_rows if is_large else site["fn"]
             self.minibatches[name] = draw(size, batch_size, rng_key=self._next_key(is_shared=True))
-            self.scales[name] = size / batch_size
+            self.minibatch_scales[name] = size / batch_size
         site["value"] = self.minibatches.get(name, site["value"])
 
     def _process_sample(self, site: Site) -> None:
@@ -309,21 +317,21 @@ class Run:
         """
         name = site["name"]
         if name in self.values:
-            raise InputError("program", f"two sites named {name!r}", "a name of its own for each site")
+            raise InputError("program", got=f"two sites named {name!r}", expected="a name of its own for each site")
 
         if site["value"] is None:
             self.drawn_sites.add(name)
-            site["value"] = self._draw(site)
+            site["value"] = self._draw_site_value(site)
         # A latent site that has a value from `scan` or `cond`, and not from a substitution, was drawn there by NumPyro.
         # No strategy could act on that draw, so it must be one that is differentiated by reparametrization.
         elif site.get("_control_flow_done") and not site["is_observed"] and name not in self._substituted_sites:
             is_reparametrized = site["fn"].has_rsample and not self.stops_gradients and name not in self.strategies
             if not is_reparametrized:
                 expected = "a Python loop: inside scan and cond, draws can only be reparametrized"
-                raise InputError("program", f"the site {name!r} inside scan or cond", expected)
+                raise InputError("program", got=f"the site {name!r} inside scan or cond", expected=expected)
         self.values[name] = site["value"]
 
-    def _draw(self, site: Site) -> Array:
+    def _draw_site_value(self, site: Site) -> Array:
         """Draw the value of a NumPyro sample site, whose "fn" is its distribution, by the site's gradient strategy.
 
         With a pathwise strategy the gradient flows through the sample itself. With any other, the value is a constant,
@@ -341,13 +349,13 @@ class Run:
         # A draw that is averaged is repeated in further runs. Each repetition gets other keys, for this draw and for
         # all later ones.
         if site_strategy.average > 1:
-            self.averages[draw_number] = site_strategy.average
+            self.repetitions_by_draw[draw_number] = site_strategy.average
             self.key, key = jax.random.split(jax.random.fold_in(key, self.repetitions.get(draw_number, 0)))
         value, intermediates = site["fn"].sample_with_intermediates(key, site["kwargs"]["sample_shape"])
 
         if self.stops_gradients:
             return jax.lax.stop_gradient(value)
-        if site_strategy.name in PATHWISE:
+        if site_strategy.name in PATHWISE_STRATEGIES:
             site["intermediates"] = intermediates
             return value
         return self._record_choice(site, site_strategy, draw_number, jax.lax.stop_gradient(value))
@@ -359,7 +367,7 @@ class Run:
         explores such changes has them in `overrides`, by the number of the draw.
         """
         distribution = _base_distribution(site["fn"])
-        options, weights = self._list_options(site_strategy.name, distribution, value)
+        options, weights = self._list_alternative_values(site_strategy.name, distribution, value)
         if draw_number in self.overrides:
             # Each entry of this particle has the index of its option, or −1 to keep the drawn value.
             option_indices = self.overrides[draw_number][self.particle]
@@ -369,7 +377,7 @@ class Run:
             value = jnp.where(option_indices < 0, value, jnp.take_along_axis(options, option_indices[None], axis=0)[0])
 
         # The base distribution has one log probability per entry, so the plates' axes move left by those of `to_event`.
-        plates = plates_of(site, site["fn"].event_dim - distribution.event_dim)
+        plates = list_site_plates(site, site["fn"].event_dim - distribution.event_dim)
         log_probability = Term(jnp.asarray(distribution.log_prob(value)), plates)
 
         # Only the score-function estimator has a control variate. It has the value 0, and matters by its derivative.
@@ -396,12 +404,16 @@ class Run:
         if baseline is None:
             baseline = 0.0
         if jnp.shape(baseline) != ():
-            raise InputError("baseline", f"{trees.describe(baseline)} at the site {name!r}", "a scalar")
-        return sum(self.costs, baseline)
+            raise InputError(
+                "baseline", got=f"{trees.describe_array(baseline)} at the site {name!r}", expected="a scalar"
+            )
+        return sum(self.added_costs, baseline)
 
-    def _list_options(self, strategy_name: str, distribution: PyTree, value: Array) -> tuple[Array, Iterable[Array]]:
+    def _list_alternative_values(
+        self, strategy_name: str, distribution: PyTree, value: Array
+    ) -> tuple[Array, Iterable[Array]]:
         """Stack the values to which each entry of a draw may be changed. Only "mvd" gives them weights."""
-        if strategy_name in ENUMERATING:
+        if strategy_name in ENUMERATING_STRATEGIES:
             support = jnp.reshape(distribution.enumerate_support(expand=False), (-1,) + (1,) * value.ndim)
             return jnp.broadcast_to(support, (len(support), *value.shape)).astype(value.dtype), ()
         if strategy_name == "reinforce":
@@ -427,10 +439,10 @@ def _check_strategy(site_name: str, strategy_name: str, distribution: PyTree) ->
 
     # Pathwise strategies differentiate the sample, and enumerating ones sum over the support. "mvd" is the
     # measure-valued derivative.
-    if strategy_name in PATHWISE:
+    if strategy_name in PATHWISE_STRATEGIES:
         is_valid = distribution.has_rsample
         reason = "its draws have no derivative, so the gradient would silently be 0"
-    elif strategy_name in ENUMERATING:
+    elif strategy_name in ENUMERATING_STRATEGIES:
         is_valid = distribution.has_enumerate_support and not distribution.event_shape
         reason = "it has no finite list of values"
     elif strategy_name == "mvd":
@@ -444,4 +456,4 @@ def _check_strategy(site_name: str, strategy_name: str, distribution: PyTree) ->
 
     if not is_valid:
         description = f"{strategy_name!r} for a site with the distribution {type(distribution).__name__}"
-        raise InputError(f"strategies[{site_name!r}]", description, f"another strategy: {reason}")
+        raise InputError(f"strategies[{site_name!r}]", got=description, expected=f"another strategy: {reason}")

@@ -13,23 +13,29 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
+from .._deprecated import serve_old_names
 from .local_posterior import Quadratic
 
-__all__ = ["common_shift"]
+__all__ = ["find_common_shift"]
 
 _STEP_FRACTIONS = (0.0, 1.0, 0.5, 0.25, 0.06)  # of Newton's step, which are tried
 _MIN_GAIN = 1e-4  # nats for each task; a step that promises less may be made of rounding errors
 
 
-def common_shift(loss: Callable[[Array], Array], modes: Float[Array, "tasks d"], near: Quadratic) -> Float[Array, " d"]:
+def find_common_shift(
+    loss: Callable[[Array], Array], modes: Float[Array, "tasks d"], quadratic_models: Quadratic
+) -> Float[Array, " d"]:
     """Find one vector that lowers `loss(modes + vector)`, the mean loss of all tasks, by a damped Newton step.
 
-    `modes` has a row of parameters for each task. `near` stacks the quadratic models of the tasks' losses, each with
+    `modes` has a row of parameters for each task. `quadratic_models` stacks the quadratic models of the tasks' losses, each with
     its `center`, its gradient there (`slope`) and its Hessian (`curvature`). The result is 0 if these models predict
     too little gain.
     """
-    gradient = jnp.mean(near.slope + jnp.einsum("tij,tj->ti", near.curvature, modes - near.center), axis=0)
-    hessian = near.curvature.mean(axis=0)
+    gradient = jnp.mean(
+        quadratic_models.slope + jnp.einsum("tij,tj->ti", quadratic_models.curvature, modes - quadratic_models.center),
+        axis=0,
+    )
+    hessian = quadratic_models.curvature.mean(axis=0)
 
     # Solve in units in which the Hessian has a unit diagonal, with its eigenvalues raised above rounding errors.
     diagonal = jnp.diag(hessian)
@@ -44,3 +50,6 @@ def common_shift(loss: Callable[[Array], Array], modes: Float[Array, "tasks d"],
     best_fraction = fractions[jnp.nanargmin(losses)]
     predicted_gain = -gradient @ step / 2
     return jnp.where(predicted_gain > _MIN_GAIN, best_fraction * step, 0)
+
+
+serve_old_names(__name__)

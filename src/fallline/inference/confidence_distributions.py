@@ -46,25 +46,33 @@ from jaxtyping import PRNGKeyArray, PyTree, Scalar
 from numpy.typing import ArrayLike
 
 from ..core.arrays import inputs, trees
-from ..core.errors import InputError, check_choice, check_count, check_positive, guard, in_one_line, warn
+from ..core.errors import (
+    InputError,
+    call_or_raise_input_error,
+    check_choice,
+    check_count,
+    check_positive,
+    summarize_error,
+    warn_user,
+)
 from ..parts.generators import generator
-from .predictive import Frozen, Predictive, check_draws
+from .predictive import FrozenDistribution, Predictive, check_num_draws
 
 __all__ = ["bootstrap_draws", "confidence_distributions", "likelihood_draws"]
 _WARNING_P_VALUE = 1e-3  # Below this, a warning says that a sample is not of its family, or not independent.
 _MAX_STANDARD_ERRORS = 0.1  # An estimate may be this far from the minimum of its negative log likelihood.
 
 
-class _Distributions(NamedTuple):
+class _NextObservationDistributions(NamedTuple):
     """Three distributions of the next observation.
 
     `conditional` is the family at each draw of its parameter, `exact` is their average in closed form, and `plug_in` is
     the family at the estimate, as a single draw.
     """
 
-    conditional: Frozen
-    exact: Frozen
-    plug_in: Frozen
+    conditional: FrozenDistribution
+    exact: FrozenDistribution
+    plug_in: FrozenDistribution
 
 
 def confidence_distributions(
@@ -102,32 +110,36 @@ def confidence_distributions(
     ```
     """
     if hasattr(y, "columns"):  # Each row of a table would be taken for a sample.
-        raise InputError("y", f"a table of shape {np.shape(y)}", "one of its columns")
+        raise InputError("y", got=f"a table of shape {np.shape(y)}", expected="one of its columns")
     y = np.atleast_1d(inputs.as_float64("y", y, "a sample of numbers, of shape (n,) or (…, n)"))
-    check_choice("family", family, _FAMILIES)
+    check_choice("family", family, _PREDICTOR_BY_FAMILY)
 
     # `sigma` and `trials` each belong to one family.
     known_parameters = {}
     for name, value, its_family in (("sigma", sigma, "normal"), ("trials", trials, "binomial")):
         if value is not None:
             if family != its_family:
-                raise InputError(name, trees.describe(value), f"None, unless the family is {its_family}")
+                raise InputError(
+                    name, got=trees.describe_array(value), expected=f"None, unless the family is {its_family}"
+                )
             known_parameters[name] = value
     if futures is not None:
         check_count("futures", futures, 1)
-    check_draws("draws", draws, y[..., 0].size * (futures or 1))
+    check_num_draws("draws", draws, y[..., 0].size * (futures or 1))
 
     # The family's function draws its parameter `draws` times for each sample, which lies along the last axis.
     rng = generator(key, "confidence_distributions")
-    distributions = _FAMILIES[family](y, rng, (int(draws), *y.shape[:-1]), **known_parameters)
+    distributions = _PREDICTOR_BY_FAMILY[family](y, rng, (int(draws), *y.shape[:-1]), **known_parameters)
     if y.ndim == 1:
-        _warn_of_misfit(y, family, distributions.plug_in, rng)
+        _warn_if_family_rejected(y, family, distributions.plug_in, rng)
     if futures is not None:
-        distributions = _Distributions(*(_repeat(distribution, int(futures)) for distribution in distributions))
+        distributions = _NextObservationDistributions(
+            *(_repeat_parameters(distribution, int(futures)) for distribution in distributions)
+        )
     return Predictive(distributions.conditional, exact=distributions.exact, plug_in=Predictive(distributions.plug_in))
 
 
-def _repeat(distribution: Frozen, count: int) -> Frozen:
+def _repeat_parameters(distribution: FrozenDistribution, count: int) -> FrozenDistribution:
     """Return the distribution with its parameters repeated `count` times along a new last axis."""
     parameters = [np.repeat(np.expand_dims(parameter, -1), count, -1) for parameter in distribution.args]
     return distribution.dist(*parameters)
@@ -137,9 +149,9 @@ def _repeat(distribution: Frozen, count: int) -> Frozen:
 # Each function takes samples y along the last axis, and draws the family's parameter in an array of shape `size`.
 
 
-def _normal(
+def _predict_normal(
     y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...], sigma: float | None = None
-) -> _Distributions:
+) -> _NextObservationDistributions:
     """Predict the next of normal observations `y`, whose samples lie along the last axis.
 
     Their standard deviation is `sigma`, or unknown if that is None. The parameters are drawn in arrays of the shape
@@ -151,7 +163,9 @@ def _normal(
     mean = y.mean(-1)
     if sigma is None:
         if not np.ptp(y, axis=-1).all():
-            raise InputError("y", f"a sample of {n} without two numbers that differ", "more of them, or `sigma`")
+            raise InputError(
+                "y", got=f"a sample of {n} without two numbers that differ", expected="more of them, or `sigma`"
+            )
         deviation = y.std(-1, ddof=1)
         drawn_deviations = deviation * np.sqrt((n - 1) / rng.chisquare(n - 1, size))
         exact = scipy.stats.t(n - 1, mean, deviation * np.sqrt(1 + 1 / n))
@@ -162,74 +176,78 @@ def _normal(
         exact = scipy.stats.norm(mean, float(sigma) * np.sqrt(1 + 1 / n))
 
     drawn_means = mean + drawn_deviations * rng.standard_normal(size) / np.sqrt(n)
-    return _Distributions(
+    return _NextObservationDistributions(
         conditional=scipy.stats.norm(drawn_means, drawn_deviations),
         exact=exact,
         plug_in=scipy.stats.norm(mean[None], deviation),
     )
 
 
-def _exponential(y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...]) -> _Distributions:
+def _predict_exponential(
+    y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...]
+) -> _NextObservationDistributions:
     """Predict the next of exponential waiting times y. Their rate is drawn from Gamma(n, rate Σy)."""
     _check_observations(y, y > 0, "waiting times above 0")
     n = y.shape[-1]
     total = y.sum(-1)
-    return _Distributions(
+    return _NextObservationDistributions(
         conditional=scipy.stats.expon(0, total / rng.gamma(n, size=size)),
         exact=scipy.stats.lomax(n, 0, total),
         plug_in=scipy.stats.expon(0, total[None] / n),
     )
 
 
-def _uniform(y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...]) -> _Distributions:
+def _predict_uniform(y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...]) -> _NextObservationDistributions:
     """Predict the next of observations y that are uniform from 0. Their upper end is drawn as max y / U^(1/n)."""
     _check_observations(y, y > 0, "numbers above 0")
     n = y.shape[-1]
     largest = y.max(-1)
-    return _Distributions(
+    return _NextObservationDistributions(
         conditional=scipy.stats.uniform(0, largest / rng.power(n, size)),
         exact=_next_uniform_family()(n, 0, largest),
         plug_in=scipy.stats.uniform(0, largest[None]),
     )
 
 
-def _poisson(y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...]) -> _Distributions:
+def _predict_poisson(y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...]) -> _NextObservationDistributions:
     """Predict the next of Poisson counts y. Their rate is drawn from Gamma(Σy + ½, rate n)."""
     _check_observations(y, (y >= 0) & (y % 1 == 0), "whole numbers of at least 0")
     n = y.shape[-1]
     total = y.sum(-1)
-    return _Distributions(
+    return _NextObservationDistributions(
         conditional=scipy.stats.poisson(rng.gamma(total + 0.5, size=size) / n),
         exact=scipy.stats.nbinom(total + 0.5, n / (n + 1)),
         plug_in=scipy.stats.poisson(total[None] / n),
     )
 
 
-def _binomial(y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...], trials: int = 1) -> _Distributions:
+def _predict_binomial(
+    y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...], trials: int = 1
+) -> _NextObservationDistributions:
     """Predict the next of binomial counts y. Their probability is drawn from Beta(successes + ½, failures + ½)."""
     check_count("trials", trials, 1)
     _check_observations(y, (y >= 0) & (y <= trials) & (y % 1 == 0), f"whole numbers from 0 to {trials=}")
     trials = int(trials)
     alpha = y.sum(-1) + 0.5
     beta = (trials - y).sum(-1) + 0.5
-    return _Distributions(
+    return _NextObservationDistributions(
         conditional=scipy.stats.binom(trials, rng.beta(alpha, beta, size)),
         exact=scipy.stats.betabinom(trials, alpha, beta),
         plug_in=scipy.stats.binom(trials, y.mean(-1)[None] / trials),
     )
 
 
-_FAMILIES: dict[str, Callable[..., _Distributions]] = {
-    "normal": _normal,
-    "exponential": _exponential,
-    "uniform": _uniform,
-    "poisson": _poisson,
-    "binomial": _binomial,
+_PREDICTOR_BY_FAMILY: dict[str, Callable[..., _NextObservationDistributions]] = {
+    "normal": _predict_normal,
+    "exponential": _predict_exponential,
+    "uniform": _predict_uniform,
+    "poisson": _predict_poisson,
+    "binomial": _predict_binomial,
 }
 
 
 @functools.cache
-def _next_uniform_family() -> Callable[..., Frozen]:
+def _next_uniform_family() -> Callable[..., FrozenDistribution]:
     """Return the SciPy family of the next uniform observation divided by the largest of the n before it.
 
     Its density is flat up to 1, where the distribution function is n/(n + 1), and a power law beyond. The class is made
@@ -252,51 +270,53 @@ def _next_uniform_family() -> Callable[..., Frozen]:
 def _check_observations(y: np.ndarray, is_allowed: np.ndarray, expected: str) -> None:
     """Raise an `InputError` that shows the first observation which is not allowed, if there is one."""
     if not is_allowed.all():
-        raise InputError("y", f"{y[~is_allowed][0]:g} at {np.argwhere(~is_allowed)[0].tolist()}", expected)
+        raise InputError("y", got=f"{y[~is_allowed][0]:g} at {np.argwhere(~is_allowed)[0].tolist()}", expected=expected)
 
 
 # ---- checks of the model ---------------------------------------------------------------------------
 
 
-def _warn_of_misfit(y: np.ndarray, family: str, fitted: Frozen, rng: np.random.Generator) -> None:
-    """Warn if tests show that the sample y is not from the `fitted` distribution of its family, or not independent."""
+def _warn_if_family_rejected(
+    y: np.ndarray, family: str, fitted_distribution: FrozenDistribution, rng: np.random.Generator
+) -> None:
+    """Warn if tests show that the sample y is not from the `fitted_distribution` distribution of its family, or not independent."""
     p_values = {
-        family: min(_kolmogorov_p_value(y, fitted, rng), _dispersion_p_value(y, fitted)),
-        "independent": _serial_p_value(y),
+        family: min(_kolmogorov_p_value(y, fitted_distribution, rng), _dispersion_p_value(y, fitted_distribution)),
+        "independent": _serial_correlation_p_value(y),
     }
     for assumption, p_value in p_values.items():
         if p_value < _WARNING_P_VALUE:
-            warn(f"y: the sample does not look {assumption} (p = {p_value:.1g}), so its intervals may undercover")
+            warn_user(f"y: the sample does not look {assumption} (p = {p_value:.1g}), so its intervals may undercover")
 
 
-def _kolmogorov_p_value(y: np.ndarray, fitted: Frozen, rng: np.random.Generator) -> float:
+def _kolmogorov_p_value(y: np.ndarray, fitted_distribution: FrozenDistribution, rng: np.random.Generator) -> float:
     """Return the p-value of Kolmogorov's test of the sample y against a distribution; 1 for fewer than five values.
 
     A count is spread uniformly over its jump of the distribution function. That the distribution was fitted to y only
     makes the p-value larger.
     """
-    is_discrete = isinstance(fitted.dist, scipy.stats.rv_discrete)
-    jumps = fitted.dist.pmf(y, *fitted.args) if is_discrete else 0.0
-    uniforms = fitted.cdf(y) - jumps * rng.random(len(y))
+    is_discrete = isinstance(fitted_distribution.dist, scipy.stats.rv_discrete)
+    jumps = fitted_distribution.dist.pmf(y, *fitted_distribution.args) if is_discrete else 0.0
+    uniforms = fitted_distribution.cdf(y) - jumps * rng.random(len(y))
     _, p_value = scipy.stats.kstest(uniforms, "uniform")
     return cast("float", p_value) if len(y) >= 5 else 1.0
 
 
-def _dispersion_p_value(y: np.ndarray, fitted: Frozen) -> float:
+def _dispersion_p_value(y: np.ndarray, fitted_distribution: FrozenDistribution) -> float:
     """Return the p-value of Fisher's test for more variance in the sample y than the fitted distribution allows.
 
     The statistic is about χ² for normal observations, and for counts with enough variance. Otherwise the result is 1.
     """
     n = len(y)
-    variance = fitted.var().item()
-    is_discrete = isinstance(fitted.dist, scipy.stats.rv_discrete)
-    is_applicable = n * variance >= 10 if is_discrete else fitted.dist.name == "norm"
+    variance = fitted_distribution.var().item()
+    is_discrete = isinstance(fitted_distribution.dist, scipy.stats.rv_discrete)
+    is_applicable = n * variance >= 10 if is_discrete else fitted_distribution.dist.name == "norm"
     if not is_applicable or n <= 1:
         return 1.0
     return scipy.special.chdtrc(n - 1, n * y.var() / variance)
 
 
-def _serial_p_value(y: np.ndarray) -> float:
+def _serial_correlation_p_value(y: np.ndarray) -> float:
     """Return the p-value of a test for neighbors whose ranks are alike, as in a series with a trend or a memory."""
     centered_ranks = scipy.stats.rankdata(y) - (len(y) + 1) / 2
     products = centered_ranks[1:] * centered_ranks[:-1]
@@ -320,15 +340,15 @@ def likelihood_draws(
 
     **Raises:** `InputError` if the estimate is no minimum, or if the data leave some direction open.
     """
-    parameters, _ = inputs.split(estimate, name="estimate")
+    parameters, _ = inputs.split_parameters(estimate, name="estimate")
     flat, unravel = ravel_pytree(parameters)
-    check_draws("draws", draws, flat.size)
+    check_num_draws("draws", draws, flat.size)
     rng = generator(key, "likelihood_draws")
 
-    # The observed information is the Hessian of the loss. `guard` turns a failure of `loss` into an `InputError`.
+    # The observed information is the Hessian of the loss. `call_or_raise_input_error` turns a failure of `loss` into an `InputError`.
     gradient_of = jax.grad(lambda vector: loss(unravel(vector), *args))
     derivatives = jax.jit(lambda vector: (gradient_of(vector), jax.jacfwd(gradient_of)(vector)))
-    gradient, information = guard("loss", "a likelihood", lambda: derivatives(flat))
+    gradient, information = call_or_raise_input_error("loss", "a likelihood", lambda: derivatives(flat))
     covariance_root = _covariance_root(
         np.asarray(gradient, np.float64), np.asarray(information, np.float64), flat.dtype
     )
@@ -350,7 +370,7 @@ def _covariance_root(gradient: np.ndarray, information: np.ndarray, dtype: DType
     expected = "a strict minimum of `loss`: `certify` tells more"
     scales = np.sqrt(np.abs(np.diag(information)))
     if not (np.isfinite(information).all() and scales.all()):
-        raise InputError("estimate", "a point where the information is 0 or not finite", expected)
+        raise InputError("estimate", got="a point where the information is 0 or not finite", expected=expected)
 
     # With a diagonal of ones, the test for singularity does not depend on the units of the parameters.
     eigenvalues, eigenvectors = np.linalg.eigh(information / np.outer(scales, scales))
@@ -362,7 +382,9 @@ def _covariance_root(gradient: np.ndarray, information: np.ndarray, dtype: DType
     # This is the distance to the minimum by Newton's method, in standard errors. The negation also rejects NaN.
     newton_step_length = np.linalg.norm(root @ gradient)
     if not newton_step_length <= _MAX_STANDARD_ERRORS:
-        raise InputError("estimate", f"a point {newton_step_length:.2g} standard errors from the minimum", expected)
+        raise InputError(
+            "estimate", got=f"a point {newton_step_length:.2g} standard errors from the minimum", expected=expected
+        )
     return root
 
 
@@ -382,8 +404,8 @@ def bootstrap_draws(
     """
     rows = np.atleast_1d(inputs.as_float64("y", y, "observations of shape (n, …)"))
     if len(rows) < 2:
-        raise InputError("y", "one row", "at least two")
-    check_draws("draws", draws, 1)
+        raise InputError("y", got="one row", expected="at least two")
+    check_num_draws("draws", draws, 1)
     rng = generator(key, "bootstrap_draws")
 
     try:
@@ -391,9 +413,11 @@ def bootstrap_draws(
         resampled_estimates = [fit(rng.choice(rows, len(rows))) for _ in range(int(draws))]
         stacked = jax.tree.map(lambda *leaves: np.array(leaves, np.float64), estimate, *resampled_estimates)
     except Exception as error:
-        raise InputError("fit", f"what fails with {in_one_line(error)}", "a function from rows to numbers") from error
+        raise InputError(
+            "fit", got=f"what fails with {summarize_error(error)}", expected="a function from rows to numbers"
+        ) from error
     if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(stacked)):
-        raise InputError("fit", "estimates that are not finite", "finite ones, also where rows repeat")
+        raise InputError("fit", got="estimates that are not finite", expected="finite ones, also where rows repeat")
 
     # Row 0 of each leaf is the estimate θ̂, and the other rows are the resampled estimates θ*.
     return jax.tree.map(lambda leaf: 2 * leaf[0] - leaf[1:], stacked)

@@ -1,6 +1,6 @@
 """The training of a critic, a function that tells two samples apart: alone, or in turns with a generator.
 
-A `Game` has players, the critic first, and a loss for each of them. `play` runs it in `minimize`, where the players
+A `Game` has players, the critic first, and a loss for each of them. `train_players` runs it in `minimize`, where the players
 take steps of Adam in turn. `Contrast` is the game of a critic alone, on two fixed samples.
 """
 
@@ -20,24 +20,35 @@ import optax
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import inputs, trees
-from ..core.arrays._columns import column_names, match_columns
-from ..core.errors import InputError, RunError, check_count, check_positive, is_traced, warn
+from ..core.arrays._columns import column_names, reorder_columns
+from ..core.errors import InputError, RunError, check_count, check_positive, is_traced, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
-from ..core.results.status import OWN_TEST, Ending, Status
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
 from ..core.running import loop
 from ..core.running.options import WatchOptions, check_options
 
 __all__ = [
-    "Contrast", "CriticDistance", "Game", "Units", "as_rows", "batches", "check_size", "difference", "play",
-    "scores", "two_samples", "warned",
+    "Contrast",
+    "CriticDistance",
+    "Game",
+    "Units",
+    "apply_to_rows",
+    "check_integer_in_range",
+    "draw_row_batches",
+    "estimate_mean_difference",
+    "issue_warnings",
+    "read_sample_matrix",
+    "read_two_samples",
+    "train_players",
 ]  # fmt: skip
-_MOMENTUM = 0.5  # Adam's β₁. It is small because a player must soon forget what the other one did before.
-_STEPS_BETWEEN_REVIEWS = 10  # how often the loss is evaluated on the rows that guard against overfitting
+_ADAM_BETA1 = 0.5  # Adam's β₁. It is small because a player must soon forget what the other one did before.
+_STEPS_BETWEEN_VALIDATIONS = 10  # how often the loss is evaluated on the rows that guard against overfitting
 _STEPS_BETWEEN_RECORDS = 50  # how often the run records the critic's loss in its history
 
 Players = tuple[PyTree, ...]
@@ -46,7 +57,7 @@ Players = tuple[PyTree, ...]
 class Game(Problem):
     """A problem with one random loss for each of a tuple of players.
 
-    The point `x` of a run holds the arrays of the players, and `rebuild(x)` returns the players themselves. `play` sets
+    The point `x` of a run holds the arrays of the players, and `rebuild(x)` returns the players themselves. `train_players` sets
     `rebuild`. A run records the loss of the first player, always on the same batch.
     """
 
@@ -67,7 +78,7 @@ class Game(Problem):
         """Return the loss that the player with this index minimizes, for the random quantities `drawn`."""
         raise NotImplementedError
 
-    def review(self, players: Players) -> Float[Array, ""] | None:
+    def compute_validation_loss(self, players: Players) -> Float[Array, ""] | None:
         """Return a validation loss, scaled so that differences below 1 are chance; or None without validation rows."""
         return None
 
@@ -93,7 +104,7 @@ class Contrast(Game):
 
     def draw(self, key: Array) -> PyTree:
         """Draw a batch of rows from each of the two samples."""
-        return batches(key, self.batch_size, self.x, self.y)
+        return draw_row_batches(key, self.batch_size, self.x, self.y)
 
     def loss(self, player: int, players: Players, drawn: PyTree) -> Float[Array, ""]:
         """Return the negative gain of the critic on the two batches in `drawn`."""
@@ -101,7 +112,7 @@ class Contrast(Game):
         x_batch, y_batch = drawn
         return -self.gain(critic(x_batch), critic(y_batch))
 
-    def review(self, players: Players) -> Float[Array, ""] | None:
+    def compute_validation_loss(self, players: Players) -> Float[Array, ""] | None:
         """Return the negative gain on the validation rows, times their number, as in a log likelihood."""
         if self.guard is None:
             return None
@@ -142,13 +153,13 @@ class Turns(Solver):
     def init(self, problem: Problem, x: Players, *, key: Array | None) -> TurnsState:
         """Start Adam for each player, and take the initial players as the best so far if the game can validate.
 
-        `x` holds the arrays of each player, which `problem.rebuild` turns into modules. `problem.review` returns their
+        `x` holds the arrays of each player, which `problem.rebuild` turns into modules. `problem.compute_validation_loss` returns their
         validation loss, or None without validation rows. The state stores the players to return as `kept`, and the
         lowest validation loss as `least`.
         """
         assert isinstance(problem, Game)
         adam_states = tuple(optax.scale_by_adam().init(player) for player in x)
-        validation_loss = problem.review(problem.rebuild(x))
+        validation_loss = problem.compute_validation_loss(problem.rebuild(x))
         return TurnsState(
             x=x,
             calls=Calls(),
@@ -190,9 +201,9 @@ class Turns(Solver):
         kept_players, least_loss = state.kept, state.least
         if least_loss is not None:
             # Counting from the end makes sure that the last step is reviewed.
-            is_review_due = (self.steps - count) % _STEPS_BETWEEN_REVIEWS == 0
+            is_review_due = (self.steps - count) % _STEPS_BETWEEN_VALIDATIONS == 0
             kept_players, least_loss = jax.lax.cond(
-                is_review_due, lambda: _review(problem, x, state), lambda: (state.kept, state.least)
+                is_review_due, lambda: _validate_and_keep_best(problem, x, state), lambda: (state.kept, state.least)
             )
             calls += Calls(value=is_review_due.astype(jnp.int32))
 
@@ -207,12 +218,12 @@ class Turns(Solver):
         )
 
 
-def _review(game: Game, x: Players, state: TurnsState) -> tuple[Players, Array]:
+def _validate_and_keep_best(game: Game, x: Players, state: TurnsState) -> tuple[Players, Array]:
     """Evaluate the validation loss at `x`, and return the players to keep and the lowest validation loss so far.
 
     The new players are kept unless they are worse than the best ones by more than chance, which is 1.
     """
-    loss = game.review(game.rebuild(x))
+    loss = game.compute_validation_loss(game.rebuild(x))
     assert loss is not None
     assert state.least is not None
     kept = jax.lax.cond(loss <= state.least + 1, lambda: x, lambda: state.kept)
@@ -220,11 +231,11 @@ def _review(game: Game, x: Players, state: TurnsState) -> tuple[Players, Array]:
 
 
 def _take_turn(
-    game: Game, player: int, x: Players, moments: optax.OptState, rate: Array, draws: PyTree
+    game: Game, player: int, x: Players, adam_state: optax.OptState, rate: Array, draws: PyTree
 ) -> tuple[Players, optax.OptState, Array]:
     """Take one step of Adam for the player with this index on each of the `draws`, while the others stay fixed.
 
-    `x` holds the weights of all players, `moments` is this player's state of Adam, and `rate` the learning rate.
+    `x` holds the weights of all players, `adam_state` is this player's state of Adam, and `rate` the learning rate.
     `draws` stacks the random batches. Return the weights of all players, the new state of Adam, and the last loss.
     """
 
@@ -238,15 +249,15 @@ def _take_turn(
     def adam_step(carry: tuple[PyTree, optax.OptState], drawn: PyTree) -> tuple[tuple[PyTree, optax.OptState], Array]:
         weights, moments = carry
         value, gradient = jax.value_and_grad(loss)(weights, drawn)
-        direction, moments = optax.scale_by_adam(_MOMENTUM).update(gradient, moments)
+        direction, moments = optax.scale_by_adam(_ADAM_BETA1).update(gradient, moments)
         weights = jax.tree.map(lambda leaf, change: (leaf - rate * change).astype(leaf.dtype), weights, direction)
         return (weights, moments), value
 
-    (weights, moments), losses = jax.lax.scan(adam_step, (x[player], moments), draws)
-    return all_players(weights), moments, losses[-1]
+    (weights, adam_state), losses = jax.lax.scan(adam_step, (x[player], adam_state), draws)
+    return all_players(weights), adam_state, losses[-1]
 
 
-def play(
+def train_players(
     game: Game,
     players: Players,
     learning_rate: float,
@@ -263,11 +274,11 @@ def play(
     **Raises:** `InputError` for numbers and options that cannot be used; `RunError` if the training diverges.
     """
     check_positive("learning_rate", learning_rate)
-    check_size("steps", steps, 1, 2**31 - 1)
+    check_integer_in_range("steps", steps, 1, 2**31 - 1)
     check_options(options, WatchOptions, "options")
 
     # The run optimizes only the arrays of the players, from which `rebuild` restores the modules.
-    weights, rebuild = inputs.split(players, name="networks")
+    weights, rebuild = inputs.split_parameters(players, name="networks")
     game = dataclasses.replace(game, rebuild=rebuild)
     solver = Turns(float(learning_rate), int(steps), turns)
     seed = int(rng.integers(2**31))
@@ -277,14 +288,16 @@ def play(
     if run.status.ending is Ending.DIVERGED:
         raise RunError(f"the training {run.status}: a loss is not finite. Try a learning_rate below {learning_rate:g}")
     if run.status.ending is not Ending.STEP_LIMIT:
-        warn(f"steps: the training ended after {int(run.steps)} of {steps}: {run.status.name}. {run.status.advice}")
+        warn_user(
+            f"steps: the training ended after {int(run.steps)} of {steps}: {run.status.name}. {run.status.advice}"
+        )
 
     # `kept` holds the last players that did well on the validation rows, or is None without such rows.
     trained = run.x if run.state.kept is None else run.state.kept
     return dataclasses.replace(run, x=rebuild(trained))
 
 
-def batches(key: Array, size: int, *samples: Array | np.ndarray) -> tuple[Array | np.ndarray, ...]:
+def draw_row_batches(key: Array, size: int, *samples: Array | np.ndarray) -> tuple[Array | np.ndarray, ...]:
     """Draw `size` rows of each sample with replacement. A sample with no more rows than that is returned whole."""
     random_integers = jax.random.bits(key, (len(samples), size), jnp.uint32)
     return tuple(
@@ -294,7 +307,7 @@ def batches(key: Array, size: int, *samples: Array | np.ndarray) -> tuple[Array 
 
 
 @eqx.filter_jit
-def scores(function: Callable[..., Array], *rows: Array | np.ndarray) -> Array:
+def apply_to_rows(function: Callable[..., Array], *rows: Array | np.ndarray) -> Array:
     """Apply a function of one row to every row, in a compiled call."""
     return jax.vmap(function)(*rows)
 
@@ -312,7 +325,7 @@ class CriticDistance(Result):
     error: float
     training: float
     status: Status = dataclasses.field(
-        default_factory=lambda: Status(Ending.CONVERGED, 0, OWN_TEST, solver="the closed form"),
+        default_factory=lambda: Status(Ending.CONVERGED, 0, SOLVER_TEST_INDEX, solver="the closed form"),
         repr=False,
         compare=False,
     )
@@ -341,14 +354,14 @@ class CriticDistance(Result):
         return self.summary(f"{self}")
 
 
-def warned(*sentences: str) -> tuple[str, ...]:
+def issue_warnings(*messages: str) -> tuple[str, ...]:
     """Issue each sentence as a warning, and return the sentences so that a result can keep them."""
-    for sentence in sentences:
-        warn(sentence)
-    return sentences
+    for sentence in messages:
+        warn_user(sentence)
+    return messages
 
 
-def difference(first: ArrayLike, second: ArrayLike) -> tuple[float, float]:
+def estimate_mean_difference(first: ArrayLike, second: ArrayLike) -> tuple[float, float]:
     """Return the difference of the means of two independent samples of numbers, and its standard error."""
     first = np.asarray(first, np.float64)
     second = np.asarray(second, np.float64)
@@ -363,7 +376,7 @@ class Units(eqx.Module):
     spread: np.ndarray
 
     @staticmethod
-    def of(rows: np.ndarray, *, by_column: bool = False) -> Units:
+    def from_rows(rows: np.ndarray, *, by_column: bool = False) -> Units:
         """Return the standardization by the mean and the standard deviation of these rows.
 
         With `by_column`, each column has its own spread. Otherwise all share the root of their mean variance. A spread
@@ -376,63 +389,66 @@ class Units(eqx.Module):
         return Units(center.astype(rows.dtype), np.where(spread > 0, spread, 1).astype(rows.dtype))
 
     @staticmethod
-    def balanced(rows: np.ndarray) -> Units:
+    def from_rows_with_shared_scale(rows: np.ndarray) -> Units:
         """Return a standardization with one spread for all columns, as suits pixels, except for very narrow columns.
 
         A column whose range is below twice the common spread would be overlooked, so it gets a spread of its own.
         """
-        common = Units.of(rows)
+        common = Units.from_rows(rows)
         ranges = np.ptp(rows, axis=0)
         is_narrow = (ranges > 0) & (ranges < 2 * common.spread)
         # A spread of at least a sixth of the range keeps rare values from becoming huge.
-        column_spreads = np.maximum(Units.of(rows, by_column=True).spread, ranges / 6)
+        column_spreads = np.maximum(Units.from_rows(rows, by_column=True).spread, ranges / 6)
         return Units(common.center, np.where(is_narrow, column_spreads, common.spread))
 
     def __call__(self, rows: np.ndarray) -> np.ndarray:
         return (rows - self.center) / self.spread
 
 
-def as_rows(
-    name: str, sample: ArrayLike, least: int = 1, columns: int | None = None, wide: bool = False
+def read_sample_matrix(
+    name: str, sample: ArrayLike, min_rows: int = 1, num_columns: int | None = None, as_float64: bool = False
 ) -> Float[np.ndarray, "n d"]:
     """Return a sample of shape (n, ...) as a matrix with one flat row for each of its n members.
 
-    The sample must be finite and have at least `least` rows, each of `columns` numbers if that is given. With `wide`
+    The sample must be finite and have at least `min_rows` rows, each of `num_columns` numbers if that is given. With `as_float64`
     the matrix is of float64. Otherwise an `InputError` is raised for the argument `name`.
     """
     if is_traced(sample):
-        raise InputError(name, "a traced array", "samples outside jit")
+        raise InputError(name, got="a traced array", expected="samples outside jit")
 
-    expected = f"an array of at least {least} samples along its first axis"
-    if columns is not None:
-        expected += f", each of {columns} numbers"
-    convert = inputs.as_float64 if wide else inputs.as_floats
+    expected = f"an array of at least {min_rows} samples along its first axis"
+    if num_columns is not None:
+        expected += f", each of {num_columns} numbers"
+    convert = inputs.as_float64 if as_float64 else inputs.as_floats
     array = np.asarray(convert(name, sample, expected))
-    has_enough_rows = array.ndim > 0 and len(array) >= least
-    if not has_enough_rows or (columns is not None and array[0].size != columns):
-        raise InputError(name, trees.describe(array), expected)
+    has_enough_rows = array.ndim > 0 and len(array) >= min_rows
+    if not has_enough_rows or (num_columns is not None and array[0].size != num_columns):
+        raise InputError(name, got=trees.describe_array(array), expected=expected)
 
-    dtype = float if wide else trees.real_dtype(array)
+    dtype = float if as_float64 else trees.real_dtype(array)
     return array.reshape(len(array), -1).astype(dtype, copy=False)
 
 
-def two_samples(least: int, wide: bool = False, **samples: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
-    """Return two samples as matrices with the same columns and dtype, each of at least `least` rows.
+def read_two_samples(min_rows: int, as_float64: bool = False, **samples: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
+    """Return two samples as matrices with the same columns and dtype, each of at least `min_rows` rows.
 
     The samples are passed as keywords, whose names appear in the messages. If both are tables, the columns of the
-    second are put in the order of the first. With `wide` the matrices are of float64.
+    second are put in the order of the first. With `as_float64` the matrices are of float64.
     """
     (first_name, first), (second_name, second) = samples.items()
-    x = as_rows(first_name, first, least, wide=wide)
-    second = match_columns(second_name, second, column_names(first))
-    y = as_rows(second_name, second, least, columns=x.shape[1], wide=wide)
+    x = read_sample_matrix(first_name, first, min_rows, as_float64=as_float64)
+    second = reorder_columns(second_name, second, column_names(first))
+    y = read_sample_matrix(second_name, second, min_rows, num_columns=x.shape[1], as_float64=as_float64)
     dtype = np.result_type(x, y)
     return x.astype(dtype, copy=False), y.astype(dtype, copy=False)
 
 
-def check_size(name: str, value: int, least: int = 1, most: int = 100_000) -> int:
-    """Return `value` as an int, or raise an `InputError` unless it is an integer from `least` to `most`."""
-    check_count(name, value, least)
-    if value > most:
-        raise InputError(name, value, f"at most {most:,}")
+def check_integer_in_range(name: str, value: int, minimum: int = 1, maximum: int = 100_000) -> int:
+    """Return `value` as an int, or raise an `InputError` unless it is an integer from `minimum` to `maximum`."""
+    check_count(name, value, minimum)
+    if value > maximum:
+        raise InputError(name, got=value, expected=f"at most {maximum:,}")
     return int(value)
+
+
+serve_old_names(__name__)

@@ -23,19 +23,31 @@ from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 from scipy.special import expit
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays._columns import Names, column_names, match_columns
+from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
-from ..core.arrays.memory import check_allocation
-from ..core.errors import InputError, check_choice, in_one_line
+from ..core.arrays.memory import check_fits_in_memory
+from ..core.errors import InputError, check_choice, summarize_error
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running.options import WatchOptions
 from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
-from .critic import Contrast, CriticDistance, Units, as_rows, check_size, difference, play, scores, two_samples, warned
+from .critic import (
+    Contrast,
+    CriticDistance,
+    Units,
+    apply_to_rows,
+    check_integer_in_range,
+    estimate_mean_difference,
+    issue_warnings,
+    read_sample_matrix,
+    read_two_samples,
+    train_players,
+)
 
-__all__ = ["LOSSES", "LogRatio", "Networks", "adversarial_loss", "log_ratio"]
+__all__ = ["LOSSES", "LogRatio", "NetworkFactory", "adversarial_loss", "log_ratio"]
 _LOG_2 = math.log(2)
 _BATCH_SIZE = 256  # rows of each sample in one step
 _MAX_VALIDATION_ROWS = 4000  # of each sample; more would slow the training without telling more about overfitting
@@ -46,21 +58,21 @@ _MAX_LOG_RATIO = 15
 _MAX_ACCURACY = 0.98
 
 
-def _ratio(log_ratio: Array) -> Array:
+def _clipped_exp(log_ratio: Array) -> Array:
     """Return the density ratio for this log ratio, cut off at three million."""
     return jnp.exp(jnp.minimum(log_ratio, _MAX_LOG_RATIO))
 
 
 # Each function takes the critic's values on samples of q and on samples of p, and returns the terms T and φ*(T) of the
 # bound in the module's docstring. The bound is the mean of the first minus the mean of the second.
-_BOUNDS: dict[str, Callable[[Array, Array], tuple[Array, Array]]] = {
-    "kl": lambda on_q, on_p: (1 + on_q, _ratio(on_p)),
-    "reverse-kl": lambda on_q, on_p: (-_ratio(-on_q), on_p - 1),
+_VARIATIONAL_BOUNDS: dict[str, Callable[[Array, Array], tuple[Array, Array]]] = {
+    "kl": lambda on_q, on_p: (1 + on_q, _clipped_exp(on_p)),
+    "reverse-kl": lambda on_q, on_p: (-_clipped_exp(-on_q), on_p - 1),
     "js": lambda on_q, on_p: ((_LOG_2 - softplus(-on_q)) / 2, (softplus(on_p) - _LOG_2) / 2),
-    "pearson": lambda on_q, on_p: (2 * (_ratio(on_q) - 1), _ratio(on_p) ** 2 - 1),
+    "pearson": lambda on_q, on_p: (2 * (_clipped_exp(on_q) - 1), _clipped_exp(on_p) ** 2 - 1),
 }
 _DIVERGENCES: dict[str, Callable[..., tuple[Array, Array]]] = {
-    **_BOUNDS,
+    **_VARIATIONAL_BOUNDS,
     "symmetric-kl": lambda on_q, on_p: (on_q, on_p),
 }
 LOSSES = {**_DIVERGENCES, "gan": lambda on_q, on_p: (softplus(on_q), -softplus(-on_p))}
@@ -87,7 +99,7 @@ def adversarial_loss(on_real: ArrayLike, on_generated: ArrayLike, loss: str = "g
 
 
 # The critic maximizes one of these. They are made once, so that repeated calls reuse the compiled training.
-_GAINS = {name: functools.partial(adversarial_loss, loss=name) for name in _BOUNDS}
+_CRITIC_OBJECTIVES = {name: functools.partial(adversarial_loss, loss=name) for name in _VARIATIONAL_BOUNDS}
 
 
 class _Quadratic(eqx.Module):
@@ -101,64 +113,74 @@ class _Quadratic(eqx.Module):
         return jnp.sum((x @ self.matrix / math.sqrt(len(x)) + self.vector) * x) + self.constant
 
 
-class Networks:
+class NetworkFactory:
     """A factory of dense networks of one width and depth, which also checks networks that the user gives instead."""
 
     def __init__(self, rng: np.random.Generator, dtype: DTypeLike, width: int, hidden: int):
         self.rng = rng
         self.dtype = dtype
-        self.width = check_size("width", width, 1, 10_000)
-        self.hidden = check_size("hidden", hidden, 0, 100)
+        self.width = check_integer_in_range("width", width, 1, 10_000)
+        self.num_hidden_layers = check_integer_in_range("hidden", hidden, 0, 100)
 
-    def dense(self, name: str, given: PyTree | None, inputs: int, outputs: int | Literal["scalar"]) -> PyTree:
-        """Return a network from `inputs` numbers to `outputs` numbers, or to a scalar.
+    def make_dense_network(
+        self, name: str, user_network: PyTree | None, num_inputs: int, num_outputs: int | Literal["scalar"]
+    ) -> PyTree:
+        """Return a network from `num_inputs` numbers to `num_outputs` numbers, or to a scalar.
 
-        This is a new multilayer perceptron if `given` is None. Otherwise it is `given`, the user's argument `name`,
+        This is a new multilayer perceptron if `user_network` is None. Otherwise it is `user_network`, the user's argument `name`,
         after a check that it has weights and the right shapes.
         """
-        if given is None:
+        if user_network is None:
             # Build only the perceptron's structure with Equinox, and fill in weights drawn by NumPy.
-            shapes = eqx.filter_eval_shape(eqx.nn.MLP, inputs, outputs, self.width, self.hidden, key=jax.random.key(0))
-            return jax.tree.map(lambda leaf: self._initialize(leaf.shape) if hasattr(leaf, "shape") else leaf, shapes)
+            shapes = eqx.filter_eval_shape(
+                eqx.nn.MLP, num_inputs, num_outputs, self.width, self.num_hidden_layers, key=jax.random.key(0)
+            )
+            return jax.tree.map(
+                lambda leaf: self._draw_glorot_weights(leaf.shape) if hasattr(leaf, "shape") else leaf, shapes
+            )
 
-        shape = () if outputs == "scalar" else (outputs,)
-        expected = f"an Equinox module with weights, from shape ({inputs},) to shape {shape}"
-        has_weights = any(eqx.is_inexact_array(leaf) for leaf in jax.tree.leaves(given))
-        if not (callable(given) and has_weights):
-            raise InputError(name, trees.describe(given), expected)
+        shape = () if num_outputs == "scalar" else (num_outputs,)
+        expected = f"an Equinox module with weights, from shape ({num_inputs},) to shape {shape}"
+        has_weights = any(eqx.is_inexact_array(leaf) for leaf in jax.tree.leaves(user_network))
+        if not (callable(user_network) and has_weights):
+            raise InputError(name, got=trees.describe_array(user_network), expected=expected)
         try:
-            output = eqx.filter_eval_shape(given, np.zeros(inputs, self.dtype))
+            output = eqx.filter_eval_shape(user_network, np.zeros(num_inputs, self.dtype))
         except Exception as error:
-            raise InputError(name, f"a module that fails with {in_one_line(error)}", expected) from error
+            raise InputError(
+                name, got=f"a module that fails with {summarize_error(error)}", expected=expected
+            ) from error
         if getattr(output, "shape", None) != shape:
-            raise InputError(name, f"a module that returns {trees.describe(output)}", expected)
-        return given
+            raise InputError(name, got=f"a module that returns {trees.describe_array(output)}", expected=expected)
+        return user_network
 
-    def _initialize(self, shape: tuple[int, ...]) -> np.ndarray:
+    def _draw_glorot_weights(self, shape: tuple[int, ...]) -> np.ndarray:
         """Draw a matrix of weights by Glorot's rule. A vector of biases is 0."""
         deviation = math.sqrt(2 / sum(shape)) if len(shape) == 2 else 0
         return self.rng.normal(0, deviation, shape).astype(self.dtype)
 
-    def critic(self, given: str | PyTree, inputs: int) -> PyTree:
-        """Return a critic that maps `inputs` numbers to a scalar.
+    def make_critic(self, user_network: str | PyTree, num_inputs: int) -> PyTree:
+        """Return a critic that maps `num_inputs` numbers to a scalar.
 
-        `given` is the user's module, which is checked and returned, or the name "network" or "quadratic". The critics
+        `user_network` is the user's module, which is checked and returned, or the name "network" or "quadratic". The critics
         of both names start as the zero function.
         """
-        if not isinstance(given, str):
-            return self.dense("critic", given, inputs, "scalar")
+        if not isinstance(user_network, str):
+            return self.make_dense_network("critic", user_network, num_inputs, "scalar")
 
-        check_choice("critic", given, ("network", "quadratic"))
-        if given == "quadratic":
-            check_allocation("critic", f"'quadratic' for {inputs} features", 64 * inputs**2, "take 'network'")
+        check_choice("critic", user_network, ("network", "quadratic"))
+        if user_network == "quadratic":
+            check_fits_in_memory(
+                "critic", f"'quadratic' for {num_inputs} features", 64 * num_inputs**2, "take 'network'"
+            )
             return _Quadratic(
-                matrix=np.zeros((inputs, inputs), self.dtype),
-                vector=np.zeros(inputs, self.dtype),
+                matrix=np.zeros((num_inputs, num_inputs), self.dtype),
+                vector=np.zeros(num_inputs, self.dtype),
                 constant=np.zeros((), self.dtype),
             )
 
         # The biases start at 0, so zero weights in the last layer make the output 0.
-        network = self.dense("critic", None, inputs, "scalar")
+        network = self.make_dense_network("critic", None, num_inputs, "scalar")
         return eqx.tree_at(lambda module: module.layers[-1].weight, network, replace_fn=np.zeros_like)
 
 
@@ -178,7 +200,7 @@ class LogRatio(Result):
     training: tuple[np.ndarray, ...]
     status: Status
     warnings: tuple[str, ...] = ()
-    names: Names = ()
+    names: ColumnNames = ()
 
     x = property(lambda self: self.critic)
 
@@ -196,9 +218,9 @@ class LogRatio(Result):
 
     def __call__(self, points: ArrayLike) -> Float[Array, " n"]:
         """Return the log ratio at each of the points."""
-        points = match_columns("points", points, self.names)
-        rows = as_rows("points", points, columns=len(self.units.center))
-        return scores(self.critic, self.units(rows))
+        points = reorder_columns("points", points, self.names)
+        rows = read_sample_matrix("points", points, num_columns=len(self.units.center))
+        return apply_to_rows(self.critic, self.units(rows))
 
     @property
     def accuracy(self) -> float:
@@ -213,8 +235,8 @@ class LogRatio(Result):
         """
         check_choice("name", name, _DIVERGENCES)
         terms = _DIVERGENCES[name]
-        value, error = difference(*terms(*self.held_out))
-        training_value, _ = difference(*terms(*self.training))
+        value, error = estimate_mean_difference(*terms(*self.held_out))
+        training_value, _ = estimate_mean_difference(*terms(*self.training))
         return CriticDistance(value, error, training_value, self.status, self.warnings)
 
     def __repr__(self) -> str:
@@ -257,8 +279,8 @@ def log_ratio(
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
     names = column_names(x)
-    x, y = two_samples(16, x=x, y=y)
-    check_choice("fit", fit, _BOUNDS)
+    x, y = read_two_samples(16, x=x, y=y)
+    check_choice("fit", fit, _VARIATIONAL_BOUNDS)
     if learning_rate is None:
         is_quadratic = isinstance(critic, str) and critic == "quadratic"
         learning_rate = max(_LEARNING_RATE, 0.3 / x.shape[1]) if is_quadratic else _LEARNING_RATE
@@ -266,21 +288,21 @@ def log_ratio(
     # Standardize the columns, and split each sample into rows for the divergences, for validation and for training.
     rng = generator(key, "log_ratio")
     all_rows = np.concatenate([x, y])
-    standardize = Units.of(all_rows, by_column=True)
-    warnings = warned(*outlier_warnings("x, y", all_rows))
-    initial_critic = Networks(rng, x.dtype, width, hidden).critic(critic, x.shape[1])
+    standardize = Units.from_rows(all_rows, by_column=True)
+    warnings = issue_warnings(*outlier_warnings("x, y", all_rows))
+    initial_critic = NetworkFactory(rng, x.dtype, width, hidden).make_critic(critic, x.shape[1])
     x_held_out, x_validation, x_training = _split_rows(standardize(x), rng)
     y_held_out, y_validation, y_training = _split_rows(standardize(y), rng)
 
     # The critic maximizes the lower bound on the divergence named by `fit`.
-    game = Contrast(x_training, y_training, _GAINS[fit], _BATCH_SIZE, guard=(x_validation, y_validation))
-    run = play(game, (initial_critic,), learning_rate, steps, rng, options)
+    game = Contrast(x_training, y_training, _CRITIC_OBJECTIVES[fit], _BATCH_SIZE, guard=(x_validation, y_validation))
+    run = train_players(game, (initial_critic,), learning_rate, steps, rng, options)
     (trained_critic,) = run.x
     ratio = LogRatio(
         critic=trained_critic,
         units=standardize,
-        held_out=tuple(np.asarray(scores(trained_critic, rows)) for rows in (x_held_out, y_held_out)),
-        training=tuple(np.asarray(scores(trained_critic, rows)) for rows in (x_training, y_training)),
+        held_out=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_held_out, y_held_out)),
+        training=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_training, y_training)),
         status=run.status,
         names=names,
     )
@@ -301,7 +323,7 @@ def _warn_of_poor_fit(ratio: LogRatio) -> tuple[str, ...]:
     the two samples.
     """
     if ratio.accuracy > _MAX_ACCURACY:
-        return warned(
+        return issue_warnings(
             f"x, y: {ratio.accuracy:.0%} of the held-out rows are told apart, so the samples hardly overlap. "
             "The size of the ratio, and all divergences but 'js', depend on the training and not on the data"
         )
@@ -309,9 +331,12 @@ def _warn_of_poor_fit(ratio: LogRatio) -> tuple[str, ...]:
     # Test whether a steeper critic would fit better. The logistic log likelihood of c times the critic has this
     # derivative at c = 1, a difference of two means. It must be positive by five standard errors.
     on_x, on_y = ratio.held_out
-    derivative, standard_error = difference(on_x * expit(-on_x), on_y * expit(on_y))
+    derivative, standard_error = estimate_mean_difference(on_x * expit(-on_x), on_y * expit(on_y))
     if derivative > 5 * standard_error:
-        return warned(
+        return issue_warnings(
             "steps: the ratio is too flat, and divergences are too small. Take more, or a larger learning_rate"
         )
     return ()
+
+
+serve_old_names(__name__)

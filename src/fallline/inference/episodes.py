@@ -12,28 +12,37 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from .common_shift import common_shift
+from .common_shift import find_common_shift
 from .expected_loss import Traced
-from .local_posterior import Gaussian, Loss, Quadratic, laplace
+from .local_posterior import Gaussian, Loss, Quadratic, fit_laplace_quadratic
 
-__all__ = ["EM", "Episodes", "Evidence", "bound", "prior_of", "summed", "wide_spread"]
+__all__ = [
+    "EM",
+    "Episodes",
+    "Evidence",
+    "build_diagonal_prior",
+    "choose_initial_prior_std",
+    "estimate_negative_elbo",
+    "make_total_task_loss",
+]
 
 _MAX_HESSIAN_ENTRIES = 2**24  # of all tasks that are processed together, 64 MB in float32
 _EM_TOLERANCE = 1e-4  # EM has converged when a step changes the prior by less, in units of its spread
 
 
-def prior_of(x: dict[str, Array]) -> Gaussian:
+def build_diagonal_prior(x: dict[str, Array]) -> Gaussian:
     """Build the diagonal prior from its trained variables."""
     return Gaussian(x["mean"], jnp.exp(x["log_spread"]))
 
 
-def bound(loss: Loss, posterior: Gaussian, prior: Gaussian, key: Array) -> Float[Array, ""]:
+def estimate_negative_elbo(loss: Loss, posterior: Gaussian, prior: Gaussian, key: Array) -> Float[Array, ""]:
     """Estimate the negative evidence lower bound, E_q loss + KL(q ‖ prior), from one draw of the posterior q."""
-    return loss(posterior.draw(key)) + posterior.divergence(prior)
+    return loss(posterior.draw(key)) + posterior.kl_divergence(prior)
 
 
 class Episodes(eqx.Module):
@@ -56,43 +65,43 @@ class Episodes(eqx.Module):
         def task_bound(keys: Array) -> Array:
             task_key, fit_key, draw_key = keys
             loss = self._draw_task_loss(task_key)
-            prior = prior_of(x)
+            prior = build_diagonal_prior(x)
             quadratic = self.local(loss, jax.lax.stop_gradient(prior), self.is_full, fit_key)
-            return bound(loss, quadratic.posterior(prior), prior, draw_key)
+            return estimate_negative_elbo(loss, quadratic.posterior(prior), prior, draw_key)
 
         return jnp.mean(jax.vmap(task_bound)(jax.random.split(key, (self.batch_size, 3))))
 
     @property
-    def task_count(self) -> int:
+    def num_tasks(self) -> int:
         """The number of stacked tasks."""
         assert self.lengths is not None
         return len(self.lengths)
 
-    def of_all(self, fn: Callable[..., PyTree], size: int, *own: Array) -> PyTree:
-        """Call `fn(loss, *rows)` with each task's loss and its row of each array in `own`, and stack the results.
+    def map_over_tasks(self, fn: Callable[..., PyTree], num_parameters: int, *per_task_arrays: Array) -> PyTree:
+        """Call `fn(loss, *rows)` with each task's loss and its row of each array in `per_task_arrays`, and stack the results.
 
-        `size` is the number of parameters, which limits how many tasks are processed at once.
+        `num_parameters` is the number of parameters, which limits how many tasks are processed at once.
         """
 
         def apply_to_task(arguments: PyTree) -> PyTree:
             task, length, *rows = arguments
-            return fn(summed(self.losses, task, length), *rows)
+            return fn(make_total_task_loss(self.losses, task, length), *rows)
 
-        stacked_arguments = (self.tasks, self.lengths, *own)
-        tasks_at_once = max(_MAX_HESSIAN_ENTRIES // size**2, 1)
-        if self.task_count <= tasks_at_once:
+        stacked_arguments = (self.tasks, self.lengths, *per_task_arrays)
+        tasks_at_once = max(_MAX_HESSIAN_ENTRIES // num_parameters**2, 1)
+        if self.num_tasks <= tasks_at_once:
             return jax.vmap(apply_to_task)(stacked_arguments)
         return jax.lax.map(apply_to_task, stacked_arguments, batch_size=tasks_at_once)
 
     def _draw_task_loss(self, key: Array) -> Loss:
         if self.lengths is None:
-            return summed(self.losses, self.tasks(key))
-        index = jax.random.randint(key, (), 0, self.task_count)
+            return make_total_task_loss(self.losses, self.tasks(key))
+        index = jax.random.randint(key, (), 0, self.num_tasks)
         task, length = jax.tree.map(lambda stacked: jnp.asarray(stacked)[index], (self.tasks, self.lengths))
-        return summed(self.losses, task, length)
+        return make_total_task_loss(self.losses, task, length)
 
 
-def summed(losses: Traced, task: PyTree, length: Array | None = None) -> Loss:
+def make_total_task_loss(losses: Traced, task: PyTree, length: Array | None = None) -> Loss:
     """Build a task's total loss as a function of the parameters. Rows beyond `length` are padding, and do not count."""
 
     def loss(theta: Array) -> Array:
@@ -111,9 +120,9 @@ class Evidence(Problem):
     measuring: ClassVar[Calls] = Calls(value=1)
 
     episodes: Episodes
-    may_shift: bool = eqx.field(static=True, default=True)  # whether EM also uses `common_shift`
+    may_shift: bool = eqx.field(static=True, default=True)  # whether EM also uses `find_common_shift`
 
-    def look(self, x: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
+    def take_em_step(self, x: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
         """Take one step of EM from the prior `x`: fit each task's posterior, and match the prior to their moments.
 
         `x` holds the mean and the log standard deviations ("log_spread") of a diagonal Gaussian prior. Return the
@@ -121,11 +130,11 @@ class Evidence(Problem):
         bound, and "change" the size of the step in units of the prior's standard deviations.
         """
         episodes = self.episodes
-        prior = prior_of(x)
+        prior = build_diagonal_prior(x)
         size = len(x["mean"])
 
         # The common shift of all tasks needs their full Hessians in memory at once.
-        hessians_fit_in_memory = episodes.task_count * size**2 <= _MAX_HESSIAN_ENTRIES
+        hessians_fit_in_memory = episodes.num_tasks * size**2 <= _MAX_HESSIAN_ENTRIES
         uses_shift = self.may_shift and episodes.is_full and hessians_fit_in_memory
 
         def fit_posterior(loss: Loss) -> PyTree:
@@ -134,9 +143,9 @@ class Evidence(Problem):
             Return its negative evidence lower bound, its mean and variances, what Newton's method could still gain
             toward the mode, and the quadratic model of the loss if the shift needs it.
             """
-            quadratic = laplace(loss, prior, episodes.is_full)
+            quadratic = fit_laplace_quadratic(loss, prior, episodes.is_full)
             posterior = quadratic.posterior(prior)
-            value = loss(quadratic.center) + quadratic.mean_under(posterior) + posterior.divergence(prior)
+            value = loss(quadratic.center) + quadratic.expectation_under(posterior) + posterior.kl_divergence(prior)
             return (
                 value,
                 posterior.mean,
@@ -146,15 +155,15 @@ class Evidence(Problem):
             )
 
         def mean_loss(task_parameters: Array) -> Array:
-            return episodes.of_all(lambda loss, theta: loss(theta), size, task_parameters).mean()
+            return episodes.map_over_tasks(lambda loss, theta: loss(theta), size, task_parameters).mean()
 
-        # `of_all` applies a function to the loss of each task, and stacks the results. The new prior has the mean and
+        # `map_over_tasks` applies a function to the loss of each task, and stacks the results. The new prior has the mean and
         # the total variance of the posteriors.
-        values, means, variances, mode_errors, quadratics = episodes.of_all(fit_posterior, size)
+        values, means, variances, mode_errors, quadratics = episodes.map_over_tasks(fit_posterior, size)
         mean = means.mean(axis=0)
         log_spread = jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2
         if uses_shift:  # moving all tasks together speeds EM up where parameters can stand in for each other
-            mean += common_shift(mean_loss, means, quadratics)
+            mean += find_common_shift(mean_loss, means, quadratics)
 
         # A task whose mode was not found counts as a change, so that EM does not pass for converged.
         changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], mode_errors])
@@ -162,7 +171,7 @@ class Evidence(Problem):
         return measures, {"mean": mean, "log_spread": log_spread}
 
     def measure(self, x: PyTree) -> dict[str, Array]:
-        measures, _ = self.look(x)
+        measures, _ = self.take_em_step(x)
         return measures
 
     def value(self, x: PyTree) -> Float[Array, ""]:
@@ -182,7 +191,7 @@ class EM(Solver):
     needs: ClassVar[frozenset[str]] = frozenset({"value"})
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> _EMState:
-        measures, next_prior = cast(Evidence, problem).look(x)
+        measures, next_prior = cast(Evidence, problem).take_em_step(x)
         return _EMState(x, Calls(value=1), next_prior, **measures, done=measures["change"] < _EM_TOLERANCE)
 
     def step(self, problem: Problem, state: _EMState, *, key: Array | None) -> _EMState:
@@ -190,8 +199,8 @@ class EM(Solver):
         return dataclasses.replace(next_state, calls=state.calls + next_state.calls)
 
 
-@one_off
-def wide_spread(episodes: Episodes, mean: Array) -> Float[Array, " d"]:
+@jit_run_once
+def choose_initial_prior_std(episodes: Episodes, mean: Array) -> Float[Array, " d"]:
     """Choose a generous initial spread of the prior, in the units of the data.
 
     Its square is a task's posterior variance plus the mean squared Newton step from `mean`, for each coordinate alone.
@@ -200,7 +209,10 @@ def wide_spread(episodes: Episodes, mean: Array) -> Float[Array, " d"]:
     def derivatives(loss: Loss) -> tuple[Array, Array]:
         return jax.grad(loss)(mean), jnp.diag(jax.hessian(loss)(mean))
 
-    gradients, curvatures = episodes.of_all(derivatives, len(mean))
+    gradients, curvatures = episodes.map_over_tasks(derivatives, len(mean))
     curvature = jnp.abs(curvatures).mean(axis=0)
     variance = 1 / curvature + jnp.mean((gradients / curvature) ** 2, axis=0)
     return jnp.where(curvature > 0, jnp.sqrt(variance), 1)
+
+
+serve_old_names(__name__)

@@ -12,11 +12,11 @@ from scipy import special, stats
 from sklearn.base import BaseEstimator, RegressorMixin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from ..core.arrays.inputs import as_float64, unmask
-from ..core.errors import InputError, warn
+from ..core.arrays.inputs import as_float64, masked_to_nan
+from ..core.errors import InputError, warn_user
 from ..parts.generators import generator
-from .predictive import Predictive, check_draws, tails
-from .regression import regression
+from .predictive import Predictive, check_num_draws, compute_interval_tails
+from .regression import fit_linear_regression
 
 __all__ = ["ConfidenceRegressor"]
 
@@ -41,12 +41,12 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
         # Scikit-learn's check of the arrays is slow, so it is skipped for finite float64 arrays of the right shapes.
         needs_no_check = _is_clean_array(X, ndim=2) and _is_clean_array(y, ndim=1) and np.shape(X)[0] == np.shape(y)[0]
         checked = validate_data(
-            self, unmask(X), unmask(y), dtype=np.float64, y_numeric=True, skip_check_array=needs_no_check
+            self, masked_to_nan(X), masked_to_nan(y), dtype=np.float64, y_numeric=True, skip_check_array=needs_no_check
         )
         rows, targets = cast("tuple[np.ndarray, np.ndarray]", checked)
 
         # The regression's β has the intercept for centered features first, and then the slopes.
-        fit = regression(rows, targets.astype(np.float64))
+        fit = fit_linear_regression(rows, targets.astype(np.float64))
         self._fit = fit
         self.coef_ = fit.beta[1:]
         self.intercept_ = fit.beta[0] - fit.center @ fit.beta[1:]
@@ -61,12 +61,12 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
     def predict(self, X: ArrayLike) -> Float[np.ndarray, " n"]:
         """Return the center of the prediction at each row."""
         rows = self._check_rows(X)
-        return self._fit.design(rows) @ self._fit.beta
+        return self._fit.build_design_matrix(rows) @ self._fit.beta
 
     def predict_interval(self, X: ArrayLike) -> tuple[Float[np.ndarray, " n"], Float[np.ndarray, "n 2 levels"]]:
         """Return the predictions, and for each level the lower and upper ends of their intervals."""
         rows = self._check_rows(X)
-        freedom, center, scale = self._fit.student(rows)
+        freedom, center, scale = self._fit.compute_predictive_t_parameters(rows)
         quantiles = np.outer([-1, 1], special.stdtrit(freedom, self._upper_tails()))
         return center, center[:, None, None] + scale[:, None, None] * quantiles
 
@@ -77,14 +77,18 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
         """
         rows = self._check_rows(X)
         fit = self._fit
-        check_draws("draws", draws, len(rows))
+        check_num_draws("draws", draws, len(rows))
         if fit.sigma == 0:
-            raise InputError("y", "targets that are fitted exactly", "some noise: else `predict` says all")
+            raise InputError("y", got="targets that are fitted exactly", expected="some noise: else `predict` says all")
 
-        design = fit.design(rows)
-        betas, sigmas = fit.draw(int(draws), generator(key, "predict_distribution"))
+        design = fit.build_design_matrix(rows)
+        betas, sigmas = fit.draw_parameters(int(draws), generator(key, "predict_distribution"))
         plug_in = Predictive(stats.norm([design @ fit.beta], fit.sigma))
-        return Predictive(stats.norm(betas @ design.T, sigmas), exact=stats.t(*fit.student(rows)), plug_in=plug_in)
+        return Predictive(
+            stats.norm(betas @ design.T, sigmas),
+            exact=stats.t(*fit.compute_predictive_t_parameters(rows)),
+            plug_in=plug_in,
+        )
 
     def _check_rows(self, X: ArrayLike) -> np.ndarray:
         """Return the rows to predict at as an array, and warn of those that the fit does not determine."""
@@ -93,14 +97,14 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
         # Scikit-learn's check of the array is slow, so it is skipped for a finite float64 matrix.
         needs_no_check = _is_clean_array(X, ndim=2)
         rows = np.asarray(
-            validate_data(self, unmask(X), reset=False, dtype=np.float64, skip_check_array=needs_no_check)
+            validate_data(self, masked_to_nan(X), reset=False, dtype=np.float64, skip_check_array=needs_no_check)
         )
 
-        # The training rows were kept only if their columns are dependent. `beyond` lists the rows outside their span.
+        # The training rows were kept only if their columns are dependent. `find_rows_outside_span` lists the rows outside their span.
         if self._seen is not None:
-            undetermined = self._fit.beyond(self._seen, rows)
+            undetermined = self._fit.find_rows_outside_span(self._seen, rows)
             if len(undetermined):
-                warn(
+                warn_user(
                     f"X: the fit says nothing about {len(undetermined)} of the rows, such as row {undetermined[0]}, "
                     "and their intervals do not hold. They vary a column that was constant, or that followed from "
                     "others, in `fit`"
@@ -110,7 +114,7 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
     def _upper_tails(self) -> list[float]:
         """Return the probability at the upper end of the interval, for each confidence level."""
         levels = as_float64("confidence_level", self.confidence_level, "a probability, or a list of them")
-        return [tails(level, "confidence_level")[1] for level in levels.ravel()]
+        return [compute_interval_tails(level, "confidence_level")[1] for level in levels.ravel()]
 
 
 def _is_clean_array(value: object, ndim: int) -> bool:

@@ -13,14 +13,14 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.errors import is_traced, warn
+from ..core.errors import is_traced, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.results.result import trial_runs
+from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.tracing.program import Program, trace
+from ..core.tracing.program import Program, trace_to_program
 
 _RANDOM_RECORD_INTERVAL = 50  # steps; a record costs about as much as a step
 _MIN_RELATIVE_DRIFT = 1.01  # a distance from the start that grows by less in the last quarter has come to rest
@@ -35,7 +35,7 @@ class Traced(eqx.Module):
 
     def __init__(self, fn: Callable[..., PyTree], *args: PyTree):
         """Trace `fn`. A run refuses NaN, which a model may mask, so NaN in a captured array is stored as a mask."""
-        self.program, constants = trace(fn, *args)
+        self.program, constants = trace_to_program(fn, *args)
         stored = []
         masks = []
         for constant in constants:
@@ -82,18 +82,20 @@ class ExpectedLoss(Problem):
         return jax.value_and_grad(lambda x: self.estimate(x, key))(x)
 
 
-def descend(problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array, **options: Any) -> Solution:
+def minimize_expected_loss(
+    problem: Problem, x: PyTree, solver: Solver, steps: int, key: Array, **options: Any
+) -> Solution:
     """Run `minimize` with its `options`, with rare records of a random problem, and warn if the run diverges."""
     options.setdefault("every", _RANDOM_RECORD_INTERVAL if problem.random else 1)
-    with trial_runs():
+    with suppress_divergence_warnings():
         run = loop.run(problem, x, solver, steps=steps, key=key, **options)
     if not is_traced(run.status) and run.status.ending is Ending.DIVERGED:
         advice = run.status.advice if run.steps else "the objective is not finite at the start"
-        warn(f"training {run.status}: {advice}")
+        warn_user(f"training {run.status}: {advice}")
     return run
 
 
-def last_quarter(run: Solution) -> list[str]:
+def describe_last_quarter(run: Solution) -> list[str]:
     """Describe the last quarter of a run on an `ExpectedLoss`, in up to two lines, or none with too few records.
 
     The first line says how much the objective varied. A second one warns if the distance of the parameters from their

@@ -23,8 +23,9 @@ import scipy
 from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64
-from ..core.errors import InputError, check_count, check_counts, check_flag, warn
+from ..core.errors import InputError, check_count, check_counts, check_flag, warn_user
 from ..parts.generators import generator
 from ..parts.scaling import column_scales
 from ._autoregression import (
@@ -32,21 +33,21 @@ from ._autoregression import (
     Futures,
     Lags,
     bootstrap_parameters,
+    build_lagged_regression,
     check_explosion,
-    choose_terms,
+    choose_trend_and_season,
     fit_autoregression,
     is_auto,
-    lagged,
     may_be_random_walk,
     min_series_length,
     suggest_lags,
 )
-from ._smoothing import Series, Smoothing, average, likely_season, sample
+from ._smoothing import Series, Smoothing, compute_model_posterior, find_likely_period, sample_model_forecasts
 from .calendar_terms import Terms
-from .predictive import Frozen, Predictive, check_draws, tails
+from .predictive import FrozenDistribution, Predictive, check_num_draws, compute_interval_tails
 
-__all__ = ["TOO_SHORT", "Backtest", "Forecast", "backtest", "forecast", "lagged"]
-TOO_SHORT = "The series is too short for a backtest with ten such forecasts."
+__all__ = ["TOO_SHORT_FOR_BACKTEST", "Backtest", "Forecast", "backtest", "build_lagged_regression", "forecast"]
+TOO_SHORT_FOR_BACKTEST = "The series is too short for a backtest with ten such forecasts."
 
 _MIN_BACKTEST_FORECASTS = 10  # With fewer, a backtest reports no coverage.
 _MAX_BACKTEST_FORECASTS = 200
@@ -58,11 +59,11 @@ _BACKTEST_P_VALUE = 0.005  # A backtest has failed if correct intervals would co
 # These two count standard errors of φ₁ above 1. A random walk does not reach the first. The series of forecasting
 # competitions stay below the second, and seldom keep their rate: 90% intervals of exponential growth held 22% of their
 # outcomes.
-_GROWING_SCORE = 4
-_EXPONENTIAL_SCORE = 100
+_GROWTH_Z_THRESHOLD = 4
+_EXPONENTIAL_Z_THRESHOLD = 100
 
 _MIN_LENGTH_TO_AVERAGE = 24  # Fewer values cannot tell models apart.
-_SAMPLED_MODELS = 100  # The draws of an average come from at most this many models.
+_MAX_SAMPLED_MODELS = 100  # The draws of an average come from at most this many models.
 
 _Futures = Futures  # the name under which older pickled forecasts have it
 
@@ -93,7 +94,7 @@ class Forecast(Predictive):
         terms: Terms | None = None,
         backtest: Backtest | None = None,
     ):
-        super().__init__(scipy.stats.norm(*futures.of_steps()), plug_in=plug_in)
+        super().__init__(scipy.stats.norm(*futures.compute_step_moments()), plug_in=plug_in)
         self._futures = futures
         self.record = record
         self.lags = lags
@@ -114,7 +115,7 @@ class Forecast(Predictive):
     def rvs(self, size: int, *, key: PRNGKeyArray | int = 0) -> Float[np.ndarray, "size steps"]:
         """Draw paths of the series, each with one sample of the parameters."""
         steps = self.shape[0]
-        check_draws("size", size, steps)
+        check_num_draws("size", size, steps)
         rng = generator(key, "rvs")
         chosen = rng.integers(self.draws, size=int(size))
         paths = self._futures.means[chosen]
@@ -124,12 +125,12 @@ class Forecast(Predictive):
             paths[:, step:] += shocks * responses[:, : steps - step]
         return paths
 
-    def _sum_distribution(self) -> Frozen:
-        return scipy.stats.norm(*self._futures.of_total())
+    def _sum_distribution(self) -> FrozenDistribution:
+        return scipy.stats.norm(*self._futures.compute_total_moments())
 
     def table(self, level: float = 0.9) -> dict[str, list[str]]:
         """Return the median and the two ends of the interval as text, for each step and for the total."""
-        probabilities = np.array([0.5, *tails(level)])
+        probabilities = np.array([0.5, *compute_interval_tails(level)])
         rows = np.vstack([self.ppf(probabilities[:, None]).T, self.total().ppf(probabilities)])
         # Show three significant digits of the width of the first interval.
         first_width = rows[0, 2] - rows[0, 1]
@@ -141,10 +142,10 @@ class Forecast(Predictive):
         rows = {"": ["median", "90% from", "to"], **self.table()}
         width = max(len(cell) for row in rows.values() for cell in row) + 2
         lines = [f"{name:8}" + "".join(cell.rjust(width) for cell in row) for name, row in rows.items()]
-        if self.terms.size:
+        if self.terms.num_coefficients:
             lines.append(f"The model has {self.terms}.")
         if self.plug_in is not None:
-            lines.append(str(self.backtest or TOO_SHORT))
+            lines.append(str(self.backtest or TOO_SHORT_FOR_BACKTEST))
         return "\n".join([*lines, *self.notes])
 
 
@@ -204,58 +205,60 @@ def forecast(
     chooses_lags = is_auto(lags)
     series, steps, lag_array = _check_series(y, steps, 1 if chooses_lags else lags)
     check_flag("bootstrap", bootstrap)
-    check_draws("draws", draws, steps + (len(series) if bootstrap else lag_array[-1]))
+    check_num_draws("draws", draws, steps + (len(series) if bootstrap else lag_array[-1]))
 
     # An autoregression is always fitted: it is the model, or else it suggests a season and serves the diagnosis.
-    terms, trend_notes = choose_terms(series, lag_array, trend, season)
+    terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
     model = fit_autoregression(series, lag_array, terms)
     rng = generator(key, "forecast")
 
     # The growth score counts the standard errors by which the first lag's coefficient exceeds 1. A series that is
     # clearly exponential keeps the autoregression.
     may_average = chooses_lags and not bootstrap and len(series) >= _MIN_LENGTH_TO_AVERAGE
-    if may_average and model.growth_score() <= _EXPONENTIAL_SCORE:
-        prediction = _predict_by_average(model, steps, trend, season, int(draws), rng)
+    if may_average and model.growth_z_score() <= _EXPONENTIAL_Z_THRESHOLD:
+        prediction = _predict_by_model_average(model, steps, trend, season, int(draws), rng)
     else:
         prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
 
-    notes = [*prediction.notes, *_diagnose(model, prediction)]
+    notes = [*prediction.notes, *_collect_forecast_notes(model, prediction)]
     plug_in = Forecast(prediction.plug_in, series, lag_array)
     return Forecast(prediction.futures, series, lag_array, notes, plug_in, prediction.terms, prediction.backtest)
 
 
 def _predict_by_autoregression(
-    model: Autoregression, steps: int, bootstrap: bool, trend_notes: list[str], draws: int, rng: np.random.Generator
+    model: Autoregression, steps: int, bootstrap: bool, trend_notes: list[str], num_draws: int, rng: np.random.Generator
 ) -> _Prediction:
-    """Forecast `steps` values by a fitted autoregression, with `draws` samples of its coefficients and its noise.
+    """Forecast `steps` values by a fitted autoregression, with `num_draws` samples of its coefficients and its noise.
 
     The samples come from the `bootstrap`, or else from the regression's confidence distribution. The result also has
     the plug-in forecast (at the estimates), a backtest on the series' past, and notes for the user, among them the
     `trend_notes`.
     """
     notes = [*check_explosion(model, steps), *suggest_lags(model), *trend_notes]
-    betas, sigmas = bootstrap_parameters(model, draws, rng) if bootstrap else model.fit.draw(draws, rng)
+    betas, sigmas = (
+        bootstrap_parameters(model, num_draws, rng) if bootstrap else model.fit.draw_parameters(num_draws, rng)
+    )
     futures, plug_in = model.predict(steps, betas, sigmas)
 
     # `predict` has left out the samples that explode.
-    exploding_fraction = 1 - len(futures.means) / draws
+    exploding_fraction = 1 - len(futures.means) / num_draws
     if exploding_fraction >= 0.001:
         notes.append(f"{exploding_fraction:.1%} of the samples explode within {steps} steps, and are left out.")
     is_far_ahead = steps > max(1, len(model.y) / 20)
     if not bootstrap and is_far_ahead and may_be_random_walk(model):
         notes.append("This may be a random walk. Later steps then undercover, except with `bootstrap=True`.")
 
-    forecaster = _autoregression_forecaster(model.lags, model.terms, steps, _QUICK_BACKTEST_DRAWS)
+    forecaster = _make_autoregression_forecaster(model.lags, model.terms, steps, _QUICK_BACKTEST_DRAWS)
     backtest_result = _measure_coverage(forecaster, model.y, steps, _first_backtest_length(model.lags, model.terms))
     return _Prediction(futures, plug_in, model.terms, notes, backtest_result)
 
 
-def _predict_by_average(
+def _predict_by_model_average(
     model: Autoregression,
     steps: int,
     trend: bool | str,
     season: int | str | None,
-    draws: int,
+    num_draws: int,
     rng: np.random.Generator,
 ) -> _Prediction:
     """Forecast `steps` values by an average over smoothing models, each weighted by its posterior probability.
@@ -267,47 +270,47 @@ def _predict_by_average(
 
     # The period 1 stands for no season.
     is_season_given = not is_auto(season)
-    candidates = {model.terms.season} if is_season_given else {model.terms.season, likely_season(y)}
+    candidates = {model.terms.season} if is_season_given else {model.terms.season, find_likely_period(y)}
     periods = sorted(period for period in candidates if period) or [1]
-    models, weights = average(y, None if is_auto(trend) else bool(trend), periods, is_season_given)
+    models, weights = compute_model_posterior(y, None if is_auto(trend) else bool(trend), periods, is_season_given)
 
-    futures = _sample_models(y, steps, models, weights, draws, rng)
+    futures = _sample_model_average(y, steps, models, weights, num_draws, rng)
     best_model = models[int(np.argmax(weights))]
 
-    # With no draws, `sample` returns only the forecast at the estimates.
-    plug_in = Futures(*sample(y, best_model, steps, 0, rng))
+    # With no draws, `sample_model_forecasts` returns only the forecast at the estimates.
+    plug_in = Futures(*sample_model_forecasts(y, best_model, steps, 0, rng))
 
     notes = []
 
     # The growth score counts the standard errors by which the first lag's coefficient exceeds 1.
-    if model.growth_score() > _GROWING_SCORE:
+    if model.growth_z_score() > _GROWTH_Z_THRESHOLD:
         notes.append("The series has grown ever faster. If you expect that to go on, forecast its logarithms.")
-    forecaster = _smoothing_forecaster(best_model, steps)
+    forecaster = _make_smoothing_forecaster(best_model, steps)
     backtest_result = _measure_coverage(forecaster, y, steps, _first_backtest_length(model.lags, best_model.terms))
     return _Prediction(futures, plug_in, best_model.terms, notes, backtest_result)
 
 
-def _sample_models(
-    y: Series, steps: int, models: list[Smoothing], weights: np.ndarray, draws: int, rng: np.random.Generator
+def _sample_model_average(
+    y: Series, steps: int, models: list[Smoothing], weights: np.ndarray, num_draws: int, rng: np.random.Generator
 ) -> Futures:
     """Draw futures of the series y from smoothing models, each in proportion to its weight.
 
     Systematic sampling picks a few models that stand for all of them with little error, so that few have to be fitted.
     """
-    count = min(_SAMPLED_MODELS, draws)
+    count = min(_MAX_SAMPLED_MODELS, num_draws)
     picked = np.searchsorted(np.cumsum(weights), (np.arange(count) + 0.5) / count)
-    model_of_draw = picked[np.arange(draws) % count]
+    model_of_draw = picked[np.arange(num_draws) % count]
 
     all_means = []
     all_responses = []
     for index, model_draws in zip(*np.unique(model_of_draw, return_counts=True), strict=True):
-        means, responses = sample(y, models[index], steps, model_draws, rng)
+        means, responses = sample_model_forecasts(y, models[index], steps, model_draws, rng)
         all_means.append(means[1:])  # The first row is for the estimate.
         all_responses.append(responses[1:])
     return Futures(np.vstack(all_means), np.vstack(all_responses))
 
 
-def _diagnose(model: Autoregression, prediction: _Prediction) -> list[str]:
+def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> list[str]:
     """Return notes on up to three problems of a forecast from the autoregression `model` of the series.
 
     These are a forecast that is often negative for a series that never is, outliers among the residuals, and a failed
@@ -329,12 +332,12 @@ def _diagnose(model: Autoregression, prediction: _Prediction) -> list[str]:
     if residuals.std() > 3 * robust_deviation:
         index = model.lags[-1] + np.argmax(np.abs(residuals))
         notes.append(f"Outliers, such as y[{index}], set the width of the intervals: replace them, or take logarithms.")
-        warn(notes[-1])
+        warn_user(notes[-1])
 
     if prediction.backtest is not None and prediction.backtest.failure:
         failure = prediction.backtest.failure
         notes.append(f"Do not trust the intervals: {failure}. Try `trend`, `season`, other `lags`, or logarithms.")
-        warn(notes[-1])
+        warn_user(notes[-1])
     return notes
 
 
@@ -371,7 +374,7 @@ class Backtest:
 
     def __str__(self) -> str:
         if self.forecasts < _MIN_BACKTEST_FORECASTS:
-            return TOO_SHORT
+            return TOO_SHORT_FOR_BACKTEST
         opening = f"In {self.forecasts} backtest forecasts, {100 * self.level:g}% intervals covered"
         first = f"{self.held[0]:.0%} (plug-in: {self.plug_in_held[0]:.0%})"
         total = f"{self.held[-1]:.0%} (plug-in: {self.plug_in_held[-1]:.0%})"
@@ -402,20 +405,20 @@ def backtest(
     """
     series, steps, lag_array = _check_series(y, steps, lags)
     if window is None:
-        terms, _ = choose_terms(series, lag_array, trend, season)
+        terms, _ = choose_trend_and_season(series, lag_array, trend, season)
         first_past_length = _first_backtest_length(lag_array, terms)
     else:
         check_count("window", window, min_series_length(lag_array))
         first_past_length = int(window)
-        terms, _ = choose_terms(series[-first_past_length:], lag_array, trend, season)
+        terms, _ = choose_trend_and_season(series[-first_past_length:], lag_array, trend, season)
 
-    forecaster = _autoregression_forecaster(lag_array, terms, steps, _BACKTEST_DRAWS)
+    forecaster = _make_autoregression_forecaster(lag_array, terms, steps, _BACKTEST_DRAWS)
     coverage = _measure_coverage(
         forecaster, series, steps, first_past_length, is_sliding=window is not None, level=level
     )
     if coverage is None:
         expected = f"at least {first_past_length + steps}, with noise in the first {first_past_length}"
-        raise InputError("y", f"{len(series)} values", expected)
+        raise InputError("y", got=f"{len(series)} values", expected=expected)
     return coverage
 
 
@@ -429,7 +432,7 @@ def _measure_coverage(
     `is_sliding`, and otherwise all earlier values. Return None if no forecast could be made.
     """
     rng = np.random.default_rng(0)
-    lower_tail, upper_tail = tails(level)
+    lower_tail, upper_tail = compute_interval_tails(level)
     probabilities = []
     for end in range(first_length, len(y) - steps + 1)[-_MAX_BACKTEST_FORECASTS:]:
         start = end - first_length if is_sliding else 0
@@ -449,23 +452,25 @@ def _measure_coverage(
     return Backtest(level, len(cdf_values), coverage, plug_in_coverage)
 
 
-def _autoregression_forecaster(lags: Lags, terms: Terms, steps: int, draws: int) -> _Forecaster:
+def _make_autoregression_forecaster(lags: Lags, terms: Terms, steps: int, draws: int) -> _Forecaster:
     """Make a function that fits an autoregression to a part of a series, and forecasts the steps after it."""
 
     def forecaster(past: Series, rng: np.random.Generator) -> tuple[Futures, Futures]:
         model = fit_autoregression(past, lags, terms)
-        return model.predict(steps, *model.fit.draw(draws, rng))
+        return model.predict(steps, *model.fit.draw_parameters(draws, rng))
 
     return forecaster
 
 
-def _smoothing_forecaster(model: Smoothing, steps: int) -> _Forecaster:
+def _make_smoothing_forecaster(model: Smoothing, steps: int) -> _Forecaster:
     """Make a function that fits a smoothing model to a part of a series, and forecasts the steps after it."""
 
     def forecaster(past: Series, rng: np.random.Generator) -> tuple[Futures, Futures]:
         if not np.ptp(past):
-            raise InputError("y", "a constant series", "one with some noise")
-        means, responses = sample(past[-_MAX_BACKTEST_PAST:], model, steps, _QUICK_BACKTEST_DRAWS // 5, rng)
+            raise InputError("y", got="a constant series", expected="one with some noise")
+        means, responses = sample_model_forecasts(
+            past[-_MAX_BACKTEST_PAST:], model, steps, _QUICK_BACKTEST_DRAWS // 5, rng
+        )
         return Futures(means[1:], responses[1:]), Futures(means[:1], responses[:1])
 
     return forecaster
@@ -473,7 +478,7 @@ def _smoothing_forecaster(model: Smoothing, steps: int) -> _Forecaster:
 
 def _first_backtest_length(lags: Lags, terms: Terms) -> int:
     """Return how many values the first forecast of a backtest sees: five more than the model needs."""
-    return min_series_length(lags) + terms.size + 5
+    return min_series_length(lags) + terms.num_coefficients + 5
 
 
 def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> tuple[Series, int, Lags]:
@@ -489,10 +494,13 @@ def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> 
     else:
         check_count("lags", lags, 1)
         if lags > len(series):
-            raise InputError("lags", lags, f"fewer than half of the series' {len(series)} values")
+            raise InputError("lags", got=lags, expected=f"fewer than half of the series' {len(series)} values")
         lag_array = np.arange(1, int(lags) + 1)
 
     if len(series) < min_series_length(lag_array):
         expected = f"at least {min_series_length(lag_array)} for {lags=}, so that there are more rows than coefficients"
-        raise InputError("y", f"{len(series)} values", expected)
+        raise InputError("y", got=f"{len(series)} values", expected=expected)
     return series, int(steps), lag_array
+
+
+serve_old_names(__name__)

@@ -54,12 +54,12 @@ from scipy.spatial.distance import cdist
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats
-from ..core.arrays.memory import check_allocation
-from ..core.errors import InputError, check_choice, check_flag, check_positive, in_one_line
+from ..core.arrays.memory import check_fits_in_memory
+from ..core.errors import InputError, check_choice, check_flag, check_positive, summarize_error
 from ..core.results.result import Result
-from ..core.running._job import driver
+from ..core.running._job import accepts_run_options
 from ..core.running.options import WatchOptions
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
 from ..parts.scaling import column_scales, warn_if_unscaled
@@ -69,15 +69,15 @@ from .critic import (
     Game,
     Players,
     Units,
-    as_rows,
-    check_size,
-    difference,
-    play,
-    scores,
-    two_samples,
-    warned,
+    apply_to_rows,
+    check_integer_in_range,
+    estimate_mean_difference,
+    issue_warnings,
+    read_sample_matrix,
+    read_two_samples,
+    train_players,
 )
-from .restricted_critics import Inverses, Mixtures, Neurons, check_slope
+from .restricted_critics import Inverses, Mixtures, Neurons, check_min_slope
 
 __all__ = [
     "SmoothedCriticDistance", "critic_distance", "critic_samples_needed", "empirical_wasserstein",
@@ -87,8 +87,8 @@ __all__ = [
 _MAX_RELATIVE_ROUNDING = 1e-3
 _BATCH_SIZE = 512
 _LEARNING_RATE = 0.05
-_STEPS = 400
-_STARTS = 16
+_DEFAULT_STEPS = 400
+_DEFAULT_STARTS = 16
 
 # The statistics T of an exponential family, as a function from rows (n, d) to an array (n, k).
 Statistics = Callable[[np.ndarray], ArrayLike]
@@ -103,8 +103,8 @@ def critic_distance(
     components: int = 4,
     layers: int = 2,
     slope: float = 0.5,
-    starts: int = _STARTS,
-    steps: int = _STEPS,
+    starts: int = _DEFAULT_STARTS,
+    steps: int = _DEFAULT_STEPS,
     standardize: bool = False,
     key: Array | int = 0,
     **options: Unpack[WatchOptions],
@@ -132,27 +132,29 @@ def critic_distance(
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
     # Each sample needs at least 8 rows.
-    x, y = two_samples(8, wide=standardize is True and not callable(critic), generated=generated, real=real)
+    x, y = read_two_samples(8, as_float64=standardize is True and not callable(critic), generated=generated, real=real)
     check_positive("bound", bound)
-    check_slope(slope)
-    components = check_size("components", components)
-    layers = check_size("layers", layers, 1, 100)
-    starts = check_size("starts", starts, 2)
+    check_min_slope(slope)
+    components = check_integer_in_range("components", components)
+    layers = check_integer_in_range("layers", layers, 1, 100)
+    starts = check_integer_in_range("starts", starts, 2)
     rng = generator(key, "critic_distance")
     critic_kind = critic if isinstance(critic, str) else "a function"
-    warn_ignored(
+    warn_of_ignored_options(
         f"where the critic is {critic_kind}",
         components=critic_kind != "mixture" and components != 4,
         layers=critic_kind != "invertible" and layers != 2,
         slope=critic_kind != "invertible" and slope != 0.5,
         bound=callable(critic) and bound != 3.0,
-        starts=callable(critic) and starts != _STARTS,
-        steps=callable(critic) and differs(steps, _STEPS),
+        starts=callable(critic) and starts != _DEFAULT_STARTS,
+        steps=callable(critic) and differs_from_default(steps, _DEFAULT_STEPS),
     )
 
     # A function is the statistics of an exponential family, whose best critic has a closed form.
     if callable(critic):
-        return _distance_of_statistics(_statistics(critic, x), _statistics(critic, y), standardize, rng)
+        return _distance_of_statistics(
+            _evaluate_statistics(critic, x), _evaluate_statistics(critic, y), standardize, rng
+        )
 
     x, y, warnings = _prepare_columns(x, y, "real", real, standardize, has_units=critic_kind == "gaussian")
     check_choice("critic", critic, ("gaussian", "mixture", "invertible"))
@@ -161,24 +163,24 @@ def critic_distance(
     # Train on one half of each sample, and keep the other half for the estimate.
     x, x_held_out = np.array_split(rng.permutation(x).astype(dtype), 2)
     y, y_held_out = np.array_split(rng.permutation(y).astype(dtype), 2)
-    units = Units.of(y) if critic == "gaussian" else Units.balanced(y)
+    units = Units.from_rows(y) if critic == "gaussian" else Units.from_rows_with_shared_scale(y)
 
     # Critics from all `starts` are trained at once, as a single player.
-    initial_critics = _initial_critics(
+    initial_critics = _draw_initial_critics(
         critic, x, rng, starts, bound=bound, components=components, layers=layers, slope=slope
     )
-    game = Contrast(units(x), units(y), _total_gap, _BATCH_SIZE)
-    run = play(game, (initial_critics,), _LEARNING_RATE, steps, rng, options)
+    game = Contrast(units(x), units(y), _sum_mean_differences, _BATCH_SIZE)
+    run = train_players(game, (initial_critics,), _LEARNING_RATE, steps, rng, options)
 
     def evaluate(rows: np.ndarray) -> Float[np.ndarray, "rows starts"]:
         """Return the values of all trained critics. Those of "gaussian" are in the units of the data."""
         scale = float(units.spread) if critic == "gaussian" else 1.0
-        return scale * np.asarray(scores(run.x[0], units(rows)), float)
+        return scale * np.asarray(apply_to_rows(run.x[0], units(rows)), float)
 
     # Choose the critic with the largest difference of means on the training rows, and measure it on the others.
     training_gaps = evaluate(x).mean(axis=0) - evaluate(y).mean(axis=0)
     best_start = np.argmax(training_gaps)
-    value, error = difference(evaluate(x_held_out)[:, best_start], evaluate(y_held_out)[:, best_start])
+    value, error = estimate_mean_difference(evaluate(x_held_out)[:, best_start], evaluate(y_held_out)[:, best_start])
     return CriticDistance(value, error, float(training_gaps[best_start]), run.status, warnings)
 
 
@@ -195,11 +197,11 @@ def _distance_of_statistics(
     y, y_held_out = np.array_split(rng.permutation(y), 2)
     gap = x.mean(axis=0) - y.mean(axis=0)
     length = float(np.linalg.norm(gap))
-    value, error = difference(x_held_out @ gap / (length or 1), y_held_out @ gap / (length or 1))
+    value, error = estimate_mean_difference(x_held_out @ gap / (length or 1), y_held_out @ gap / (length or 1))
     return CriticDistance(value, error, training=length, warnings=warnings)
 
 
-def _initial_critics(
+def _draw_initial_critics(
     kind: str,
     rows: np.ndarray,
     rng: np.random.Generator,
@@ -221,7 +223,7 @@ def _initial_critics(
 
     def draw(*shape: int) -> Array:
         """Draw normal weights of this shape for each start, so that vectors along the last axis have length near 1."""
-        check_allocation("starts", starts, 64 * starts * math.prod(shape), "take fewer, or fewer features")
+        check_fits_in_memory("starts", starts, 64 * starts * math.prod(shape), "take fewer, or fewer features")
         length = shape[-1] if shape else 1
         weights = rng.normal(size=(starts, *shape)) / math.sqrt(length)
         return jnp.asarray(weights.astype(rows.dtype))
@@ -248,7 +250,7 @@ def _prepare_columns(
     `has_units` and the columns are not standardized, a warning names those that are too small to count.
     """
     check_flag("standardize", standardize)
-    warnings = warned(*outlier_warnings("the samples", np.concatenate([x, y]), table))
+    warnings = issue_warnings(*outlier_warnings("the samples", np.concatenate([x, y]), table))
     if standardize:
         scales = column_scales(y)
         return scales.standardize(x).astype(x.dtype), scales.standardize(y).astype(y.dtype), warnings
@@ -257,7 +259,7 @@ def _prepare_columns(
     return x, y, warnings
 
 
-def _total_gap(on_x: Float[Array, "n starts"], on_y: Float[Array, "m starts"]) -> Float[Array, ""]:
+def _sum_mean_differences(on_x: Float[Array, "n starts"], on_y: Float[Array, "m starts"]) -> Float[Array, ""]:
     """Return the difference of the means of each critic on two batches, summed over the critics.
 
     The critics share no weights, so maximizing the sum trains each of them.
@@ -265,16 +267,20 @@ def _total_gap(on_x: Float[Array, "n starts"], on_y: Float[Array, "m starts"]) -
     return jnp.sum(on_x) / len(on_x) - jnp.sum(on_y) / len(on_y)
 
 
-def _statistics(function: Statistics, rows: np.ndarray) -> np.ndarray:
+def _evaluate_statistics(function: Statistics, rows: np.ndarray) -> np.ndarray:
     """Apply the user's function of statistics to the rows, and check that it returns one finite row for each."""
     try:
         output = function(rows)
     except Exception as error:
-        got = f"a function that fails with {in_one_line(error)}"
-        raise InputError("critic", got, f"one that accepts rows of shape {rows.shape}") from error
-    statistics = as_rows("critic(rows)", output)
+        got = f"a function that fails with {summarize_error(error)}"
+        raise InputError("critic", got, expected=f"one that accepts rows of shape {rows.shape}") from error
+    statistics = read_sample_matrix("critic(rows)", output)
     if len(statistics) != len(rows):
-        raise InputError("critic(rows)", trees.describe(statistics), f"statistics for each of the {len(rows)} rows")
+        raise InputError(
+            "critic(rows)",
+            got=trees.describe_array(statistics),
+            expected=f"statistics for each of the {len(rows)} rows",
+        )
     return statistics.astype(float)
 
 
@@ -313,7 +319,7 @@ class CriticOptions(WatchOptions, total=False):
     steps: int
 
 
-@driver
+@accepts_run_options
 def smoothed_critic_distance(
     generated: ArrayLike,
     real: ArrayLike,
@@ -338,17 +344,19 @@ def smoothed_critic_distance(
 
     **Raises:** the same errors as `critic_distance`.
     """
-    x, y = two_samples(8, generated=generated, real=real)
+    x, y = read_two_samples(8, generated=generated, real=real)
     x, y, warnings = _prepare_columns(x, y, "real", real, standardize)
     expected = "a sequence of numbers above 0 and at most 1/e"
     if not all(0 < noise <= 1 / math.e for noise in as_floats("noises", noises, expected, ndim=1)):
-        raise InputError("noises", noises, expected)
+        raise InputError("noises", got=noises, expected=expected)
     if settings.get("checkpoint") is not None:
-        raise InputError("checkpoint", settings.get("checkpoint"), "None, since each noise has a run of its own")
+        raise InputError(
+            "checkpoint", got=settings.get("checkpoint"), expected="None, since each noise has a run of its own"
+        )
 
     # The noise is relative to the standard deviation of the real sample. All its levels share their random numbers, so
     # that their distances can be compared.
-    standardization = Units.of(y)
+    standardization = Units.from_rows(y)
     rng = generator(key, "smoothed_critic_distance")
     x_noise = rng.normal(size=x.shape).astype(x.dtype)
     y_noise = rng.normal(size=y.shape).astype(y.dtype)
@@ -370,12 +378,12 @@ class _Populations(Game):
 
     laws: tuple[tuple[np.ndarray, np.ndarray], ...]
 
-    def gaps(self, neurons: Neurons) -> Float[Array, " starts"]:
+    def compute_expectation_differences(self, neurons: Neurons) -> Float[Array, " starts"]:
         """Return the difference of each critic's expectations under the two distributions."""
-        return neurons.expected(*self.laws[0]) - neurons.expected(*self.laws[1])
+        return neurons.expectation_under_normal(*self.laws[0]) - neurons.expectation_under_normal(*self.laws[1])
 
     def loss(self, player: int, players: Players, drawn: PyTree) -> Float[Array, ""]:
-        return -jnp.sum(self.gaps(players[0]))
+        return -jnp.sum(self.compute_expectation_differences(players[0]))
 
 
 def gaussian_critic_distance(means: ArrayLike, covariances: ArrayLike, radius: float, *, key: Array | int = 0) -> float:
@@ -392,7 +400,7 @@ def gaussian_critic_distance(means: ArrayLike, covariances: ArrayLike, radius: f
     check_positive("radius", radius)
     longest_mean = np.linalg.norm(means, axis=1).max()
     if radius * (1 + 1e-6) < longest_mean:  # The margin is for rounding.
-        raise InputError("radius", radius, f"at least the length of both means, {longest_mean:.6g}")
+        raise InputError("radius", got=radius, expected=f"at least the length of both means, {longest_mean:.6g}")
 
     # The critics are trained in units in which the mean variance is 1.
     typical_deviation = math.sqrt(np.linalg.eigvalsh(covariances.astype(np.float64)).mean())
@@ -401,15 +409,15 @@ def gaussian_critic_distance(means: ArrayLike, covariances: ArrayLike, radius: f
     dimension = means.shape[1]
 
     # Each start is a critic relu(vᵀx + b), whose kink lies near the center of the two distributions.
-    v = rng.normal(size=(_STARTS, dimension)) / math.sqrt(dimension)
-    b = rng.normal(size=_STARTS) - v @ means.mean(axis=0) / typical_deviation
+    v = rng.normal(size=(_DEFAULT_STARTS, dimension)) / math.sqrt(dimension)
+    b = rng.normal(size=_DEFAULT_STARTS) - v @ means.mean(axis=0) / typical_deviation
     initial = Neurons(
         *(jnp.asarray(np.asarray(weights, means.dtype)) for weights in (v, b, radius / typical_deviation))
     )
 
     # `gaps` gives the difference of each critic's exact expectations under the two distributions.
-    (trained,) = play(game, (initial,), _LEARNING_RATE, _STEPS, rng, {}).x
-    gaps = eqx.filter_jit(_Populations.gaps)(game, trained)
+    (trained,) = train_players(game, (initial,), _LEARNING_RATE, _DEFAULT_STEPS, rng, {}).x
+    gaps = eqx.filter_jit(_Populations.compute_expectation_differences)(game, trained)
     return typical_deviation * float(np.max(np.abs(gaps)))
 
 
@@ -423,7 +431,7 @@ def _check_gaussians(means: ArrayLike, covariances: ArrayLike) -> tuple[np.ndarr
     exact_means = as_float64("means", means, expected, ndim=2)
     means = np.asarray(as_floats("means", means, expected, ndim=2))
     if len(means) != 2:
-        raise InputError("means", trees.describe(means), expected)
+        raise InputError("means", got=trees.describe_array(means), expected=expected)
 
     dimension = means.shape[1]
     expected = f"symmetric, positive definite matrices, of shape (2, {dimension}, {dimension})"
@@ -431,7 +439,7 @@ def _check_gaussians(means: ArrayLike, covariances: ArrayLike) -> tuple[np.ndarr
     if covariances.shape != (2, dimension, dimension) or np.max(np.abs(covariances - covariances.mT)) > 1e-5 * np.max(
         covariances
     ):
-        raise InputError("covariances", trees.describe(covariances), expected)
+        raise InputError("covariances", got=trees.describe_array(covariances), expected=expected)
 
     # Singularity is judged on the correlation matrices, so that it does not depend on the units of the coordinates.
     eps = float(np.finfo(means.dtype).eps)
@@ -440,14 +448,14 @@ def _check_gaussians(means: ArrayLike, covariances: ArrayLike) -> tuple[np.ndarr
     eigenvalues = np.linalg.eigvalsh(covariances / deviations[:, :, None] / deviations[:, None])
     if np.any(eigenvalues[:, 0] <= dimension * eps * np.abs(eigenvalues[:, -1])):
         smallest = np.linalg.eigvalsh(covariances.astype(np.float64)).min()
-        raise InputError("covariances", f"a matrix with the eigenvalue {smallest:.3g}", expected)
+        raise InputError("covariances", got=f"a matrix with the eigenvalue {smallest:.3g}", expected=expected)
 
     # The rounding error of the means must be small beside the distributions' width or their distance.
     rounding_error = eps * np.abs(exact_means).max()
     distribution_extent = max(deviations.max(), np.linalg.norm(exact_means[0] - exact_means[1]))
     if rounding_error > _MAX_RELATIVE_ROUNDING * distribution_extent:
         got = "points whose distance from the origin hides how the distributions differ"
-        raise InputError("means", got, "centered ones")
+        raise InputError("means", got, expected="centered ones")
     return means, covariances
 
 
@@ -461,12 +469,12 @@ def empirical_wasserstein(x: ArrayLike, y: ArrayLike, *, standardize: bool = Fal
 
     **Raises:** `InputError` for samples of different shapes, and for more than the memory holds n² distances of.
     """
-    x_rows, y_rows = two_samples(1, wide=True, x=x, y=y)
+    x_rows, y_rows = read_two_samples(1, as_float64=True, x=x, y=y)
     x_rows, y_rows, _ = _prepare_columns(x_rows, y_rows, "y", y, standardize)
     count = len(x_rows)
     if len(y_rows) != count:
-        raise InputError("y", trees.describe(y_rows), f"as many samples as x has, {count}")
-    check_allocation("x", f"{count} samples", 16 * count**2, "take fewer")
+        raise InputError("y", got=trees.describe_array(y_rows), expected=f"as many samples as x has, {count}")
+    check_fits_in_memory("x", f"{count} samples", 16 * count**2, "take fewer")
     distances = cdist(x_rows, y_rows)
     return float(distances[linear_sum_assignment(distances)].mean())
 
@@ -489,7 +497,7 @@ def critic_samples_needed(
     check_positive("error", error)
     check_positive("spread", spread)
     check_positive("radius", radius)
-    d = check_size("dimension", dimension, 1, 10**12)
+    d = check_integer_in_range("dimension", dimension, 1, 10**12)
     check_choice("critic", critic, ("gaussian", "exponential", "invertible"))
 
     # R_n is this constant over √n, and for "invertible" it has a further factor √(log n).

@@ -19,12 +19,14 @@ from ..core.errors import FalllineError
 from ..core.results.result import Quality, Result
 from ..core.results.status import Status
 from ..parts.generators import generator
-from .critic import Game, Players, Units, as_rows, batches, check_size, scores
+from .critic import Game, Players, Units, apply_to_rows, check_integer_in_range, draw_row_batches, read_sample_matrix
 from .density_ratio import adversarial_loss
 
 __all__ = ["AdversarialModel", "Gaussian", "Implicit", "JointMatching"]
 _FAILING_FRACTION = 0.9  # A training has failed if this fraction of its samples can be told from the data.
-_CRITICS = 0  # the index of the critics among the two players; the other player is the decoder with the encoder
+_CRITIC_PLAYER_INDEX = (
+    0  # the index of the critics among the two players; the other player is the decoder with the encoder
+)
 
 
 class Implicit(eqx.Module):
@@ -33,9 +35,9 @@ class Implicit(eqx.Module):
     network: Callable[[Array], Array]
     noises: int = eqx.field(static=True)
 
-    def __call__(self, given: Array, noise: Array) -> Array:
-        """Return the sample for the condition `given` and these standard normal numbers."""
-        return self.network(jnp.concatenate([given, noise]))
+    def __call__(self, condition: Array, noise: Array) -> Array:
+        """Return the sample for the condition `condition` and these standard normal numbers."""
+        return self.network(jnp.concatenate([condition, noise]))
 
 
 class Gaussian(eqx.Module):
@@ -49,32 +51,32 @@ class Gaussian(eqx.Module):
         """The number of normal numbers that one sample takes."""
         return len(self.log_spread)
 
-    def __call__(self, given: Array, noise: Array) -> Array:
-        """Return the sample for the condition `given` and these standard normal numbers."""
-        return self.network(given) + jnp.exp(self.log_spread) * noise
+    def __call__(self, condition: Array, noise: Array) -> Array:
+        """Return the sample for the condition `condition` and these standard normal numbers."""
+        return self.network(condition) + jnp.exp(self.log_spread) * noise
 
-    def log_density(self, given: Array, point: Array) -> Float[Array, ""]:
-        """Return the log density of `point` under the condition `given`."""
-        return jnp.sum(jax.scipy.stats.norm.logpdf(point, self.network(given), jnp.exp(self.log_spread)))
+    def log_density(self, condition: Array, point: Array) -> Float[Array, ""]:
+        """Return the log density of `point` under the condition `condition`."""
+        return jnp.sum(jax.scipy.stats.norm.logpdf(point, self.network(condition), jnp.exp(self.log_spread)))
 
 
 Conditional = Implicit | Gaussian
 
 
-class _Noise:
+class _NormalNoisePool:
     """A matrix of standard normal numbers whose columns are handed out from left to right, each of them once."""
 
     def __init__(self, normals: Float[Array, "batch columns"]):
-        self._unused = normals
+        self._unused_columns = normals
 
-    def take(self, rows: int, columns: int) -> Array:
+    def take_next_columns(self, rows: int, columns: int) -> Array:
         """Return the first `rows` rows of the next unused columns."""
-        taken, self._unused = jnp.split(self._unused, [columns], axis=1)
+        taken, self._unused_columns = jnp.split(self._unused_columns, [columns], axis=1)
         return taken[:rows]
 
-    def sample(self, conditional: Conditional, conditions: Array) -> Array:
+    def sample_conditional(self, conditional: Conditional, conditions: Array) -> Array:
         """Draw one sample of a conditional distribution for each row of `conditions`."""
-        return jax.vmap(conditional)(conditions, self.take(len(conditions), conditional.noises))
+        return jax.vmap(conditional)(conditions, self.take_next_columns(len(conditions), conditional.noises))
 
 
 class JointMatching(Game):
@@ -103,7 +105,7 @@ class JointMatching(Game):
         """Draw a batch of each sample, the normal numbers for the networks, and a key for the noise on the critics."""
         normals_key, batch_key, noise_key = jax.random.split(key, 3)
         normals = jax.random.normal(normals_key, (self.batch_size, self.normals), self.samples[0].dtype)
-        return batches(batch_key, self.batch_size, *self.samples), normals, noise_key
+        return draw_row_batches(batch_key, self.batch_size, *self.samples), normals, noise_key
 
     def loss(self, player: int, players: Players, drawn: PyTree) -> Float[Array, ""]:
         """Return the loss of the critics (player 0) or of the decoder and the encoder (player 1) on one batch.
@@ -117,36 +119,36 @@ class JointMatching(Game):
         (x, *known_pairs), normals, key = drawn
 
         # `noise` hands out unused columns of the normal numbers, for z and for each sample from a network.
-        noise = _Noise(normals)
+        noise = _NormalNoisePool(normals)
 
-        z = noise.take(self.batch_size, self.latent)
-        decoded = noise.sample(decoder, z)
+        z = noise.take_next_columns(self.batch_size, self.latent)
+        decoded = noise.sample_conditional(decoder, z)
 
         # A GAN has no encoder, so its critic compares the samples alone.
         if encoder is None:
             return self._critic_term(player, critics["joint"], [x], [decoded], key)
-        encoded = noise.sample(encoder, x)
+        encoded = noise.sample_conditional(encoder, x)
         total = self._critic_term(player, critics["joint"], [x, encoded], [decoded, z], key)
 
         # Each comparison has the context that a critic sees beside the output, the target, and the networks' output.
         comparisons = {}
         if "cycle_x" in self.weights or "cycle_z" in self.weights:
-            comparisons["cycle_x"] = (x, x, noise.sample(decoder, encoded))
-            comparisons["cycle_z"] = (z, z, noise.sample(encoder, decoded))
+            comparisons["cycle_x"] = (x, x, noise.sample_conditional(decoder, encoded))
+            comparisons["cycle_z"] = (z, z, noise.sample_conditional(encoder, decoded))
         if known_pairs:
             paired_x, paired_z = jnp.split(known_pairs[0], [x.shape[1]], axis=1)
-            comparisons["paired_x"] = (paired_z, paired_x, noise.sample(decoder, paired_z))
-            comparisons["paired_z"] = (paired_x, paired_z, noise.sample(encoder, paired_x))
+            comparisons["paired_x"] = (paired_z, paired_x, noise.sample_conditional(decoder, paired_z))
+            comparisons["paired_z"] = (paired_x, paired_z, noise.sample_conditional(encoder, paired_x))
 
         # A term with a critic of its own is adversarial. Otherwise it is a squared error, which only the networks see.
         for name, (context, target, output) in comparisons.items():
             if name in critics:
                 term = self._critic_term(player, critics[name], [context, target], [context, output], key)
                 total += self.weights[name] * term
-            elif name in self.weights and player != _CRITICS:
+            elif name in self.weights and player != _CRITIC_PLAYER_INDEX:
                 total += self.weights[name] * jnp.mean(jnp.sum((target - output) ** 2, axis=1))
 
-        if "likelihood" in self.weights and player != _CRITICS:
+        if "likelihood" in self.weights and player != _CRITIC_PLAYER_INDEX:
             log_likelihoods = jax.vmap(decoder.log_density)(encoded, x), jax.vmap(encoder.log_density)(decoded, z)
             total -= self.weights["likelihood"] * sum(map(jnp.mean, log_likelihoods))
         return total
@@ -163,7 +165,7 @@ class JointMatching(Game):
         if self.noise is not None:
             rows += self.noise * jax.random.normal(key, rows.shape, rows.dtype)
         on_real, on_generated = jnp.split(jax.vmap(critic)(rows), [len(real[0])])
-        if player == _CRITICS:
+        if player == _CRITIC_PLAYER_INDEX:
             return -adversarial_loss(on_real, on_generated, "js")
         return adversarial_loss(on_real, on_generated, self.divergence)
 
@@ -218,12 +220,12 @@ class AdversarialModel(Result):
     def sample(self, count: int, key: Array | int = 0) -> np.ndarray:
         """Draw new samples, in an array of shape (count, ...) like the data."""
         rng = generator(key, "sample")
-        codes = rng.normal(size=(check_size("count", count, 1, 10**8), self.latent))
+        codes = rng.normal(size=(check_integer_in_range("count", count, 1, 10**8), self.latent))
         return self.decode(codes.astype(self.examples.dtype), key)
 
     def decode(self, z: ArrayLike, key: Array | int = 0) -> np.ndarray:
         """Draw a sample of x for each latent vector in `z`, which has the shape (n, latent)."""
-        codes = as_rows("z", z, columns=self.latent)
+        codes = read_sample_matrix("z", z, num_columns=self.latent)
         rng, _ = generator(key, "decode").spawn(2)  # `encode` takes the second stream
         rows = _sample_conditional(self.decoder, codes, rng)
         return (self.units.center + self.units.spread * rows).reshape(-1, *self.examples.shape[1:])
@@ -232,7 +234,7 @@ class AdversarialModel(Result):
         """Draw a latent vector for each sample in `x`, which has the shape (n, ...)."""
         if self.encoder is None:
             raise FalllineError("a GAN has no encoder; `alice` and `symmetric_vae` train one")
-        rows = as_rows("x", x, columns=math.prod(self.examples.shape[1:]))
+        rows = read_sample_matrix("x", x, num_columns=math.prod(self.examples.shape[1:]))
         _, rng = generator(key, "encode").spawn(2)  # `decode` takes the first stream
         return _sample_conditional(self.encoder, self.units(rows), rng)
 
@@ -262,4 +264,4 @@ class AdversarialModel(Result):
 def _sample_conditional(conditional: Conditional, conditions: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Draw one sample of a conditional distribution for each row of `conditions`."""
     noise = rng.normal(size=(len(conditions), conditional.noises)).astype(conditions.dtype)
-    return np.asarray(scores(conditional, conditions, noise))
+    return np.asarray(apply_to_rows(conditional, conditions, noise))

@@ -29,7 +29,7 @@ _CONVERGED_GAIN = 1e-6
 _FULL_STEP_GAIN = 1e-2
 
 
-def _multiply(matrix: Array, vector: Array) -> Array:
+def _multiply_dense_or_diagonal(matrix: Array, vector: Array) -> Array:
     """Multiply by a matrix, which is stored as a vector if it is diagonal."""
     return matrix * vector if matrix.ndim == 1 else matrix @ vector
 
@@ -47,9 +47,11 @@ class Gaussian(NamedTuple):
 
     def draw(self, key: Array) -> Float[Array, " d"]:
         """Draw one sample, which can be differentiated with respect to the mean and the root."""
-        return self.mean + _multiply(self.root, jax.random.normal(key, self.mean.shape, self.mean.dtype))
+        return self.mean + _multiply_dense_or_diagonal(
+            self.root, jax.random.normal(key, self.mean.shape, self.mean.dtype)
+        )
 
-    def divergence(self, prior: Gaussian) -> Float[Array, ""]:
+    def kl_divergence(self, prior: Gaussian) -> Float[Array, ""]:
         """Compute KL(self ‖ prior), for a diagonal prior."""
         diagonal = self.root if self.root.ndim == 1 else jnp.diag(self.root)
         second_moments = (self.variance + (self.mean - prior.mean) ** 2) / prior.variance
@@ -80,13 +82,15 @@ class Quadratic(NamedTuple):
             lower = jnp.linalg.cholesky(identity + s[:, None] * self.curvature * s)
             root = s[:, None] * solve_triangular(lower, identity, lower=True).T
         descent = (prior.mean - self.center) / s**2 - self.slope  # minus the gradient of loss and prior at the center
-        return Gaussian(self.center + _multiply(root, _multiply(root.T, descent)), root)
+        return Gaussian(
+            self.center + _multiply_dense_or_diagonal(root, _multiply_dense_or_diagonal(root.T, descent)), root
+        )
 
-    def mean_under(self, gaussian: Gaussian) -> Float[Array, ""]:
+    def expectation_under(self, gaussian: Gaussian) -> Float[Array, ""]:
         """Compute the mean of the quadratic under a Gaussian. Both must be diagonal, or both full."""
         shift = gaussian.mean - self.center
-        trace = jnp.vdot(gaussian.root, _multiply(self.curvature, gaussian.root))
-        return self.slope @ shift + (shift @ _multiply(self.curvature, shift) + trace) / 2
+        trace = jnp.vdot(gaussian.root, _multiply_dense_or_diagonal(self.curvature, gaussian.root))
+        return self.slope @ shift + (shift @ _multiply_dense_or_diagonal(self.curvature, shift) + trace) / 2
 
 
 class Langevin(eqx.Module):
@@ -173,7 +177,7 @@ def langevin(
     )
 
 
-def laplace(loss: Loss, prior: Gaussian, is_full: bool, key: Array | None = None) -> Quadratic:
+def fit_laplace_quadratic(loss: Loss, prior: Gaussian, is_full: bool, key: Array | None = None) -> Quadratic:
     """Expand the loss to second order at the mode of the posterior, which Newton's method finds.
 
     The prior is a diagonal Gaussian with the standard deviations `prior.root`. Negative curvature counts as 0. Unless

@@ -51,21 +51,38 @@ from jaxtyping import Array, Float, PRNGKeyArray, PyTree
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
-from ..core.errors import InputError, RunError, check_choice, check_count, check_positive, guard, is_traced, warn
+from ..core.errors import (
+    InputError,
+    RunError,
+    call_or_raise_input_error,
+    check_choice,
+    check_count,
+    check_positive,
+    is_traced,
+    warn_user,
+)
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
-from ..core.results.status import OWN_TEST, Ending, Status
-from ..core.running._job import driver
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.running._job import accepts_run_options
 from ..core.running.options import LoopOptions, check_options
-from ..core.running.setup import check_key
-from ..parts._ignored import differs, warn_ignored
+from ..core.running.setup import as_random_key
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.adam import decaying_adam
 from ..parts.column_causes import causes_in
 from ..parts.released_runs import first_format
-from .episodes import EM, Episodes, Evidence, bound, prior_of, summed, wide_spread
-from .expected_loss import ExpectedLoss, Traced, descend, last_quarter
-from .local_posterior import Gaussian, Langevin, Quadratic, langevin, laplace
-from .tasks import as_stack, as_stream, as_task, count_rows
+from .episodes import (
+    EM,
+    Episodes,
+    Evidence,
+    build_diagonal_prior,
+    choose_initial_prior_std,
+    estimate_negative_elbo,
+    make_total_task_loss,
+)
+from .expected_loss import ExpectedLoss, Traced, describe_last_quarter, minimize_expected_loss
+from .local_posterior import Gaussian, Langevin, Quadratic, fit_laplace_quadratic, langevin
+from .tasks import as_task, count_rows, stack_and_pad_tasks, trace_task_sampler
 
 __all__ = ["LearntPrior", "TaskPosterior", "niw_meta"]
 
@@ -77,7 +94,7 @@ _MAX_EXACT_CONVEX_PARAMETERS = 500
 _CONVEXITY_TOLERANCE = 1e-4  # a negative eigenvalue below this fraction of the largest is more than rounding
 
 # The Hessian of so many tasks is searched for two parameters with at least this correlation.
-_POOLED_TASKS = 32
+_NUM_POOLED_TASKS = 32
 _MAX_CORRELATION = 0.95
 
 _MAX_EM_CHANGE = 1e-2  # a prior that changes by less in a step of EM, in units of its spread, is usable
@@ -108,18 +125,18 @@ class _Adaptation(eqx.Module):
         return Gaussian(mean, prior_spread[:, None] * unit_triangle * jnp.exp(jnp.diag(x["root"])))
 
     def __call__(self, x: dict[str, Array], key: Array) -> Float[Array, ""]:
-        return bound(summed(self.losses, self.task), self.posterior(x), self.prior, key)
+        return estimate_negative_elbo(make_total_task_loss(self.losses, self.task), self.posterior(x), self.prior, key)
 
     @eqx.filter_jit
     def laplace_posterior(self, is_full: bool) -> tuple[Gaussian, Array]:
         """Return Laplace's approximation of the posterior, and whether a mode was found."""
-        loss = summed(self.losses, self.task)
-        quadratic = laplace(loss, self.prior, is_full)
+        loss = make_total_task_loss(self.losses, self.task)
+        quadratic = fit_laplace_quadratic(loss, self.prior, is_full)
         has_found_mode = (quadratic.remaining_gain < _MAX_MODE_ERROR) & jnp.isfinite(loss(quadratic.center))
         return quadratic.posterior(self.prior), has_found_mode
 
 
-def _falling_adam(steps: int) -> optax.GradientTransformation:
+def _make_decaying_adam(steps: int) -> optax.GradientTransformation:
     """Build Adam with a decaying step size, in units of the prior, and a short memory for a short run."""
     return decaying_adam(0.1, steps, 1, b2=0.9)
 
@@ -145,7 +162,7 @@ class _Belief(Result):
     @property
     def status(self) -> Status:
         """How the training ended."""
-        return Status(Ending.CONVERGED, 0, OWN_TEST, solver="Newton") if self.run is None else self.run.status
+        return Status(Ending.CONVERGED, 0, SOLVER_TEST_INDEX, solver="Newton") if self.run is None else self.run.status
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -157,7 +174,7 @@ class _Belief(Result):
             return (run.status.advice,)
         if "change" in run.measures and not run.measures["change"] < _MAX_EM_CHANGE:
             return (f"EM still changes the prior by {float(run.measures['change']):.2g} of its spread in a step",)
-        return tuple(last_quarter(run)[1:])  # the line that says that the parameters were still moving, if any
+        return tuple(describe_last_quarter(run)[1:])  # the line that says that the parameters were still moving, if any
 
     @property
     def success(self) -> Any:  # a bool, but an array inside `jit` or `vmap`
@@ -182,12 +199,12 @@ class _Belief(Result):
         The noise of a new observation is not in it. **Raises:** `InputError` for fewer than two samples.
         """
         check_count("samples", samples, 2)
-        keys = jax.random.split(check_key(key, "predict"), int(samples))
+        keys = jax.random.split(as_random_key(key, "predict"), int(samples))
 
         def evaluate_draw(key: Array) -> Array:
             return fn(self._shaped(self.gaussian.draw(key)))
 
-        values = guard("fn", "a function", lambda: jax.vmap(evaluate_draw)(keys))
+        values = call_or_raise_input_error("fn", "a function", lambda: jax.vmap(evaluate_draw)(keys))
         return values.mean(axis=0), values.std(axis=0, ddof=1)
 
     def __repr__(self) -> str:
@@ -196,14 +213,14 @@ class _Belief(Result):
 
         if self.run is not None:
             lines.append(f"{self.run.status}; objective of a task {float(self.run.value):.6g}")
-            lines += last_quarter(self.run)
+            lines += describe_last_quarter(self.run)
 
         means = np.asarray(self.gaussian.mean)
         spreads = np.sqrt(self.gaussian.variance)
         if len(means) > _MAX_LISTED_PARAMETERS:
             lines.append(f"{len(means)} parameters, with a median spread of {np.median(spreads):.3g}")
         else:
-            parameter_arrays, _ = inputs.split(self.x)
+            parameter_arrays, _ = inputs.split_parameters(self.x)
             for name, mean, spread in zip(trees.coordinate_names(parameter_arrays), means, spreads, strict=True):
                 lines.append(f"{name}: {mean:.5g}, spread {spread:.4g}")
         return "\n".join(lines)
@@ -257,7 +274,7 @@ class LearntPrior(_Belief):
         """
         check_count("steps", steps, 1)
         task = as_task("task", task)
-        key = check_key(key, "adapt")
+        key = as_random_key(key, "adapt")
         objective = _Adaptation(self._trace(task), task, self.gaussian)
 
         # With exact curvature, the posterior is Laplace's approximation.
@@ -271,16 +288,16 @@ class LearntPrior(_Belief):
         # diagonal of the covariance's root, so zeros stand for the prior itself.
         zero = jnp.zeros_like(self.gaussian.mean)
         start = {"mean": zero, "root": jnp.diag(zero) if self._is_full else zero}
-        solver = optimizer(_falling_adam, steps=steps)
+        solver = optimizer(_make_decaying_adam, steps=steps)
         every = max(steps // _ADAPTATION_RECORDS, 1)
-        run = descend(ExpectedLoss(objective, key, start), start, solver, steps, key, every=every)
+        run = minimize_expected_loss(ExpectedLoss(objective, key, start), start, solver, steps, key, every=every)
         return TaskPosterior(objective.posterior(run.x), run, self._shaped)
 
 
 # ---- the call --------------------------------------------------------------------------------------
 
 
-@driver
+@accepts_run_options
 def niw_meta(
     loss: RowLosses,
     x0: PyTree,
@@ -335,14 +352,16 @@ def niw_meta(
     3.2 ± 1.8
     ```
     """
-    key = check_key(key, "niw_meta")
-    x, rebuild = inputs.split(x0)
+    key = as_random_key(key, "niw_meta")
+    x, rebuild = inputs.split_parameters(x0)
     mean = trees.flatten(x)
     trace = functools.partial(_trace_losses, loss, x, rebuild)
-    task_source, lengths, example_task = as_stream(tasks, key) if callable(tasks) else as_stack(tasks)
+    task_source, lengths, example_task = (
+        trace_task_sampler(tasks, key) if callable(tasks) else stack_and_pad_tasks(tasks)
+    )
 
-    fit_quadratic = _choose_curvature(curvature, trace, example_task, mean)
-    is_exact = fit_quadratic is laplace
+    fit_quadratic = _choose_quadratic_fitter(curvature, trace, example_task, mean)
+    is_exact = fit_quadratic is fit_laplace_quadratic
     if form is not None:
         check_choice("form", form, ("diagonal", "full"))
     is_full = is_exact if form is None else form == "full"
@@ -352,13 +371,15 @@ def niw_meta(
     check_options(options)
     if (is_exact or is_full) and mean.size > _MAX_DENSE_PARAMETERS:
         expected = f"at most {_MAX_DENSE_PARAMETERS} for exact curvature or the full form"
-        raise InputError("x0", f"{mean.size} parameters", expected)
+        raise InputError("x0", got=f"{mean.size} parameters", expected=expected)
 
     # EM works on all tasks of a list at once. Otherwise take stochastic gradient steps on batches of tasks.
     episodes = Episodes(trace(example_task), task_source, lengths, fit_quadratic, is_full, int(batch_size))
     if is_exact and solver is None and lengths is not None:
-        warn_ignored("with exact curvature and the default solver", spread=differs(spread, _DEFAULT_SPREAD))
-        start = {"mean": mean, "log_spread": jnp.log(wide_spread(episodes, mean))}
+        warn_of_ignored_options(
+            "with exact curvature and the default solver", spread=differs_from_default(spread, _DEFAULT_SPREAD)
+        )
+        start = {"mean": mean, "log_spread": jnp.log(choose_initial_prior_std(episodes, mean))}
         problem = Evidence(episodes, may_shift=not first_format(options.get("checkpoint")))
         solver = EM()
     else:
@@ -368,37 +389,46 @@ def niw_meta(
         if solver is None:
             solver = optimizer(optax.adam, learning_rate=1e-3)
 
-    run = descend(problem, start, solver, steps, key, **options)
+    run = minimize_expected_loss(problem, start, solver, steps, key, **options)
     if isinstance(solver, EM) and steps > 0 and run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
         change = float(run.measures["change"])
-        warn(f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth")
+        warn_user(
+            f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth"
+        )
 
-    prior = LearntPrior(prior_of(run.x), run, functools.partial(_unflatten_model, x, rebuild), trace, is_exact, is_full)
+    prior = LearntPrior(
+        build_diagonal_prior(run.x), run, functools.partial(_unflatten_model, x, rebuild), trace, is_exact, is_full
+    )
     if callable(tasks) or is_traced((run.status, task_source)):
         return prior
-    warnings = _inspect_tasks(tasks, trace, prior, trees.real_dtype(x), is_exact=is_exact)
+    warnings = _warn_of_task_columns(tasks, trace, prior, trees.real_dtype(x), is_exact=is_exact)
     return dataclasses.replace(prior, _doubts=warnings)
 
 
-def _choose_curvature(
-    curvature: Langevin | str | None, trace: Callable[[PyTree], Traced], example_task: PyTree, mean: Array
+def _choose_quadratic_fitter(
+    curvature: Langevin | str | None, trace_task_losses: Callable[[PyTree], Traced], example_task: PyTree, mean: Array
 ) -> Callable[..., Quadratic]:
     """Return the method that fits a quadratic to a task's loss. It is exact by default for small models."""
     if isinstance(curvature, Langevin):
         return curvature
     if curvature is not None:
         check_choice("curvature", curvature, ("sgld", "exact"))
-        return laplace if curvature == "exact" else langevin()
+        return fit_laplace_quadratic if curvature == "exact" else langevin()
 
     if mean.size <= _MAX_EXACT_PARAMETERS:
-        return laplace
-    if mean.size <= _MAX_EXACT_CONVEX_PARAMETERS and _is_convex(trace(example_task), example_task, mean):
-        return laplace
+        return fit_laplace_quadratic
+    if mean.size <= _MAX_EXACT_CONVEX_PARAMETERS and _is_convex(trace_task_losses(example_task), example_task, mean):
+        return fit_laplace_quadratic
     return langevin()
 
 
-def _inspect_tasks(
-    tasks: Sequence[PyTree], trace: Callable[[PyTree], Traced], prior: LearntPrior, dtype: np.dtype, *, is_exact: bool
+def _warn_of_task_columns(
+    tasks: Sequence[PyTree],
+    trace_task_losses: Callable[[PyTree], Traced],
+    prior: LearntPrior,
+    dtype: np.dtype,
+    *,
+    is_exact: bool,
 ) -> tuple[str, ...]:
     """Warn of properties of the tasks' columns that may spoil the learned prior, and return the warnings."""
     causes = causes_in(tasks, lambda tasks: [as_task("tasks", task) for task in tasks], dtype)
@@ -406,25 +436,27 @@ def _inspect_tasks(
     if not prior.success:
         warnings += [f"{cause}: standardize the columns" for cause in causes.of_units]
     if is_exact:
-        warnings += _describe_collinearity(trace, tasks, prior.gaussian.mean)
+        warnings += _describe_collinearity(trace_task_losses, tasks, prior.gaussian.mean)
     for message in warnings:
-        warn(f"tasks: {message}")
+        warn_user(f"tasks: {message}")
     return tuple(warnings)
 
 
-def _describe_collinearity(trace: Callable[[PyTree], Traced], tasks: Sequence[PyTree], mean: Array) -> list[str]:
+def _describe_collinearity(
+    trace_task_losses: Callable[[PyTree], Traced], tasks: Sequence[PyTree], mean: Array
+) -> list[str]:
     """Return a list with a warning if the first tasks hardly tell two parameters apart, or else an empty one.
 
     The prior treats the parameters as independent. The test is the correlation in the Hessian, at the parameters
-    `mean`, of the loss on the pooled rows of these tasks. `trace(task)` returns the user's loss, traced for the task's
+    `mean`, of the loss on the pooled rows of these tasks. `trace_task_losses(task)` returns the user's loss, traced for the task's
     shapes.
     """
     if len(mean) < 2:
         return []
 
-    first_tasks = [as_task("tasks", task) for task in tasks[:_POOLED_TASKS]]
+    first_tasks = [as_task("tasks", task) for task in tasks[:_NUM_POOLED_TASKS]]
     pooled_task = jax.tree.map(lambda *columns: np.concatenate(columns), *first_tasks)
-    hessian = _hessian(trace(pooled_task), pooled_task, mean)
+    hessian = _hessian(trace_task_losses(pooled_task), pooled_task, mean)
 
     # Each pair appears once, above the diagonal. A parameter without curvature gets the correlation 0.
     with np.errstate(all="ignore"):
@@ -441,7 +473,7 @@ def _describe_collinearity(trace: Callable[[PyTree], Traced], tasks: Sequence[Py
 
 
 def _hessian(losses: Traced, task: PyTree, theta: Array) -> np.ndarray:
-    return np.asarray(jax.jit(jax.hessian(summed(losses, task)))(theta), float)
+    return np.asarray(jax.jit(jax.hessian(make_total_task_loss(losses, task)))(theta), float)
 
 
 def _is_convex(losses: Traced, task: PyTree, mean: Array) -> bool:
@@ -456,8 +488,8 @@ def _is_convex(losses: Traced, task: PyTree, mean: Array) -> bool:
     return bool(eigenvalues[-1] > 0 and eigenvalues[0] >= -_CONVEXITY_TOLERANCE * eigenvalues[-1])
 
 
-def _unflatten_model(like: PyTree, rebuild: Callable[[PyTree], PyTree], theta: Array) -> PyTree:
-    return rebuild(trees.unflatten(theta, like))
+def _unflatten_model(template: PyTree, rebuild: Callable[[PyTree], PyTree], theta: Array) -> PyTree:
+    return rebuild(trees.unflatten(theta, template))
 
 
 def _trace_losses(loss: RowLosses, like: PyTree, rebuild: Callable[[PyTree], PyTree], task: PyTree) -> Traced:
@@ -467,8 +499,10 @@ def _trace_losses(loss: RowLosses, like: PyTree, rebuild: Callable[[PyTree], PyT
         losses = loss(_unflatten_model(like, rebuild, theta), task)
         rows = count_rows(task)
         if getattr(losses, "shape", None) != (rows,) or not jnp.issubdtype(losses.dtype, jnp.floating):
-            raise InputError("loss", f"{trees.describe(losses)} from {rows} rows", "one real loss for each row")
+            raise InputError(
+                "loss", got=f"{trees.describe_array(losses)} from {rows} rows", expected="one real loss for each row"
+            )
         return losses
 
     theta = jax.eval_shape(trees.flatten, like)
-    return guard("loss", trees.describe(loss), lambda: Traced(flat_losses, theta, task))
+    return call_or_raise_input_error("loss", trees.describe_array(loss), lambda: Traced(flat_losses, theta, task))

@@ -26,7 +26,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count
-from .choices import Site, Term, current_run, load_numpyro, plates_of
+from .choices import Site, Term, get_current_run, list_site_plates, load_numpyro
 
 __all__ = [
     "add_cost", "elbo", "importance", "iwelbo", "log_density", "marginal", "p_wake", "q_wake", "resample", "simulate",
@@ -53,7 +53,7 @@ def iwelbo(particles: int = 5) -> Program:
     **Raises:** `InputError` for fewer than one particle. `fit` raises it for minibatches of a plate that does not hold
     all sites, with which this would be no bound.
     """
-    return Partial(_iwelbo, _particle_count(particles))
+    return Partial(_iwelbo, _check_num_particles(particles))
 
 
 def p_wake(particles: int = 5) -> Program:
@@ -61,7 +61,7 @@ def p_wake(particles: int = 5) -> Program:
 
     z is resampled from so many `particles` of the guide, and counts as a constant. **Raises:** as `iwelbo`.
     """
-    return Partial(_wake, "model", _particle_count(particles))
+    return Partial(_wake_phase_objective, "model", _check_num_particles(particles))
 
 
 def q_wake(particles: int = 5) -> Program:
@@ -69,47 +69,47 @@ def q_wake(particles: int = 5) -> Program:
 
     **Raises:** as `iwelbo`, but two particles are the least: with one the guide would learn from its own samples.
     """
-    return Partial(_wake, "guide", _particle_count(particles, minimum=2))
+    return Partial(_wake_phase_objective, "guide", _check_num_particles(particles, minimum=2))
 
 
 def _elbo(model: Program, guide: Program, *data: PyTree) -> Array:
-    _, log_p, log_q = _propose(model, guide, data)
-    return current_run().total(_log_ratio(log_p, log_q))
+    _, log_p, log_q = _propose_from_guide(model, guide, data)
+    return get_current_run().sum_terms(_log_ratio(log_p, log_q))
 
 
 def _iwelbo(particles: int, model: Program, guide: Program, *data: PyTree) -> Array:
     _, log_weights = _draw_particles(model, guide, data, particles)
-    return current_run().total([_log_mean_weight(log_weights)])
+    return get_current_run().sum_terms([_log_mean_weight(log_weights)])
 
 
-def _wake(phase: str, particles: int, model: Program, guide: Program, *data: PyTree) -> Array:
+def _wake_phase_objective(phase: str, particles: int, model: Program, guide: Program, *data: PyTree) -> Array:
     """Return a wake-phase objective: the log density of the "model" or the "guide", averaged over weighted particles.
 
     The particles are drawn from the guide, and have self-normalized importance weights p(x, z) / q(z). Neither the
     particles nor their weights are differentiated. If one plate holds all sites, each of its rows has weights of its
     own.
     """
-    run = current_run()
+    run = get_current_run()
 
     def draw_particle() -> tuple[Term, Array]:
         """Draw one particle, and return its log weight and the log density that this phase trains."""
-        with run.setting(stops_gradients=True):
-            values, log_p, log_q = _propose(model, guide, data)
+        with run.override_fields(stops_gradients=True):
+            values, log_p, log_q = _propose_from_guide(model, guide, data)
         log_weight = _sum_log_weight(_log_ratio(log_p, log_q))
 
         if phase == "model":
             terms = log_p
         elif isinstance(guide, Marginal):  # its hidden choices are drawn again with gradients, so that they learn too
-            terms = _score(guide, _bare_values(values), data)
+            terms = _list_log_density_terms(guide, _strip_plates(values), data)
         else:
             terms = log_q
-        return log_weight, jnp.asarray(sum(term.by_row(_plate_of(log_weight)) for term in terms))
+        return log_weight, jnp.asarray(sum(term.sum_by_plate_row(_find_weighted_plate(log_weight)) for term in terms))
 
-    log_weights, log_densities = run.repeat(draw_particle, particles)
+    log_weights, log_densities = run.repeat_for_particles(draw_particle, particles)
     weights = jax.lax.stop_gradient(jax.nn.softmax(log_weights.value, axis=0))
 
     # A particle of weight 0 may have the log density −∞, which would make the product NaN.
-    return run.total([Term(weights * jnp.where(weights == 0, 0, log_densities), log_weights.plates)])
+    return run.sum_terms([Term(weights * jnp.where(weights == 0, 0, log_densities), log_weights.plates)])
 
 
 # ---- building blocks for objectives of one's own ----------------------------------------------------
@@ -120,8 +120,8 @@ def simulate(guide: Program, *data: PyTree) -> tuple[dict[str, Array], Float[Arr
 
     For a `marginal` the density is an estimate whose reciprocal is unbiased.
     """
-    values, terms = _simulate(guide, data)
-    return _bare_values(values), current_run().total(terms)
+    values, terms = _simulate_with_terms(guide, data)
+    return _strip_plates(values), get_current_run().sum_terms(terms)
 
 
 def log_density(model: Program, values: Mapping[str, Array], *data: PyTree) -> Float[Array, ""]:
@@ -131,14 +131,14 @@ def log_density(model: Program, values: Mapping[str, Array], *data: PyTree) -> F
 
     **Raises:** `InputError` unless there is a value for exactly the sites that the program does not observe.
     """
-    return current_run().total(_score(model, values, data))
+    return get_current_run().sum_terms(_list_log_density_terms(model, values, data))
 
 
 def importance(model: Program, guide: Program, *data: PyTree, particles: int) -> tuple[dict[str, Array], Array]:
     """Draw independent particles of the guide. Return them stacked by site, and their log weights log p − log q."""
-    values, log_weights = _draw_particles(model, guide, data, _particle_count(particles))
+    values, log_weights = _draw_particles(model, guide, data, _check_num_particles(particles))
     by_particle = log_weights.value.reshape(len(log_weights.value), -1)
-    return _bare_values(values), _minibatch_scale(log_weights) * by_particle.sum(axis=1)
+    return _strip_plates(values), _minibatch_scale(log_weights) * by_particle.sum(axis=1)
 
 
 def resample(
@@ -150,17 +150,17 @@ def resample(
     for itself. The choice is a site named "resampled", and can be given a strategy.
     """
     numpyro = load_numpyro()
-    run = current_run()
-    values, log_weights = _draw_particles(model, guide, data, _particle_count(particles))
+    run = get_current_run()
+    values, log_weights = _draw_particles(model, guide, data, _check_num_particles(particles))
 
     # The particles are on the leading axis of the weights, and the logits need them on the last. Emptying the run's
     # recorded values lets the site's name be used again.
-    with run.setting(values={}):
+    with run.override_fields(values={}):
         index = numpyro.sample("resampled", numpyro.distributions.Categorical(logits=log_weights.value.T))
 
     def select_particle(stacked: Term) -> Array:
         """Pick the chosen particle from the values of one site, which are stacked along their first axis."""
-        row_axis = stacked.axis(_plate_of(log_weights))
+        row_axis = stacked.find_plate_axis(_find_weighted_plate(log_weights))
         if row_axis is None:
             return stacked.value[index]
 
@@ -168,7 +168,7 @@ def resample(
         return jax.vmap(lambda row, particle: row[particle], (row_axis, 0), row_axis)(stacked.value, index)
 
     chosen_values = {name: select_particle(stacked) for name, stacked in values.items()}
-    return chosen_values, run.total([_log_mean_weight(log_weights)])
+    return chosen_values, run.sum_terms([_log_mean_weight(log_weights)])
 
 
 def add_cost(cost: Array | float) -> None:
@@ -177,9 +177,9 @@ def add_cost(cost: Array | float) -> None:
     **Raises:** `InputError` for anything but a scalar, and inside a particle.
     """
     is_scalar = eqx.is_array_like(cost) and jnp.shape(cost) == ()
-    if not is_scalar or current_run().particle:
-        raise InputError("cost", trees.describe(cost), "a scalar, added outside all particles")
-    current_run().costs.append(jnp.asarray(cost))
+    if not is_scalar or get_current_run().particle:
+        raise InputError("cost", got=trees.describe_array(cost), expected="a scalar, added outside all particles")
+    get_current_run().added_costs.append(jnp.asarray(cost))
 
 
 # ---- programs with hidden choices ------------------------------------------------------------------
@@ -216,8 +216,10 @@ class Marginal(eqx.Module):
         proposal_sites = _trace_sites(self.proposal, hidden, (values, *data))
         proposed = _latent_values(proposal_sites)
         if proposed.keys() != set(self.hidden):
-            raise InputError("proposal", f"the sites {sorted(proposed)}", f"the hidden sites {sorted(self.hidden)}")
-        log_joint = _score(self.program, {**values, **_bare_values(proposed)}, data)
+            raise InputError(
+                "proposal", got=f"the sites {sorted(proposed)}", expected=f"the hidden sites {sorted(self.hidden)}"
+            )
+        log_joint = _list_log_density_terms(self.program, {**values, **_strip_plates(proposed)}, data)
         return _sum_log_weight(_log_ratio(log_joint, map(_log_density_term, proposal_sites.values())))
 
 
@@ -236,18 +238,18 @@ def marginal(guide: Program, hidden: Sequence[str], particles: int = 1, proposal
     **Raises:** `InputError` for anything but programs, names and a positive count.
     """
     if not callable(guide) or isinstance(guide, Marginal):
-        raise InputError("guide", trees.describe(guide), "a NumPyro program")
+        raise InputError("guide", got=trees.describe_array(guide), expected="a NumPyro program")
     if proposal is not None and not callable(proposal):
-        raise InputError("proposal", trees.describe(proposal), "a NumPyro program, or None")
+        raise InputError("proposal", got=trees.describe_array(proposal), expected="a NumPyro program, or None")
     if not isinstance(hidden, list | tuple) or not hidden or not all(isinstance(name, str) for name in hidden):
-        raise InputError("hidden", repr(hidden), "a list with the names of sites, such as ['u']")
-    return Marginal(guide, tuple(dict.fromkeys(hidden)), _particle_count(particles), proposal)
+        raise InputError("hidden", got=repr(hidden), expected="a list with the names of sites, such as ['u']")
+    return Marginal(guide, tuple(dict.fromkeys(hidden)), _check_num_particles(particles), proposal)
 
 
 # ---- densities, term by term -----------------------------------------------------------------------
 
 
-def _simulate(guide: Program, data: tuple) -> tuple[dict[str, Term], list[Term]]:
+def _simulate_with_terms(guide: Program, data: tuple) -> tuple[dict[str, Term], list[Term]]:
     """Run a guide, and return the values that the model needs, by site, and the terms of their log density.
 
     For a `Marginal`, the hidden sites are left out, and the density is an estimate by importance sampling.
@@ -266,43 +268,45 @@ def _simulate(guide: Program, data: tuple) -> tuple[dict[str, Term], list[Term]]
 
     # The hidden values that were drawn with the visible ones must be one of the particles, or the objective would be no
     # bound. The other particles are new draws.
-    first_weight = guide.log_weight(_bare_values(values), hidden, data)
+    first_weight = guide.log_weight(_strip_plates(values), hidden, data)
     log_weights = first_weight.value[None]
     if guide.particles > 1:
-        other_weights = current_run().repeat(
-            lambda: guide.log_weight(_bare_values(values), {}, data), guide.particles - 1
+        other_weights = get_current_run().repeat_for_particles(
+            lambda: guide.log_weight(_strip_plates(values), {}, data), guide.particles - 1
         )
         log_weights = jnp.concatenate([log_weights, other_weights.value])
     return values, [_log_mean_weight(Term(log_weights, first_weight.plates))]
 
 
-def _score(program: Program, values: Mapping[str, Array], data: tuple) -> list[Term]:
+def _list_log_density_terms(program: Program, values: Mapping[str, Array], data: tuple) -> list[Term]:
     """List the terms of a program's log density at these values."""
     if isinstance(program, Marginal):
-        log_weights = current_run().repeat(lambda: program.log_weight(values, {}, data), program.particles)
+        log_weights = get_current_run().repeat_for_particles(
+            lambda: program.log_weight(values, {}, data), program.particles
+        )
         return [_log_mean_weight(log_weights)]
     sites = _trace_sites(program, values, data)
     _check_sites_match(sites, list(values))
     return [_log_density_term(site) for site in sites.values()]
 
 
-def _propose(model: Program, guide: Program, data: tuple) -> tuple[dict[str, Term], list[Term], list[Term]]:
+def _propose_from_guide(model: Program, guide: Program, data: tuple) -> tuple[dict[str, Term], list[Term], list[Term]]:
     """Draw z from the guide. Return it with the terms of log p(x, z) and of log q(z)."""
-    values, log_q = _simulate(guide, data)
-    return values, _score(model, _bare_values(values), data), log_q
+    values, log_q = _simulate_with_terms(guide, data)
+    return values, _list_log_density_terms(model, _strip_plates(values), data), log_q
 
 
 def _draw_particles(model: Program, guide: Program, data: tuple, particles: int) -> tuple[dict[str, Term], Term]:
     """Draw particles from the guide. Return their values and their log weights, stacked on a leading axis."""
 
     def draw_particle() -> tuple[dict[str, Term], Term]:
-        values, log_p, log_q = _propose(model, guide, data)
+        values, log_p, log_q = _propose_from_guide(model, guide, data)
         return values, _sum_log_weight(_log_ratio(log_p, log_q))
 
-    return current_run().repeat(draw_particle, particles)
+    return get_current_run().repeat_for_particles(draw_particle, particles)
 
 
-def coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> dict[str, Array]:
+def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> dict[str, Array]:
     """Test the rows of a plate for independence, by drawing a random half of them again.
 
     Return for each site in the plate whether its log density changed in a row that was not drawn again.
@@ -313,7 +317,7 @@ def coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> di
 
     def redrawn_rows(term: Term) -> Array:
         """Mark the same random rows in every term, by a mask that broadcasts along the plate's axis."""
-        axis = term.axis(plate)
+        axis = term.find_plate_axis(plate)
         if axis is None:
             return jnp.asarray(False)
         return jax.random.bernoulli(key, shape=(term.value.shape[axis],) + (1,) * (-1 - axis))
@@ -342,7 +346,11 @@ def coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> di
 def _trace_sites(program: Program, values: Mapping[str, Array], data: tuple) -> Sites:
     """Run a program in which some sites have the given values, and return the records of all its sample sites."""
     handlers = load_numpyro().handlers
-    with current_run().setting(values={}), handlers.trace() as sites, handlers.substitute(data=dict(values)):
+    with (
+        get_current_run().override_fields(values={}),
+        handlers.trace() as sites,
+        handlers.substitute(data=dict(values)),
+    ):
         program(*data)
     return {name: site for name, site in sites.items() if site["type"] == "sample"}
 
@@ -354,11 +362,13 @@ def _check_sites_match(model_sites: Sites, guide_names: Sequence[str]) -> None:
         if name not in unobserved:
             verb = "observes" if name in model_sites else "lacks"
             expected = f"the sites {sorted(unobserved)}; `marginal` hides others"
-            raise InputError("guide", f"the site {name!r}, which the model {verb}", expected)
+            raise InputError("guide", got=f"the site {name!r}, which the model {verb}", expected=expected)
 
     for name, term in unobserved.items():
         if name not in guide_names:
-            raise InputError("guide", f"no site {name!r}", "a site for each one that the model does not observe")
+            raise InputError(
+                "guide", got=f"no site {name!r}", expected="a site for each one that the model does not observe"
+            )
         site = model_sites[name]
         guide_shape = jnp.shape(term.value)
         model_shape = site["fn"].shape(site["kwargs"].get("sample_shape", ()))
@@ -366,19 +376,21 @@ def _check_sites_match(model_sites: Sites, guide_names: Sequence[str]) -> None:
         # The shapes may differ by axes of length 1, but neither may be repeated by broadcasting.
         size = math.prod(model_shape)
         if math.prod(guide_shape) != size or math.prod(jnp.broadcast_shapes(guide_shape, model_shape)) != size:
-            raise InputError("guide", f"the shape {guide_shape} at {name!r}", f"the model's, {model_shape}")
+            raise InputError(
+                "guide", got=f"the shape {guide_shape} at {name!r}", expected=f"the model's, {model_shape}"
+            )
 
 
 def _latent_values(sites: Sites) -> dict[str, Term]:
     """Return the values of the unobserved sites, each with its plates."""
     return {
-        name: Term(site["value"], plates_of(site, site["fn"].event_dim))
+        name: Term(site["value"], list_site_plates(site, site["fn"].event_dim))
         for name, site in sites.items()
         if not site["is_observed"]
     }
 
 
-def _bare_values(values: Mapping[str, Term]) -> dict[str, Array]:
+def _strip_plates(values: Mapping[str, Term]) -> dict[str, Array]:
     return {name: term.value for name, term in values.items()}
 
 
@@ -390,7 +402,7 @@ def _log_density_term(site: Site) -> Term:
         log_density = site["fn"].log_prob(site["value"])
     if site["scale"] is not None:
         log_density = site["scale"] * log_density
-    return Term(log_density, plates_of(site))
+    return Term(log_density, list_site_plates(site))
 
 
 def _log_ratio(numerator: Iterable[Term], denominator: Iterable[Term]) -> list[Term]:
@@ -404,21 +416,23 @@ def _sum_log_weight(terms: Sequence[Term]) -> Term:
     minibatch up to all rows. Otherwise it is a scalar. The plate is added to the run's `weighted_plates`. Raise
     `InputError` if any other plate is subsampled, since the weights would then give no bound.
     """
-    run = current_run()
+    run = get_current_run()
 
-    # `scales` maps each subsampled plate to its factor. Among the plates that hold all terms, prefer such a one.
-    subsampled = run.scales
-    common_plates = [name for name, _ in terms[0].plates if all(term.axis(name) is not None for term in terms)]
+    # `minibatch_scales` maps each subsampled plate to its factor. Among the plates that hold all terms, prefer such a one.
+    subsampled = run.minibatch_scales
+    common_plates = [
+        name for name, _ in terms[0].plates if all(term.find_plate_axis(name) is not None for term in terms)
+    ]
     plate = max(common_plates, key=lambda name: name in subsampled, default=None)
 
     other_minibatches = {name for term in terms for name, _ in term.plates if name in subsampled and name != plate}
     if other_minibatches:
         description = f"minibatches of the plate {min(other_minibatches)!r}, and sites outside it"
         expected = "all its rows, or the plain ELBO: importance weights from minibatches give no bound"
-        raise InputError("model", description, expected)
+        raise InputError("model", got=description, expected=expected)
 
     run.weighted_plates.add(plate)
-    total = jnp.asarray(sum(term.by_row(plate) for term in terms))
+    total = jnp.asarray(sum(term.sum_by_plate_row(plate) for term in terms))
     if plate is None:
         return Term(total)
 
@@ -432,15 +446,15 @@ def _log_mean_weight(log_weights: Term) -> Term:
     return Term(_minibatch_scale(log_weights) * log_mean, log_weights.plates)
 
 
-def _plate_of(log_weights: Term) -> str | None:
+def _find_weighted_plate(log_weights: Term) -> str | None:
     """Return the name of the plate whose rows have weights of their own, if there is one."""
     return log_weights.plates[0][0] if log_weights.plates else None
 
 
 def _minibatch_scale(log_weights: Term) -> float:
-    return math.prod(current_run().scales.get(name, 1) for name, _ in log_weights.plates)
+    return math.prod(get_current_run().minibatch_scales.get(name, 1) for name, _ in log_weights.plates)
 
 
-def _particle_count(particles: int, minimum: int = 1) -> int:
+def _check_num_particles(particles: int, minimum: int = 1) -> int:
     check_count("particles", particles, minimum)
     return int(particles)

@@ -16,13 +16,14 @@ import scipy
 from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
-from ..core.arrays.memory import check_allocation
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, check_finite_number
 from ..parts.generators import generator
 
-__all__ = ["Predictive", "check_draws", "tails"]
+__all__ = ["Predictive", "check_num_draws", "compute_interval_tails"]
 
 _MAX_BLOCK_ENTRIES = 2**20  # values of distribution functions that are in memory at once
 _MIN_SUM_DRAWS = 10_000  # for a sum without a closed form; they give its probabilities to about 0.005
@@ -32,7 +33,7 @@ Values = np.ndarray | np.float64
 """An array, or a scalar where the shape is ()."""
 
 
-class Frozen(Protocol):
+class FrozenDistribution(Protocol):
     """A frozen distribution of `scipy.stats`, such as `norm(0, 1)`. SciPy has no public type for them."""
 
     dist: Any
@@ -65,12 +66,14 @@ class Predictive:
     **Raises:** `InputError` for anything but a frozen distribution, and for parameters that it does not allow.
     """
 
-    def __init__(self, law: Frozen, *, exact: Frozen | None = None, plug_in: Predictive | None = None):
+    def __init__(
+        self, law: FrozenDistribution, *, exact: FrozenDistribution | None = None, plug_in: Predictive | None = None
+    ):
         self.family, self.parameters = _read_distribution("law", law)
         self.draws = len(self.parameters["loc"])
         self.shape = self.parameters["loc"].shape[1:]
         if plug_in is not None and not isinstance(plug_in, Predictive):
-            raise InputError("plug_in", trees.describe(plug_in), "a Predictive or None")
+            raise InputError("plug_in", got=trees.describe_array(plug_in), expected="a Predictive or None")
         if exact is not None:
             _read_distribution("exact", exact)
         self._exact = exact
@@ -97,7 +100,7 @@ class Predictive:
         """Compute the quantile: the least y with `cdf(y) ≥ q`, for q between 0 and 1."""
         q = self._broadcast("q", q)
         if not np.all((q > 0) & (q < 1)):
-            raise InputError("q", q[(q <= 0) | (q >= 1)][0], "probabilities above 0 and below 1")
+            raise InputError("q", got=q[(q <= 0) | (q >= 1)][0], expected="probabilities above 0 and below 1")
 
         # A closed form of the mixture, or a single draw, needs no search.
         if self._exact is not None:
@@ -115,7 +118,7 @@ class Predictive:
 
     def interval(self, level: float = 0.9) -> tuple[Values, Values]:
         """Compute the central interval that has the observation with probability `level`; for counts, at least that."""
-        low, high = tails(level)
+        low, high = compute_interval_tails(level)
         if self._exact is None and self.draws > 1:  # one root search serves both ends
             lower_end, upper_end = np.asarray(self.ppf(np.reshape([low, high], (2,) + (1,) * len(self.shape))))
             return lower_end, upper_end
@@ -140,7 +143,7 @@ class Predictive:
 
     def rvs(self, size: int, *, key: PRNGKeyArray | int = 0) -> Float[np.ndarray, "size ..."]:
         """Draw samples of the whole future, of shape (size, *shape). The observations of one share their parameters."""
-        check_draws("size", size, math.prod(self.shape))
+        check_num_draws("size", size, math.prod(self.shape))
         rng = generator(key, "rvs")
         parameters = self._index_parameters(rng.integers(self.draws, size=int(size)))
         return np.asarray(self.family.rvs(**parameters, size=(int(size), *self.shape), random_state=rng), float)
@@ -148,11 +151,11 @@ class Predictive:
     def total(self) -> Predictive:
         """Build the distribution of the sum over the last axis. Its terms share their parameters, which widens it."""
         if not self.shape:
-            raise InputError("total", "a single future observation", "several, as with `futures=6`")
+            raise InputError("total", got="a single future observation", expected="several, as with `futures=6`")
         plug_in_total = None if self.plug_in is None else self.plug_in.total()
         return Predictive(self._sum_distribution(), plug_in=plug_in_total)
 
-    def _sum_distribution(self) -> Frozen:
+    def _sum_distribution(self) -> FrozenDistribution:
         """Build the distribution of the sum over the last axis, for each draw of the parameters.
 
         The sum has a closed form for normal and Poisson terms, and for identical exponential or binomial ones.
@@ -250,7 +253,7 @@ class Predictive:
         try:
             return array + np.zeros(self.shape)
         except ValueError:
-            raise InputError(argument, trees.describe(array), expected) from None
+            raise InputError(argument, got=trees.describe_array(array), expected=expected) from None
 
     def __repr__(self) -> str:
         if self.shape:
@@ -271,41 +274,41 @@ def _bisect_integers(function: Callable[[float], float], low: float, high: float
             low = middle
 
 
-def tails(level: float, argument: str = "level") -> tuple[float, float]:
+def compute_interval_tails(level: float, argument: str = "level") -> tuple[float, float]:
     """Return the probabilities at the two ends of a central interval of this level."""
     check_finite_number(argument, level)
     if not 0 < level < 1:
-        raise InputError(argument, level, "a probability above 0 and below 1, such as 0.9")
+        raise InputError(argument, got=level, expected="a probability above 0 and below 1, such as 0.9")
     return (1 - level) / 2, (1 + level) / 2
 
 
-def check_draws(argument: str, draws: int, numbers: float) -> None:
+def check_num_draws(argument: str, draws: int, numbers_per_draw: float) -> None:
     """Reject anything but a count of draws that fit into memory with these many numbers each."""
     check_count(argument, draws, 1)
-    check_allocation(argument, draws, _BYTES_PER_NUMBER * draws * numbers, "fewer draws")
+    check_fits_in_memory(argument, draws, _BYTES_PER_NUMBER * draws * numbers_per_draw, "fewer draws")
 
 
-def _read_distribution(argument: str, law: Frozen) -> tuple[Any, dict[str, np.ndarray]]:
+def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -> tuple[Any, dict[str, np.ndarray]]:
     """Return the family of a frozen SciPy distribution, and its parameters by name, broadcast to one shape.
 
-    Raise `InputError` for the `argument` if `law` is no such distribution, or if any of its parameters is invalid.
+    Raise `InputError` for the `argument` if `frozen_distribution` is no such distribution, or if any of its parameters is invalid.
     """
-    family: Any = getattr(law, "dist", None)
+    family: Any = getattr(frozen_distribution, "dist", None)
     if not isinstance(family, scipy.stats.rv_continuous | scipy.stats.rv_discrete):
         expected = "a frozen distribution of scipy.stats with draws on the first axis, such as norm(means, sigmas)"
-        raise InputError(argument, trees.describe(law), expected)
+        raise InputError(argument, got=trees.describe_array(frozen_distribution), expected=expected)
 
     # The positional arguments are the family's shape parameters, followed by `loc` and `scale`.
     defaults = {"loc": 0} if isinstance(family, scipy.stats.rv_discrete) else {"loc": 0.0, "scale": 1.0}
     names = [*str(family.shapes or "").replace(",", " ").split(), *defaults]
-    arguments = defaults | dict(zip(names, law.args, strict=False)) | law.kwds
+    arguments = defaults | dict(zip(names, frozen_distribution.args, strict=False)) | frozen_distribution.kwds
     arrays = [np.atleast_1d(np.asarray(value)) for value in arguments.values()]
     arrays = [array.astype(np.float64) if array.dtype.kind == "f" else array for array in arrays]
     try:
         parameters = dict(zip(arguments, np.broadcast_arrays(*arrays), strict=True))
     except ValueError:
         shapes = [array.shape for array in arrays if array.size != 1]
-        raise InputError(argument, f"parameters of the shapes {shapes}", "shapes that broadcast") from None
+        raise InputError(argument, got=f"parameters of the shapes {shapes}", expected="shapes that broadcast") from None
 
     # SciPy marks invalid parameters by a support of NaN. Some, such as degrees of freedom, may be infinite.
     must_be_finite = [parameters[name] for name in ("loc", "scale", "mu") if name in parameters]
@@ -314,5 +317,8 @@ def _read_distribution(argument: str, law: Frozen) -> tuple[Any, dict[str, np.nd
     if is_invalid.any() or is_invalid.size == 0:
         description = f"{family.name} with {is_invalid.sum()} of {is_invalid.size} parameters out of range"
         expected = "draws that the distribution allows: draw the logarithm of what is positive"
-        raise InputError(argument, description, expected)
+        raise InputError(argument, got=description, expected=expected)
     return family, parameters
+
+
+serve_old_names(__name__)

@@ -51,29 +51,29 @@ from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
 from ..core.arrays._keys import split_keys
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.compilation.debugging import allows_nonfinite
-from ..core.errors import FalllineError, InputError, RunError, check_count, in_one_line
+from ..core.errors import FalllineError, InputError, RunError, check_count, summarize_error
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
-from ..core.results.status import OWN_TEST, Ending, Status
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
 from ..core.running._job import (
-    driver,
+    accepts_run_options,
     mark_if_stopped,
 )
 from ..core.running.options import LoopOptions, check_options
-from ..core.running.setup import check_key
-from ..parts.released_runs import began_in_release
-from .choices import Run, Site, Strategy, as_strategies, load_numpyro
-from .expected_loss import ExpectedLoss, Traced, descend, last_quarter
-from .objectives import Program, coupled_sites, elbo, iwelbo, resample
-from .refinement import Refinement
-from .surrogate_program import expectation, mapped, plates_with_choices
+from ..core.running.setup import as_random_key
+from ..parts.released_runs import is_legacy_checkpoint
+from .choices import ProgramRun, Site, Strategy, as_strategies, load_numpyro
+from .expected_loss import ExpectedLoss, Traced, describe_last_quarter, minimize_expected_loss
+from .objectives import Program, elbo, find_row_coupled_sites, iwelbo, resample
+from .refinement import NewtonRefinement
+from .surrogate_program import expectation, list_plates_with_choices, vmap_in_batches
 
 __all__ = ["VariationalFit", "fit"]
 
 _DEFAULT_SAMPLES = 8  # estimates in a step, which on small data cost little more than one
-_MANY_OBSERVATIONS = 20_000  # from which on eight estimates take longer than compiling
+_SINGLE_SAMPLE_MIN_OBSERVATIONS = 20_000  # from which on eight estimates take longer than compiling
 _INDEPENDENCE_TRIALS = 64  # of the random test that the rows of a plate are independent
 _STEPS_PER_NEWTON_STEP = 6  # so that the step limit bounds both parts of the default training
 _LEARNING_RATE = 0.01  # of Adam, for parameters of a size near 1
@@ -103,13 +103,15 @@ class _Programs:
 
         Raise an `InputError` for a plate whose rows depend on each other, which the objective would treat apart.
         """
-        key = check_key(key, "a guide")
-        explore = self.trace(functools.partial(self._explore, uses_all_rows), key)
+        key = as_random_key(key, "a guide")
+        explore = self.trace_user_function(functools.partial(self._find_parameters_and_couplings, uses_all_rows), key)
         x, constraints, couplings = _call_once(explore, key)
         _refuse_coupled_rows(couplings)
         return x, constraints
 
-    def _explore(self, uses_all_rows: bool, key: Array) -> tuple[Parameters, _Constraints, _Couplings]:
+    def _find_parameters_and_couplings(
+        self, uses_all_rows: bool, key: Array
+    ) -> tuple[Parameters, _Constraints, _Couplings]:
         """Run the objective once to collect its parameters, and test its plates for dependent rows.
 
         With `uses_all_rows`, plates are not subsampled. Return the unconstrained initial parameters and their
@@ -134,21 +136,21 @@ class _Programs:
 
         # The run fills `x` and `constraints` through `collect_parameter`.
         program = numpyro.handlers.substitute(self.evaluate_objective, substitute_fn=collect_parameter)
-        run = Run(key, self.strategies, uses_all_rows=uses_all_rows, finds_parameters=True)
-        plates = plates_with_choices(run.terms(program), run.choices)
+        run = ProgramRun(key, self.strategies, uses_all_rows=uses_all_rows, finds_parameters=True)
+        plates = list_plates_with_choices(run.collect_terms(program), run.choices)
 
         # Test the plates whose rows the estimators or the importance weights treat as independent. Do so near the
         # initial point and not at it, where a weight of 0 often hides a dependence.
-        nearby_params = _constrain_all(jax.tree.map(_perturb, x), constraints)
-        couplings = self._test_plates({*plates, *run.weighted_plates}, nearby_params, key)
-        return trees.strongly_typed(x), constraints, couplings
+        nearby_params = _constrain_all(jax.tree.map(_perturb_deterministically, x), constraints)
+        couplings = self._test_plate_independence({*plates, *run.weighted_plates}, nearby_params, key)
+        return trees.drop_weak_types(x), constraints, couplings
 
-    def _test_plates(self, plates: set[str | None], params: Parameters, key: Array) -> _Couplings:
-        """Run several random trials of `coupled_sites` for each plate."""
+    def _test_plate_independence(self, plates: set[str | None], params: Parameters, key: Array) -> _Couplings:
+        """Run several random trials of `find_row_coupled_sites` for each plate."""
 
         def run_trial(plate: str, key: Array) -> dict[str, Array]:
-            program = functools.partial(coupled_sites, self.model, self.guide, self.data, plate)
-            return Run(key, {})(_with_params(program, params))
+            program = functools.partial(find_row_coupled_sites, self.model, self.guide, self.data, plate)
+            return ProgramRun(key, {})(_with_params(program, params))
 
         keys = jax.random.split(key, _INDEPENDENCE_TRIALS)
         return {plate: jax.lax.map(functools.partial(run_trial, plate), keys) for plate in plates if plate}
@@ -159,7 +161,7 @@ class _Programs:
         That is the case if the model has many observations and the guide makes no discrete choices.
         """
         # Small data rule that out without tracing the programs.
-        if sum(np.size(leaf) for leaf in jax.tree.leaves(self.data)) < _MANY_OBSERVATIONS:
+        if sum(np.size(leaf) for leaf in jax.tree.leaves(self.data)) < _SINGLE_SAMPLE_MIN_OBSERVATIONS:
             return False
         handlers = load_numpyro().handlers
 
@@ -172,8 +174,8 @@ class _Programs:
             model_sites = handlers.trace(replayed_model).get_trace(*self.data)
             return [site["value"] for site in model_sites.values() if site.get("is_observed")]
 
-        observations = _report_failure(lambda: jax.eval_shape(list_observations, key))
-        return sum(observation.size for observation in observations) >= _MANY_OBSERVATIONS
+        observations = _call_raising_input_error(lambda: jax.eval_shape(list_observations, key))
+        return sum(observation.size for observation in observations) >= _SINGLE_SAMPLE_MIN_OBSERVATIONS
 
     def evaluate_objective(self) -> Array:
         return self.objective(self.model, self.guide, *self.data)
@@ -182,9 +184,9 @@ class _Programs:
         """Compute one estimate of the objective, whose gradient is unbiased."""
         return expectation(_with_params(self.evaluate_objective, params), key, self.strategies)
 
-    def trace(self, function: Callable[..., PyTree], *args: PyTree) -> Traced:
+    def trace_user_function(self, function: Callable[..., PyTree], *args: PyTree) -> Traced:
         """Trace a function that runs the user's programs. An error in them becomes an `InputError`."""
-        return _report_failure(lambda: Traced(lambda *args: function(*args), *args))
+        return _call_raising_input_error(lambda: Traced(lambda *args: function(*args), *args))
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -223,17 +225,17 @@ class VariationalFit(Result):
     @functools.cached_property
     def warnings(self) -> tuple[str, ...]:
         """Reasons why the parameters may not be at an optimum, or an empty tuple."""
-        # A budget that no stopping rule reported (`OWN_TEST`) is the time limit.
-        is_out_of_time = self.status.ending is Ending.BUDGET and self.status.test == OWN_TEST
+        # A budget that no stopping rule reported (`SOLVER_TEST_INDEX`) is the time limit.
+        is_out_of_time = self.status.ending is Ending.BUDGET and self.status.test == SOLVER_TEST_INDEX
         if is_out_of_time or self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
             return (f"the training ended early: {self.status}",)
 
         # `_gain` computes what one more Newton step would gain. Without it, the only sign is whether the parameters
-        # were still moving, which the second line of `last_quarter` reports.
+        # were still moving, which the second line of `describe_last_quarter` reports.
         if self._gain is None:
             if not self.run.steps:
                 return ("no step was taken",)
-            return tuple(last_quarter(self.run)[1:])
+            return tuple(describe_last_quarter(self.run)[1:])
 
         # The gain is 0 if it is negligible, and infinite if the derivatives are not finite.
         gain = self._gain()
@@ -260,11 +262,11 @@ class VariationalFit(Result):
         **Raises:** `InputError` as `fit`; `RunError` if an estimate is not finite.
         """
         check_count("samples", samples, 2)
-        programs = self._with_data(data)
+        programs = self._programs_with_data(data)
         if objective is not None:
             programs = dataclasses.replace(programs, objective=objective, strategies={})
             programs.initialize(key)  # this checks the plates for the new objective
-        values = np.asarray(self._repeat(programs, programs.estimate, samples, key), np.float64)
+        values = np.asarray(self._map_over_keys(programs, programs.estimate, samples, key), np.float64)
         return float(values.mean()), float(values.std(ddof=1) / math.sqrt(samples))
 
     def sample(
@@ -280,7 +282,7 @@ class VariationalFit(Result):
         """
         check_count("samples", samples, 1)
         check_count("particles", particles, 1)
-        programs = self._with_data(data)
+        programs = self._programs_with_data(data)
 
         # Resampling gives each row of a plate its own weights, as `iwelbo` does. Initializing with that objective
         # raises an error if the rows depend on each other.
@@ -289,25 +291,25 @@ class VariationalFit(Result):
         program = functools.partial(resample, programs.model, programs.guide, *programs.data, particles=particles)
 
         def draw(params: Parameters, key: Array) -> tuple[dict[str, Array], Array]:
-            return Run(key, {}, uses_all_rows=True)(_with_params(program, params))
+            return ProgramRun(key, {}, uses_all_rows=True)(_with_params(program, params))
 
         # `resample` also returns an estimate of the evidence, which is not needed.
-        values, _ = self._repeat(programs, draw, samples, key)
+        values, _ = self._map_over_keys(programs, draw, samples, key)
         return values
 
-    def _with_data(self, data: PyTree) -> _Programs:
+    def _programs_with_data(self, data: PyTree) -> _Programs:
         return self._programs if data is None else dataclasses.replace(self._programs, data=_as_data(data))
 
-    def _repeat(
+    def _map_over_keys(
         self, programs: _Programs, function: Callable[[Parameters, Array], PyTree], count: int, key: PRNGKeyArray | int
     ) -> PyTree:
         """Call `function(params, key)` with `count` keys and stack the results, which must be finite."""
 
         def call_repeatedly(params: Parameters, key: Array) -> PyTree:
-            return mapped(functools.partial(function, params), jax.random.split(key, int(count)))
+            return vmap_in_batches(functools.partial(function, params), jax.random.split(key, int(count)))
 
-        key = check_key(key, "a guide")
-        results = programs.trace(call_repeatedly, self.params, key)(self.params, key)
+        key = as_random_key(key, "a guide")
+        results = programs.trace_user_function(call_repeatedly, self.params, key)(self.params, key)
         if not _is_finite(results):
             inputs.check_finite("data", programs.data)
             raise RunError("a result is not finite: check that the model allows the data and all that the guide draws")
@@ -319,7 +321,7 @@ class VariationalFit(Result):
         objective_line = f"objective about {quality.value:.5g}"
         if not math.isnan(quality.baseline):
             objective_line += f", from {quality.baseline:.5g}"
-        progress_lines = last_quarter(self.run)
+        progress_lines = describe_last_quarter(self.run)
         if self.success:
             progress_lines = progress_lines[:1]  # without the warning that the parameters were still moving
         return self.summary(str(self.status), objective_line, *progress_lines, f"parameters: {', '.join(self.params)}")
@@ -328,7 +330,7 @@ class VariationalFit(Result):
 
 
 @allows_nonfinite
-@driver
+@accepts_run_options
 def fit(
     model: Program,
     guide: Program,
@@ -388,20 +390,20 @@ def fit(
         objective = elbo()
     for name, program in (("model", model), ("guide", guide), ("objective", objective)):
         if not callable(program):
-            raise InputError(name, trees.describe(program), "a NumPyro program")
+            raise InputError(name, got=trees.describe_array(program), expected="a NumPyro program")
     if samples is not None:
         check_count("samples", samples, 1)
     check_count("steps", steps, 0)
     check_options(options)
 
     programs = _Programs(model, guide, objective, as_strategies(strategies), _as_data(data))
-    init_key, record_key, step_key = split_keys(check_key(key, "fit"), 3)
+    init_key, record_key, step_key = split_keys(as_random_key(key, "fit"), 3)
     x, constraints = _initial_parameters(programs, init_key)
 
     # One estimate in each step is enough for large data. A run from an earlier release keeps its old default.
     sample_count = int(samples or _DEFAULT_SAMPLES)
     has_defaults = samples is None and solver is None and not strategies and objective is elbo()
-    if has_defaults and not began_in_release(options.get("checkpoint")) and programs.needs_one_sample(init_key):
+    if has_defaults and not is_legacy_checkpoint(options.get("checkpoint")) and programs.needs_one_sample(init_key):
         sample_count = 1
 
     def loss(x: Parameters, key: Array) -> Array:
@@ -409,12 +411,12 @@ def fit(
         return -jnp.mean(jax.vmap(estimate)(jax.random.split(key, sample_count)))
 
     # Data that are not finite are allowed if the model masks them, so that the loss and its gradient stay finite.
-    problem = ExpectedLoss(programs.trace(loss, x, record_key), record_key, x)
+    problem = ExpectedLoss(programs.trace_user_function(loss, x, record_key), record_key, x)
     if not _is_finite(programs.data) and not _is_finite(problem.minibatch(x, record_key)):
         inputs.check_finite("data", programs.data)
 
     adam = optimizer(optax.adam, learning_rate=_LEARNING_RATE)
-    run = descend(problem, x, adam if solver is None else solver, steps, step_key, **options)
+    run = minimize_expected_loss(problem, x, adam if solver is None else solver, steps, step_key, **options)
     remaining_gain = None
     if _is_evidence_bound(objective):
         may_continue = solver is None and run.status.ending is Ending.STEP_LIMIT
@@ -429,15 +431,15 @@ def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, _C
     """
     with load_numpyro().handlers.seed(rng_seed=key):
         # An automatic guide sets itself up in its first call, which must not be traced.
-        _report_failure(lambda: programs.guide(*programs.data))
+        _call_raising_input_error(lambda: programs.guide(*programs.data))
     x, constraints = programs.initialize(key)
 
     if not jax.tree.leaves(x):
-        raise InputError("guide", "programs without parameters", "at least one `numpyro.param`")
+        raise InputError("guide", got="programs without parameters", expected="at least one `numpyro.param`")
     for name, value in x.items():
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(value)):
             expected = "finite numbers inside its constraint"
-            raise InputError(f"parameter {name!r}", "an initial point that is not allowed", expected)
+            raise InputError(f"parameter {name!r}", got="an initial point that is not allowed", expected=expected)
     return x, constraints
 
 
@@ -449,32 +451,35 @@ def _refine_by_newton(
     The number of Newton steps is limited to a fraction of `steps`, the run's own limit. Return the run at its new
     point, and a function that tells what one more Newton step would gain, or 0 if that is negligible.
     """
-    newton = Refinement(problem, run.x, key)
+    newton = NewtonRefinement(problem, run.x, key)
     known_gain = None
     if may_continue:
-        known_gain = newton.finish(steps // _STEPS_PER_NEWTON_STEP)
+        known_gain = newton.take_newton_steps(steps // _STEPS_PER_NEWTON_STEP)
         run = mark_if_stopped(run)
-        if newton.steps > 0:
+        if newton.num_steps > 0:
             run = dataclasses.replace(
-                run, x=newton.x, measures=_measure(problem, newton.x), calls=run.calls + newton.calls
+                run,
+                x=newton.x,
+                measures=_compute_metrics_once(problem, newton.x),
+                calls=run.calls + newton.oracle_calls,
             )
 
     def remaining_gain() -> float:
         """Return the gain of one more Newton step, which is computed only now unless the refinement has run."""
         gain = known_gain
         if gain is None:
-            _, gain = newton.propose()
-        return gain if gain > newton.tolerance else 0.0
+            _, gain = newton.propose_newton_point()
+        return gain if gain > newton.gain_tolerance else 0.0
 
     return run, remaining_gain
 
 
-@one_off
+@jit_run_once
 def _call_once(function: Traced, key: Array) -> PyTree:
     return function(key)
 
 
-_measure = one_off(ExpectedLoss.measure)
+_compute_metrics_once = jit_run_once(ExpectedLoss.measure)
 
 
 def _is_evidence_bound(objective: Program) -> bool:
@@ -488,10 +493,10 @@ def _refuse_coupled_rows(couplings: _Couplings) -> None:
             if np.asarray(trials).any():
                 description = f"the site {name!r}, which depends on other rows of its plate {plate!r}"
                 expected = "independent rows: write it with `to_event`, outside the plate"
-                raise InputError("model or guide", description, expected)
+                raise InputError("model or guide", got=description, expected=expected)
 
 
-def _perturb(values: Array) -> Array:
+def _perturb_deterministically(values: Array) -> Array:
     """Move each entry by a different amount of at most 0.1, without using a key."""
     return values + 0.1 * jnp.cos(jnp.arange(values.size, dtype=values.dtype)).reshape(values.shape)
 
@@ -537,12 +542,14 @@ def _is_finite(tree: PyTree) -> bool:
     return all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(tree) if trees.is_floating(leaf))
 
 
-def _report_failure(run: Callable[[], PyTree]) -> PyTree:
+def _call_raising_input_error(run: Callable[[], PyTree]) -> PyTree:
     """Call a function that runs the user's programs, and turn an error in them into an `InputError`."""
     try:
         return run()
     except FalllineError:
         raise
     except Exception as error:
-        failure = f"a program that fails with {in_one_line(error)}"
-        raise InputError("model, guide or objective", failure, "programs that JAX can trace with these data") from error
+        failure = f"a program that fails with {summarize_error(error)}"
+        raise InputError(
+            "model, guide or objective", got=failure, expected="programs that JAX can trace with these data"
+        ) from error

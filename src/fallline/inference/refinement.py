@@ -15,28 +15,29 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.compilation.compiling import SizedProgram
+from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.results.calls import Calls
-from ..core.running._host_loop import iterate
-from ..core.tracing.program import Static
+from ..core.running._host_loop import run_host_loop
+from ..core.tracing.program import StaticPart
 from .expected_loss import ExpectedLoss
 
-__all__ = ["Refinement"]
+__all__ = ["NewtonRefinement"]
 
 _ESTIMATES_PER_CALL = 4  # of the compiled code
 _CALLS_PER_MEAN = 8  # for a mean gradient or a mean value, which so averages 32 estimates
 _MAX_DENSE_PARAMETERS = 100  # up to which the whole Hessian is computed
 
 # For more parameters, Hessian–vector products estimate its diagonal, and conjugate gradients solve with it.
-_DIAGONAL_PROBES = 16
+_NUM_DIAGONAL_PROBES = 16
 _MAX_CG_STEPS = 16
 _CG_TOLERANCE = 1e-3  # of the squared residual; the noise of the gradient is larger than what is left
 _DIFFERENCE_STEP = 1e-2  # relative, where products must come from differences of noisy gradients in float32
 
 # The steps end after so many in a row that gained less than this fraction of the tolerance.
 _PATIENCE = 3
-_SMALL_GAIN = 2e-3
+_SMALL_GAIN_FRACTION = 2e-3
 
 # The line search shortens a step down to the first length, or to the second while the step clearly does harm.
 _MIN_HARMLESS_LENGTH = 1e-2
@@ -61,38 +62,38 @@ class _Progress(NamedTuple):
 class _Estimates(NamedTuple):
     """A few estimates of the loss, their mean gradient, and their mean Hessian–vector product."""
 
-    values: np.ndarray
+    losses: np.ndarray
     gradient: np.ndarray
-    product: np.ndarray
+    hessian_product: np.ndarray
 
 
-class Refinement:
-    """Newton steps from `x`. `calls` counts their oracle calls, and `steps` those that were taken."""
+class NewtonRefinement:
+    """Newton steps from `x`. `oracle_calls` counts their oracle calls, and `num_steps` those that were taken."""
 
     def __init__(self, problem: ExpectedLoss, x: PyTree, key: Array):
-        self._problem_leaves, self._problem_static = Static.split(problem)
-        self._like = x
+        self._problem_leaves, self._problem_static = StaticPart.split(problem)
+        self._template = x
         self._key = key
-        self._point = np.asarray(trees.flatten(x))
+        self._flat_point = np.asarray(trees.flatten(x))
         self._has_second_derivatives = True
         self._seeds_used = 0
-        self.calls = Calls()
-        self.steps = 0
+        self.oracle_calls = Calls()
+        self.num_steps = 0
 
     @property
     def x(self) -> PyTree:
         """The current point."""
-        return trees.unflatten(jnp.asarray(self._point), self._like)
+        return trees.unflatten(jnp.asarray(self._flat_point), self._template)
 
     @property
-    def tolerance(self) -> float:
+    def gain_tolerance(self) -> float:
         """The gain that does not matter for a log density: that of a move by about one standard deviation.
 
         It grows with the number of parameters, as the noise of a gain does.
         """
-        return 0.5 + 0.05 * self._point.size
+        return 0.5 + 0.05 * self._flat_point.size
 
-    def propose(self) -> tuple[np.ndarray, float]:
+    def propose_newton_point(self) -> tuple[np.ndarray, float]:
         """Search along Newton's direction. Return a better point, and a lower confidence bound on its gain.
 
         The gain is the decrease of the expected loss. If no better point is found, return the current point and 0. The
@@ -105,25 +106,25 @@ class Refinement:
             # All trial points share these seeds, so that their differences have little noise. The direction came from
             # other seeds, so the step cannot fit the noise.
             seeds = self._new_seeds(_CALLS_PER_MEAN)
-            current_values = self._estimate_values(self._point, seeds)
+            current_values = self._estimate_losses(self._flat_point, seeds)
             if not np.isfinite(current_values).all():
-                return self._point, np.inf
+                return self._flat_point, np.inf
 
             def point_at(length: float) -> np.ndarray:
-                return (self._point + length * direction).astype(self._point.dtype)
+                return (self._flat_point + length * direction).astype(self._flat_point.dtype)
 
             def gain_at(length: float) -> float:
                 """Return the mean decrease of the loss minus two standard errors, or −∞ if that is not finite."""
-                gains = current_values - self._estimate_values(point_at(length), seeds)
+                gains = current_values - self._estimate_losses(point_at(length), seeds)
                 lower_bound = gains.mean() - 2 * gains.std() / np.sqrt(gains.size - 1)
                 return float(lower_bound) if np.isfinite(lower_bound) else -np.inf
 
-            length, gain = self._search_length(gain_at)
+            length, gain = self._search_step_length(gain_at)
             if gain > 0:
                 return point_at(length), gain
-        return self._point, 0.0
+        return self._flat_point, 0.0
 
-    def _search_length(self, gain_at: Callable[[float], float]) -> tuple[float, float]:
+    def _search_step_length(self, gain_at: Callable[[float], float]) -> tuple[float, float]:
         """Search for a step length with a large `gain_at(length)`. Return the length and its gain.
 
         The gain is not positive if the search has failed.
@@ -133,7 +134,7 @@ class Refinement:
 
         # Shorten the step until it gains. Give up early if it loses less than the tolerance, and else much later.
         while gain <= 0:
-            is_harmless = gain > -self.tolerance
+            is_harmless = gain > -self.gain_tolerance
             if length <= (_MIN_HARMLESS_LENGTH if is_harmless else _MIN_HARMFUL_LENGTH):
                 return length, gain
             length /= 4
@@ -149,43 +150,45 @@ class Refinement:
                 gain = trial_gain
         return length, gain
 
-    def finish(self, most: int) -> float:
-        """Take up to `most` Newton steps, if the first gains more than `tolerance`. Return what one more would gain.
+    def take_newton_steps(self, max_steps: int) -> float:
+        """Take up to `max_steps` Newton steps, if the first gains more than `gain_tolerance`. Return what one more would gain.
 
-        This updates the current point, `steps` and `calls`. The steps end early after several small gains in a row, or
+        This updates the current point, `num_steps` and `oracle_calls`. The steps end early after several small gains in a row, or
         if the gain is infinite, which stands for derivatives that are not finite.
         """
-        proposal, gain = self.propose()
-        if not self.tolerance < gain < np.inf:
+        proposal, gain = self.propose_newton_point()
+        if not self.gain_tolerance < gain < np.inf:
             return gain
 
         # The loop's state must hold everything that a step changes, so that a checkpoint can restore it.
         def snapshot(proposal: np.ndarray, gain: float, failures: int) -> _Progress:
-            return _Progress(self._point, proposal, gain, failures, self._seeds_used, int(self.calls.minibatch))
+            return _Progress(
+                self._flat_point, proposal, gain, failures, self._seeds_used, int(self.oracle_calls.minibatch)
+            )
 
         def restore(state: _Progress, point: np.ndarray) -> None:
-            self._point = point
+            self._flat_point = point
             self._seeds_used = state.drawn
-            self.calls = Calls(minibatch=state.estimates)
+            self.oracle_calls = Calls(minibatch=state.estimates)
 
         def take_step(state: _Progress, _step: int) -> _Progress:
             """Move to the proposed point, and propose the next. `failures` counts the small gains in a row."""
             restore(state, state.proposal)
-            proposal, gain = self.propose()
-            failures = state.failures + 1 if gain < _SMALL_GAIN * self.tolerance else 0
+            proposal, gain = self.propose_newton_point()
+            failures = state.failures + 1 if gain < _SMALL_GAIN_FRACTION * self.gain_tolerance else 0
             return snapshot(proposal, gain, failures)
 
-        loop = iterate(
+        loop = run_host_loop(
             "Newton",
             snapshot(proposal, gain, failures=0),
             take_step,
-            most,
+            max_steps,
             is_done=lambda state: state.failures >= _PATIENCE or state.gain == np.inf,
-            measures=lambda state: {"gain": state.gain},
-            point=lambda state: trees.unflatten(jnp.asarray(state.point), self._like),
+            compute_metrics=lambda state: {"gain": state.gain},
+            get_point=lambda state: trees.unflatten(jnp.asarray(state.point), self._template),
         )
         restore(loop.state, loop.state.point)
-        self.steps = loop.step
+        self.num_steps = loop.step
         return loop.state.gain
 
     def _newton_direction(self) -> np.ndarray:
@@ -194,14 +197,17 @@ class Refinement:
         The Hessian is that of a single seed's estimates. With many parameters it is not formed, and conjugate gradients
         approximate the direction instead.
         """
-        size = self._point.size
+        size = self._flat_point.size
         seeds = self._new_seeds(_CALLS_PER_MEAN)
-        gradient = np.mean([self._estimate(self._point, np.zeros(size), seed).gradient for seed in seeds], axis=0)
+        gradient = np.mean(
+            [self._estimate_loss_and_derivatives(self._flat_point, np.zeros(size), seed).gradient for seed in seeds],
+            axis=0,
+        )
         hessian_seed = seeds[0]
 
         if size > _MAX_DENSE_PARAMETERS:
             # Products with random signs estimate the norms of the Hessian's rows, which serve as a preconditioner.
-            probes = np.random.default_rng(self._seeds_used).choice([-1.0, 1.0], (_DIAGONAL_PROBES, size))
+            probes = np.random.default_rng(self._seeds_used).choice([-1.0, 1.0], (_NUM_DIAGONAL_PROBES, size))
             row_norms = np.sqrt(np.mean([self._hessian_product(probe, hessian_seed) ** 2 for probe in probes], axis=0))
             return self._conjugate_gradients(gradient, np.nan_to_num(1 / row_norms, posinf=0), hessian_seed)
 
@@ -211,7 +217,7 @@ class Refinement:
         scale = np.sqrt(np.abs(np.diag(hessian)))
         scale = np.where(scale > 0, scale, 1.0)
         eigenvalues, eigenvectors = np.linalg.eigh((hessian + hessian.T) / 2 / np.outer(scale, scale))
-        curvatures = np.maximum(np.abs(eigenvalues), np.finfo(self._point.dtype).eps)
+        curvatures = np.maximum(np.abs(eigenvalues), np.finfo(self._flat_point.dtype).eps)
         return _zero_nonfinite(-eigenvectors @ (eigenvectors.T @ (gradient / scale) / curvatures) / scale)
 
     def _conjugate_gradients(self, gradient: np.ndarray, preconditioner: np.ndarray, seed: int) -> np.ndarray:
@@ -251,16 +257,16 @@ class Refinement:
     def _hessian_product(self, vector: np.ndarray, seed: int) -> np.ndarray:
         """Multiply a vector by the Hessian of one estimate, exactly or else by central differences of gradients."""
         if self._has_second_derivatives:
-            return self._estimate(self._point, vector, seed).product
-        step = _DIFFERENCE_STEP * max(np.min(np.abs(self._point[vector != 0])), 1.0)
-        ahead = self._estimate(self._point + step * vector, vector, seed).gradient
-        behind = self._estimate(self._point - step * vector, vector, seed).gradient
+            return self._estimate_loss_and_derivatives(self._flat_point, vector, seed).hessian_product
+        step = _DIFFERENCE_STEP * max(np.min(np.abs(self._flat_point[vector != 0])), 1.0)
+        ahead = self._estimate_loss_and_derivatives(self._flat_point + step * vector, vector, seed).gradient
+        behind = self._estimate_loss_and_derivatives(self._flat_point - step * vector, vector, seed).gradient
         return (ahead - behind) / (2 * step)
 
-    def _estimate_values(self, point: np.ndarray, seeds: range) -> np.ndarray:
+    def _estimate_losses(self, point: np.ndarray, seeds: range) -> np.ndarray:
         """Estimate the loss several times. All are NaN if a derivative is not finite, since no step could follow."""
-        calls = [self._estimate(point, np.zeros(point.size), seed) for seed in seeds]
-        values = np.concatenate([call.values for call in calls])
+        calls = [self._estimate_loss_and_derivatives(point, np.zeros(point.size), seed) for seed in seeds]
+        values = np.concatenate([call.losses for call in calls])
         is_finite = all(np.isfinite(array).all() for call in calls for array in call)
         return values if is_finite else np.full_like(values, np.nan)
 
@@ -268,16 +274,16 @@ class Refinement:
         self._seeds_used += count
         return range(self._seeds_used - count, self._seeds_used)
 
-    def _estimate(self, point: np.ndarray, vector: np.ndarray, seed: int) -> _Estimates:
+    def _estimate_loss_and_derivatives(self, point: np.ndarray, vector: np.ndarray, seed: int) -> _Estimates:
         """Estimate the loss, its gradient, and its Hessian's product with `vector`, with the noise of one seed.
 
         `point` and `vector` are flat. If second derivatives turn out not to exist, this clears
-        `_has_second_derivatives`, and the product is meaningless from then on. The oracle calls are added to `calls`.
+        `_has_second_derivatives`, and the product is meaningless from then on. The oracle calls are added to `oracle_calls`.
         """
-        dtype = self._point.dtype
+        dtype = self._flat_point.dtype
 
-        # `_like` is a pytree of parameters that gives the flat point its structure.
-        arguments = (self._problem_leaves, self._like, point.astype(dtype), vector.astype(dtype), self._key)
+        # `_template` is a pytree of parameters that gives the flat point its structure.
+        arguments = (self._problem_leaves, self._template, point.astype(dtype), vector.astype(dtype), self._key)
         estimate = functools.partial(_compute_estimates, *arguments, np.int32(seed), static=self._problem_static)
         try:
             results = estimate(with_product=self._has_second_derivatives)
@@ -286,7 +292,7 @@ class Refinement:
             results = estimate(with_product=False)
 
         # A product costs about as much as a second gradient.
-        self.calls += Calls(minibatch=_ESTIMATES_PER_CALL * (2 if self._has_second_derivatives else 1))
+        self.oracle_calls += Calls(minibatch=_ESTIMATES_PER_CALL * (2 if self._has_second_derivatives else 1))
         return _Estimates(*(np.asarray(array, np.float64) for array in results))
 
 
@@ -294,28 +300,28 @@ def _zero_nonfinite(values: np.ndarray) -> np.ndarray:
     return np.nan_to_num(values, posinf=0, neginf=0)
 
 
-@functools.partial(SizedProgram, static=("static", "with_product"))
+@functools.partial(AdaptiveEffortJit, static=("static", "with_product"))
 def _compute_estimates(
     leaves: list[PyTree],
-    like: PyTree,
+    template: PyTree,
     point: Array,
     vector: Array,
     key: Array,
     seed: Array,
     *,
-    static: Static,
+    static: StaticPart,
     with_product: bool,
 ) -> tuple[Array, Array, Array]:
     """Compute a few estimates of the loss at a flat `point`, their mean gradient, and its derivative along `vector`.
 
-    The problem comes split into its array `leaves` and its `static` part. `like` is a pytree with the structure of the
+    The problem comes split into its array `leaves` and its `static` part. `template` is a pytree with the structure of the
     parameters. `key` and `seed` fix the noise. Without `with_product`, `vector` itself is returned as a placeholder for
     the Hessian-vector product.
     """
     problem = static.join(leaves)
 
     def estimate(key: Array) -> tuple[Array, Array, Array]:
-        value_and_gradient = jax.value_and_grad(lambda flat: problem.estimate(trees.unflatten(flat, like), key))
+        value_and_gradient = jax.value_and_grad(lambda flat: problem.estimate(trees.unflatten(flat, template), key))
         if not with_product:
             return *value_and_gradient(point), vector
         (value, gradient), (_, product) = jax.jvp(value_and_gradient, (point,), (vector,))
@@ -324,3 +330,6 @@ def _compute_estimates(
     keys = jax.random.split(jax.random.fold_in(key, seed), _ESTIMATES_PER_CALL)
     values, gradients, products = jax.lax.map(estimate, keys)
     return values, gradients.mean(axis=0), products.mean(axis=0)
+
+
+serve_old_names(__name__)

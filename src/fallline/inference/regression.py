@@ -7,9 +7,10 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 
-__all__ = ["Regression", "regression"]
+__all__ = ["Regression", "fit_linear_regression"]
 _EPS = np.finfo(np.float64).eps
 # A row lies outside the span of the training rows if it misses it by this much, relative to the size of a feature.
 _SPAN_TOLERANCE = 1e-6
@@ -33,38 +34,40 @@ class Regression(NamedTuple):
         """The estimate of the standard deviation σ of the noise."""
         return float(np.linalg.norm(self.residuals) / np.sqrt(self.freedom))
 
-    def design(self, rows: Float[np.ndarray, "rows p"]) -> Float[np.ndarray, "rows 1+p"]:
+    def build_design_matrix(self, rows: Float[np.ndarray, "rows p"]) -> Float[np.ndarray, "rows 1+p"]:
         """Return the design matrix for these rows of features."""
         return np.column_stack([np.ones(len(rows)), rows - self.center])
 
-    def student(self, rows: Float[np.ndarray, "rows p"]) -> tuple[int, np.ndarray, np.ndarray]:
+    def compute_predictive_t_parameters(self, rows: Float[np.ndarray, "rows p"]) -> tuple[int, np.ndarray, np.ndarray]:
         """Return the degrees of freedom, the location and the scale of Student's t for a new y at each row."""
-        design = self.design(rows)
+        design = self.build_design_matrix(rows)
         leverages = np.sum((design @ self.root.T) ** 2, axis=1)
         return self.freedom, design @ self.beta, self.sigma * np.sqrt(1 + leverages)
 
-    def beyond(self, seen: Float[np.ndarray, "n p"], rows: Float[np.ndarray, "rows p"]) -> np.ndarray:
-        """Return the indices of the `rows` that are not in the span of the training rows `seen`.
+    def find_rows_outside_span(
+        self, training_rows: Float[np.ndarray, "n p"], rows: Float[np.ndarray, "rows p"]
+    ) -> np.ndarray:
+        """Return the indices of the `rows` that are not in the span of the training rows `training_rows`.
 
         The fit does not determine a prediction for such a row.
         """
-        training_design = self.design(seen)
-        design = self.design(rows)
+        training_design = self.build_design_matrix(training_rows)
+        design = self.build_design_matrix(rows)
         projection = design @ self.root.T @ ((training_design @ self.root.T).T @ training_design)
         remainders = np.abs(design - projection)[:, 1:]  # without the column of ones
-        return np.flatnonzero(np.any(remainders > _SPAN_TOLERANCE * np.abs(seen).max(0), axis=1))
+        return np.flatnonzero(np.any(remainders > _SPAN_TOLERANCE * np.abs(training_rows).max(0), axis=1))
 
-    def draw(self, draws: int, random: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
+    def draw_parameters(self, num_draws: int, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
         """Draw coefficients β and noise levels σ from their joint confidence distribution.
 
         The results have the shapes (draws, 1 + p) and (draws, 1). Each β is drawn with its own σ.
         """
-        sigmas = self.sigma * np.sqrt(self.freedom / random.chisquare(self.freedom, (draws, 1)))
-        unit_errors = random.standard_normal((draws, len(self.root))) @ self.root
+        sigmas = self.sigma * np.sqrt(self.freedom / rng.chisquare(self.freedom, (num_draws, 1)))
+        unit_errors = rng.standard_normal((num_draws, len(self.root))) @ self.root
         return self.beta + sigmas * unit_errors, sigmas
 
 
-def regression(rows: Float[np.ndarray, "n p"], y: Float[np.ndarray, " n"]) -> Regression:
+def fit_linear_regression(rows: Float[np.ndarray, "n p"], y: Float[np.ndarray, " n"]) -> Regression:
     """Fit y by an intercept and the columns of `rows`, with a singular value decomposition.
 
     The columns may have any units. A column that the others determine costs no degree of freedom.
@@ -81,7 +84,7 @@ def regression(rows: Float[np.ndarray, "n p"], y: Float[np.ndarray, " n"]) -> Re
     left_vectors, singular_values, right_vectors = np.linalg.svd((rows - center) / column_norms, full_matrices=False)
     rank = int(np.sum(singular_values > 10 * _EPS * np.sqrt(n * p)))
     if n <= rank + 1:
-        raise InputError("X", f"{n} samples for {p + 1} coefficients", "more rows than coefficients")
+        raise InputError("X", got=f"{n} samples for {p + 1} coefficients", expected="more rows than coefficients")
 
     # `root` is the matrix R with RᵀR = (XᵀX)⁻¹ for the design X. It is block diagonal, since the centered columns are
     # orthogonal to the intercept.
@@ -99,3 +102,6 @@ def regression(rows: Float[np.ndarray, "n p"], y: Float[np.ndarray, " n"]) -> Re
         residuals=centered_y - left_vectors[:, :rank] @ coordinates,
         freedom=n - 1 - rank,
     )
+
+
+serve_old_names(__name__)

@@ -17,11 +17,12 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_positive
 
-__all__ = ["Inverses", "InvertibleGenerator", "Mixtures", "Neurons", "check_slope", "invertible_generator"]
+__all__ = ["Inverses", "InvertibleGenerator", "Mixtures", "Neurons", "check_min_slope", "invertible_generator"]
 
 
 class Neurons(eqx.Module):
@@ -34,7 +35,7 @@ class Neurons(eqx.Module):
     b: Float[Array, " starts"]
     bound: Float[Array, ""]
 
-    def _weights(self) -> tuple[Array, Array, Array]:
+    def _scale_to_class_boundary(self) -> tuple[Array, Array, Array]:
         """Return v and b, scaled to the boundary of the class, and the signs.
 
         The best critic is on the boundary, since the ReLU is homogeneous.
@@ -44,15 +45,17 @@ class Neurons(eqx.Module):
         return self.v / scale[:, None], self.b / scale, signs
 
     def __call__(self, x: Float[Array, " d"]) -> Float[Array, " starts"]:
-        v, b, signs = self._weights()
+        v, b, signs = self._scale_to_class_boundary()
         return signs * jax.nn.relu(v @ x + b)
 
-    def expected(self, mean: Array | np.ndarray, covariance: Array | np.ndarray) -> Float[Array, " starts"]:
+    def expectation_under_normal(
+        self, mean: Array | np.ndarray, covariance: Array | np.ndarray
+    ) -> Float[Array, " starts"]:
         """Return the expectation of each critic under a normal distribution with this mean and covariance.
 
         If vᵀx + b has the mean m and the standard deviation s, the expectation of its ReLU is m Φ(m/s) + s φ(m/s).
         """
-        v, b, signs = self._weights()
+        v, b, signs = self._scale_to_class_boundary()
         m = v @ mean + b
         s = jnp.sqrt(jnp.sum(v @ covariance * v, axis=1))
         return signs * (m * jax.scipy.stats.norm.cdf(m / s) + s * jax.scipy.stats.norm.pdf(m / s))
@@ -92,7 +95,7 @@ class Inverses(eqx.Module):
         spectral_norms = jnp.linalg.norm(self.inverses, 2, axis=(-2, -1), keepdims=True)
         inverses = self.inverses / jnp.maximum(1, spectral_norms / bound)
         biases = _project_to_ball(self.biases, bound)
-        log_density = functools.partial(_log_density, slope=slope, x=x)
+        log_density = functools.partial(_log_density, min_slope=slope, x=x)
         log_densities = jax.vmap(jax.vmap(log_density))(inverses, biases)
         return log_densities[:, 0] - log_densities[:, 1]
 
@@ -102,22 +105,22 @@ def _project_to_ball(vectors: Array, radius: Array) -> Array:
     return vectors * jax.lax.rsqrt(jnp.maximum(1, jnp.sum(vectors**2, axis=-1, keepdims=True) / radius**2))
 
 
-def _activation(t: Array, slope: float | Array) -> Array:
-    """Evaluate σ, a smooth leaky ReLU: the hyperbola through 0 whose slope rises from `slope` to 1."""
-    return (1 + slope) / 2 * t + (1 - slope) / 2 * (jnp.sqrt(t**2 + 1) - 1)
+def _smooth_leaky_relu(t: Array, min_slope: float | Array) -> Array:
+    """Evaluate σ, a smooth leaky ReLU: the hyperbola through 0 whose slope rises from `min_slope` to 1."""
+    return (1 + min_slope) / 2 * t + (1 - min_slope) / 2 * (jnp.sqrt(t**2 + 1) - 1)
 
 
-def _inverse_activation(y: Array, slope: float | Array) -> tuple[Array, Array]:
+def _invert_smooth_leaky_relu(y: Array, min_slope: float | Array) -> tuple[Array, Array]:
     """Return σ⁻¹(y) and its derivative, for the activation σ(t) = a t + b (√(t² + 1) − 1)."""
-    a = (1 + slope) / 2
-    b = (1 - slope) / 2
-    root = jnp.sqrt((y + b) ** 2 + slope)
-    inverse = (a * (y + b) - b * root) / slope
-    derivative = (a - b * (y + b) / root) / slope
+    a = (1 + min_slope) / 2
+    b = (1 - min_slope) / 2
+    root = jnp.sqrt((y + b) ** 2 + min_slope)
+    inverse = (a * (y + b) - b * root) / min_slope
+    derivative = (a - b * (y + b) / root) / min_slope
     return inverse, derivative
 
 
-def _log_density(inverses: Array, biases: Array, slope: float | Array, x: Array) -> Array:
+def _log_density(inverses: Array, biases: Array, min_slope: float | Array, x: Array) -> Array:
     """Return the log density at x of an invertible network with standard normal input, up to a constant.
 
     The layers are undone from the last to the first, which gives the input. The log density is that of the input plus
@@ -126,7 +129,7 @@ def _log_density(inverses: Array, biases: Array, slope: float | Array, x: Array)
     hidden = (x - biases[-1]) @ inverses[-1].T
     log_determinant = 0.0
     for layer in reversed(range(len(biases) - 1)):
-        hidden, derivative = _inverse_activation(hidden, slope)
+        hidden, derivative = _invert_smooth_leaky_relu(hidden, min_slope)
         hidden = (hidden - biases[layer]) @ inverses[layer].T
         log_determinant = log_determinant + jnp.sum(jnp.log(derivative), axis=-1)
     return log_determinant - jnp.sum(hidden**2, axis=-1) / 2
@@ -145,7 +148,7 @@ class InvertibleGenerator(eqx.Module):
     def __call__(self, z: Array | np.ndarray) -> Float[Array, "... d"]:
         x = cast(Array, z) @ self.weights[0].T + self.biases[0]
         for weights, bias in zip(self.weights[1:], self.biases[1:], strict=True):
-            x = _activation(x, self.slope) @ weights.T + bias
+            x = _smooth_leaky_relu(x, self.slope) @ weights.T + bias
         return x
 
     def log_density(self, x: Array | np.ndarray) -> Float[Array, ...]:
@@ -169,21 +172,26 @@ def invertible_generator(weights: ArrayLike, biases: ArrayLike, *, slope: float 
     matrices = as_floats("weights", weights, expected, ndim=3)
     layers, dimension, columns = matrices.shape
     if columns != dimension:
-        raise InputError("weights", trees.describe(matrices), expected)
+        raise InputError("weights", got=trees.describe_array(matrices), expected=expected)
     lowest_rank = np.min(np.linalg.matrix_rank(matrices))
     if lowest_rank < dimension:
-        raise InputError("weights", f"{trees.describe(matrices)} with a matrix of rank {lowest_rank}", expected)
+        raise InputError(
+            "weights", got=f"{trees.describe_array(matrices)} with a matrix of rank {lowest_rank}", expected=expected
+        )
 
     expected = f"an array of shape {(layers, dimension)}"
     vectors = as_floats("biases", biases, expected)
     if vectors.shape != (layers, dimension):
-        raise InputError("biases", trees.describe(vectors), expected)
-    check_slope(slope)
+        raise InputError("biases", got=trees.describe_array(vectors), expected=expected)
+    check_min_slope(slope)
     return InvertibleGenerator(jnp.asarray(matrices), jnp.asarray(vectors), float(slope))
 
 
-def check_slope(slope: float) -> None:
+def check_min_slope(slope: float) -> None:
     """Reject a least slope of 0, with which the activation has no inverse, and one above its largest slope, 1."""
     check_positive("slope", slope)
     if slope > 1:
-        raise InputError("slope", slope, "a number above 0 and at most 1")
+        raise InputError("slope", got=slope, expected="a number above 0 and at most 1")
+
+
+serve_old_names(__name__)

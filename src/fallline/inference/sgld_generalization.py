@@ -53,7 +53,7 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
 from .._deprecated import renamed_hyperparameters
-from ..core.algorithms.extra_arguments import require
+from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_fraction, check_nonnegative, check_positive, is_traced
 from ..parts.sampling import key_of
@@ -121,7 +121,7 @@ def sgld(
     **Raises:** `InputError` for numbers that are not positive, and where both `temperature` and `noise` are given;
     in `init`, for parameters that are not real; in `update`, for gradients of examples that are missing.
     """
-    return _sampler(learning_rate, clip, temperature, noise, key, None)
+    return _build_langevin_sampler(learning_rate, clip, temperature, noise, key, None)
 
 
 @renamed_hyperparameters(seed="key")
@@ -144,11 +144,11 @@ def sghmc(
     """
     check_positive("friction", friction)
     if not is_traced(friction) and float(friction) > 1:
-        raise InputError("friction", friction, "a number above 0 and at most 1")
-    return _sampler(learning_rate, clip, temperature, noise, key, friction)
+        raise InputError("friction", got=friction, expected="a number above 0 and at most 1")
+    return _build_langevin_sampler(learning_rate, clip, temperature, noise, key, friction)
 
 
-def _sampler(
+def _build_langevin_sampler(
     learning_rate: optax.ScalarOrSchedule,
     clip: float,
     temperature: float | None,
@@ -166,7 +166,7 @@ def _sampler(
     kept = None if friction is None else 1 - friction  # the fraction of the velocity that a step keeps
 
     def init(params: PyTree) -> SamplerState:
-        account = _empty_account(params)
+        account = _init_information_sums(params)
         velocity = None
         if friction is not None:
             velocity = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.promote_types(x.dtype, jnp.float32)), params)
@@ -183,12 +183,12 @@ def _sampler(
     ) -> tuple[PyTree, SamplerState]:
         """Step against the mean of the clipped gradients with the step size η, and add Gaussian noise of the size σ."""
         del params, extra_args
-        require(updates, per_example_gradients=per_example_gradients)
-        eta = _value_at(learning_rate, state.count)
+        check_extra_arguments(updates, per_example_gradients=per_example_gradients)
+        eta = _evaluate_schedule(learning_rate, state.count)
         if noise is None:
             sigma = _thermal_noise(eta, temperature, friction, per_example_gradients)
         else:
-            sigma = jnp.asarray(_value_at(noise, state.count))
+            sigma = jnp.asarray(_evaluate_schedule(noise, state.count))
 
         next_key, gradient_key, position_key = jax.random.split(state.key, 3)
         gradient = clipped_mean(per_example_gradients, clip)
@@ -200,11 +200,11 @@ def _sampler(
             velocity = jax.tree.map(lambda v, step: (kept * v + step).astype(v.dtype), state.velocity, steps)
             steps = jax.tree.map(lambda v, zeta: v + sigma * zeta, velocity, trees.normal_like(position_key, gradient))
 
-        account = _add_step(state.account, eta, sigma, clip)
+        account = _add_step_information(state.account, eta, sigma, clip)
         count = jnp.asarray(optax.safe_increment(state.count))
 
         # The gradient `updates` gives only the dtypes, and makes a step NaN where it is not finite.
-        return _match_updates(steps, updates), SamplerState(count, next_key, account, velocity)
+        return _cast_and_propagate_nan(steps, updates), SamplerState(count, next_key, account, velocity)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -214,7 +214,7 @@ def _check_sampler_settings(
 ) -> None:
     """Raise an `InputError` for settings that are not positive, or for both a temperature and a noise level."""
     if temperature is not None and noise is not None:
-        raise InputError("noise", noise, "either a temperature or a noise level, not both")
+        raise InputError("noise", got=noise, expected="either a temperature or a noise level, not both")
     if not callable(learning_rate):
         check_positive("learning_rate", learning_rate)
     check_positive("clip", clip)
@@ -258,11 +258,11 @@ def clipped_mean(per_example_gradients: PyTree, clip: float | Array) -> PyTree:
     return jax.tree.map(weighted_sum, per_example_gradients)
 
 
-def _value_at(number_or_schedule: optax.ScalarOrSchedule, count: Array) -> Array:
+def _evaluate_schedule(number_or_schedule: optax.ScalarOrSchedule, count: Array) -> Array:
     return cast(Array, number_or_schedule(count) if callable(number_or_schedule) else number_or_schedule)
 
 
-def _match_updates(steps: PyTree, updates: PyTree) -> PyTree:
+def _cast_and_propagate_nan(steps: PyTree, updates: PyTree) -> PyTree:
     """Cast the steps to the dtypes of the gradient `updates`, and make them NaN where that is not finite."""
 
     def match(step: Array, update: Array) -> Array:
@@ -276,22 +276,26 @@ def _match_updates(steps: PyTree, updates: PyTree) -> PyTree:
 _Values = TypeVar("_Values", Array, np.ndarray)
 
 
-def step_information(
-    power: _Values, dimension: _Values | int, log1p: Callable[[_Values], _Values]
+def bound_step_information(
+    signal_to_noise: _Values, dimension: _Values | int, log1p: Callable[[_Values], _Values]
 ) -> tuple[_Values, _Values]:
     """Bound the information of one step about its batch, in nats, by (d/2) log(1 + p/d) and by p/2.
 
-    The `power` p = η² L² / σ² is the squared ratio of the longest step to the noise. The first bound is the capacity of
+    The `signal_to_noise` p = η² L² / σ² is the squared ratio of the longest step to the noise. The first bound is the capacity of
     d Gaussian channels. It is the same for SGHMC, because in (V_t, W_t − V_t) only the first part depends on the batch.
     """
-    return dimension / 2 * log1p(power / dimension), power / 2
+    return dimension / 2 * log1p(signal_to_noise / dimension), signal_to_noise / 2
 
 
-def _empty_account(params: PyTree) -> Account:
+def _init_information_sums(params: PyTree) -> Account:
     """Check that all parameters are real, and begin the sums at 0."""
     for leaf in jax.tree.leaves(params):
         if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
-            raise InputError("params", trees.describe(leaf), "real floating arrays: noise is added to each coordinate")
+            raise InputError(
+                "params",
+                got=trees.describe_array(leaf),
+                expected="real floating arrays: noise is added to each coordinate",
+            )
     dtype = trees.real_dtype(params)
     # Each field is a separate array, since the same one cannot be donated twice.
     return Account(
@@ -302,7 +306,7 @@ def _empty_account(params: PyTree) -> Account:
     )
 
 
-def _add_step(account: Account, eta: Array, sigma: Array, clip: float) -> Account:
+def _add_step_information(account: Account, eta: Array, sigma: Array, clip: float) -> Account:
     """Add the information of a step with the step size η and the noise σ to both sums.
 
     Later terms are much smaller than the sums, so this uses Kahan's compensated summation.
@@ -312,7 +316,7 @@ def _add_step(account: Account, eta: Array, sigma: Array, clip: float) -> Accoun
     power = jnp.where(reveals_nothing, 0.0, jnp.square(eta * clip / sigma))
 
     sums = jnp.stack([account.information, account.linear])
-    terms = jnp.stack(step_information(power, jnp.maximum(account.dimension, 1), jnp.log1p)).astype(sums.dtype)
+    terms = jnp.stack(bound_step_information(power, jnp.maximum(account.dimension, 1), jnp.log1p)).astype(sums.dtype)
     terms = terms - account.rounded_off
     new_sums = sums + terms
     return account._replace(information=new_sums[0], linear=new_sums[1], rounded_off=(new_sums - sums) - terms)
@@ -340,7 +344,9 @@ def running_bound(state: PyTree, *, examples: int, sub_gaussian: float = 0.5) ->
     nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, Account))
     informations = [node.information for node in nodes if isinstance(node, Account)]
     if not informations:
-        raise InputError("state", type(state).__name__, "the state of sgld, sghmc, or of a chain with one of them")
+        raise InputError(
+            "state", got=type(state).__name__, expected="the state of sgld, sghmc, or of a chain with one of them"
+        )
     information = sum(informations[1:], start=informations[0])
     bound = jnp.sqrt(2 * information / examples) * sub_gaussian
     return RunningBound(bound, vacuous=bound >= 2 * sub_gaussian)
@@ -424,8 +430,8 @@ def sgld_generalization(
     check_count("dimension", dimension, 1)
     check_count("examples", examples, 1)
     check_positive("sub_gaussian", sub_gaussian)
-    eta = _read_per_step("learning_rate", learning_rate)
-    sigma = _read_per_step("noise", noise)
+    eta = _read_per_step_values("learning_rate", learning_rate)
+    sigma = _read_per_step_values("noise", noise)
 
     # The number of steps must follow from the arguments in exactly one way.
     step_counts = {values.size for values in (eta, sigma) if values.ndim > 0}
@@ -433,31 +439,37 @@ def sgld_generalization(
         check_count("steps", steps, 1)
         step_counts.add(int(steps))
     if len(step_counts) != 1:
-        description = f"{trees.describe(eta)} and {trees.describe(sigma)} with steps={steps}"
-        raise InputError("learning_rate and noise", description, "one number for each step, or numbers and `steps`")
+        description = f"{trees.describe_array(eta)} and {trees.describe_array(sigma)} with steps={steps}"
+        raise InputError(
+            "learning_rate and noise", got=description, expected="one number for each step, or numbers and `steps`"
+        )
 
     # The power is the squared ratio of the longest step to the noise. It gives two bounds on each step's information:
     # (d/2) log(1 + power/d), and the looser, linear one power/2.
     power = np.broadcast_to((eta * clip / sigma) ** 2, step_counts.pop())
-    information, linear = step_information(power, int(dimension), np.log1p)
+    information, linear = bound_step_information(power, int(dimension), np.log1p)
     return GeneralizationBound(np.cumsum(information), np.cumsum(linear), int(examples), float(sub_gaussian))
 
 
-def _read_per_step(name: str, numbers: ArrayLike) -> Float[np.ndarray, ...]:
+def _read_per_step_values(name: str, numbers: ArrayLike) -> Float[np.ndarray, ...]:
     """Convert the user's positive number, or vector with one for each step, to an array in float64."""
     if callable(numbers):
-        raise InputError(name, "a schedule", "its values: [schedule(t) for t in range(steps)]")
+        raise InputError(name, got="a schedule", expected="its values: [schedule(t) for t in range(steps)]")
     try:
         values = np.asarray(numbers, np.float64)
     except (TypeError, ValueError, OverflowError):
-        raise InputError(name, trees.describe(numbers), "a number above 0, or one for each step") from None
+        raise InputError(
+            name, got=trees.describe_array(numbers), expected="a number above 0, or one for each step"
+        ) from None
 
     if values.ndim == 0:
         check_positive(name, float(values))
         return values
     are_positive = np.isfinite(values).all() and (values > 0).all()
     if values.ndim > 1 or values.size == 0 or not are_positive:
-        raise InputError(name, trees.describe(values), "a vector of finite numbers above 0, one for each step")
+        raise InputError(
+            name, got=trees.describe_array(values), expected="a vector of finite numbers above 0, one for each step"
+        )
     return values
 
 

@@ -15,13 +15,14 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PRNGKeyArray, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts.surrogates import score_factor
-from .choices import ENUMERATING, Choice, Run, Strategy, Term, as_strategies
+from .choices import ENUMERATING_STRATEGIES, Choice, ProgramRun, Strategy, Term, as_strategies
 
-__all__ = ["expectation", "mapped", "plates_with_choices"]
+__all__ = ["expectation", "list_plates_with_choices", "vmap_in_batches"]
 
 _MAX_BRANCHES = 2**20  # combinations of enumerated values, each of which is a run of the program
 _MAX_BATCHED_RUNS = 100  # in one `vmap`, to limit the memory
@@ -30,7 +31,7 @@ _ByDraw = dict[int, Array]
 """An array for some of a program's draws, by their numbers."""
 
 _Estimator = Callable[[_ByDraw, _ByDraw], Array]
-"""A surrogate as a function of a `Run`'s overrides and repetitions."""
+"""A surrogate as a function of a `ProgramRun`'s overrides and repetitions."""
 
 
 def expectation(
@@ -53,15 +54,15 @@ def expectation(
     a result that is no scalar, and for more than 2²⁰ combinations of enumerated values.
     """
     if not callable(program):
-        raise InputError("program", trees.describe(program), "a function without arguments")
-    make_run = functools.partial(Run, check_key(key, "expectation"), as_strategies(strategies))
+        raise InputError("program", got=trees.describe_array(program), expected="a function without arguments")
+    make_run = functools.partial(ProgramRun, as_random_key(key, "expectation"), as_strategies(strategies))
 
     # A first run finds the choices that are not reparametrized. Without any, its result is the estimate.
     first_run = make_run()
-    terms = first_run.terms(program)
+    terms = first_run.collect_terms(program)
     for site in first_run.strategies:
         check_choice("strategies", site, first_run.drawn_sites)
-    if not first_run.choices and not first_run.averages:
+    if not first_run.choices and not first_run.repetitions_by_draw:
         return _sum_by_row(terms, None)
 
     # The rows of this plate, if there is one, do not affect each other, so they can share their enumerations.
@@ -72,16 +73,16 @@ def expectation(
     estimator = functools.partial(_estimate_branch, program, make_run, plate)
     branches = 1
     for draw_number, choice in reversed(first_run.choices.items()):
-        if choice.strategy not in ENUMERATING:
+        if choice.strategy not in ENUMERATING_STRATEGIES:
             continue
         row_shape = _row_shape(choice, plate)
         branches *= choice.options ** math.prod(row_shape)
         if branches > _MAX_BRANCHES:
             description = f"{choice.options} values for each of {math.prod(row_shape)} entries that act together"
             expected = f"at most {_MAX_BRANCHES} combinations over all sites: take 'mvd' or 'reinforce'"
-            raise InputError(f"strategies[{choice.site!r}]", description, expected)
-        estimator = functools.partial(_sum_over_values, estimator, draw_number, choice, row_shape)
-    for draw_number, repetition_count in reversed(first_run.averages.items()):
+            raise InputError(f"strategies[{choice.site!r}]", got=description, expected=expected)
+        estimator = functools.partial(_sum_over_enumerated_values, estimator, draw_number, choice, row_shape)
+    for draw_number, repetition_count in reversed(first_run.repetitions_by_draw.items()):
         estimator = functools.partial(_average_repetitions, estimator, draw_number, repetition_count)
 
     # The outermost call begins without overrides or repetitions.
@@ -90,7 +91,7 @@ def expectation(
 
 def _estimate_branch(
     program: Callable[[], Array | float],
-    make_run: Callable[..., Run],
+    make_run: Callable[..., ProgramRun],
     plate: str | None,
     overrides: _ByDraw,
     repetitions: _ByDraw,
@@ -106,7 +107,7 @@ def _estimate_branch(
     def replay(overrides: _ByDraw) -> tuple[Array, dict[int, Choice]]:
         """Run the program with these overrides. Return the surrogate of each row, and the recorded choices."""
         run = make_run(overrides, repetitions)
-        row_results = _sum_by_row(run.terms(program), plate)
+        row_results = _sum_by_row(run.collect_terms(program), plate)
         return _apply_score_and_weight(row_results, run.choices, plate), run.choices
 
     row_surrogates, choices = replay(overrides)
@@ -136,7 +137,7 @@ def _apply_score_and_weight(row_results: Array, choices: Mapping[int, Choice], p
 
     # Only the choices with the score-function estimator ("reinforce") have a control variate.
     for choice in choices.values():
-        if choice.strategy in ENUMERATING:
+        if choice.strategy in ENUMERATING_STRATEGIES:
             log_weight += choice.log_probability.by_row(plate)
         elif choice.control is not None:
             score += choice.log_probability.by_row(plate)
@@ -146,15 +147,20 @@ def _apply_score_and_weight(row_results: Array, choices: Mapping[int, Choice], p
     return jnp.exp(log_weight) * (score_factor(score) * row_results + control_variate)
 
 
-def _sum_over_values(
-    inner: _Estimator, number: int, choice: Choice, shape: tuple[int, ...], overrides: _ByDraw, repetitions: _ByDraw
+def _sum_over_enumerated_values(
+    inner_estimator: _Estimator,
+    draw_index: int,
+    choice: Choice,
+    shape: tuple[int, ...],
+    overrides: _ByDraw,
+    repetitions: _ByDraw,
 ) -> Array:
     """Sum an estimator over all joint values of a choice's entries, which are the digits of a branch's index."""
     place_values = choice.options ** np.arange(math.prod(shape)).reshape(shape)
 
     def estimate_branch(index: Array) -> Array:
         digits = index // place_values % choice.options
-        return inner(overrides | {number: digits}, repetitions)
+        return inner_estimator(overrides | {draw_index: digits}, repetitions)
 
     indices = jnp.arange(choice.options**place_values.size)
     if choice.strategy == "enum":
@@ -162,9 +168,15 @@ def _sum_over_values(
     return jnp.sum(jax.lax.map(eqx.filter_checkpoint(estimate_branch), indices))
 
 
-def _average_repetitions(inner: _Estimator, number: int, count: int, overrides: _ByDraw, repetitions: _ByDraw) -> Array:
-    """Average an estimator over `count` independent repetitions of the draw with this number and all later ones."""
-    return jnp.mean(jax.vmap(lambda index: inner(overrides, repetitions | {number: index}))(jnp.arange(count)))
+def _average_repetitions(
+    inner_estimator: _Estimator, draw_index: int, num_repetitions: int, overrides: _ByDraw, repetitions: _ByDraw
+) -> Array:
+    """Average an estimator over `num_repetitions` independent repetitions of the draw with this number and all later ones."""
+    return jnp.mean(
+        jax.vmap(lambda index: inner_estimator(overrides, repetitions | {draw_index: index}))(
+            jnp.arange(num_repetitions)
+        )
+    )
 
 
 def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: Callable[[Array], Array]) -> Array:
@@ -186,7 +198,7 @@ def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: 
         row_changes = change_by_override(jnp.where(entry_numbers == entry, alternative, -1))
         return jax.lax.stop_gradient(jnp.sum(row_changes) if row_axis is None else row_changes)
 
-    changes = mapped(change_one_entry, jnp.arange(choice.options * entry_numbers.size))
+    changes = vmap_in_batches(change_one_entry, jnp.arange(choice.options * entry_numbers.size))
 
     # Order the weights as the changes are: by alternative, by entry, and then by row.
     weights = jnp.stack(choice.weights)
@@ -196,7 +208,10 @@ def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: 
 
 
 def _find_independent_plate(
-    program: Callable[[], Array | float], make_run: Callable[..., Run], choices: Mapping[int, Choice], terms: list[Term]
+    program: Callable[[], Array | float],
+    make_run: Callable[..., ProgramRun],
+    choices: Mapping[int, Choice],
+    terms: list[Term],
 ) -> str | None:
     """Find the largest plate whose choices affect no term outside it, so that its rows can be treated all at once.
 
@@ -212,12 +227,12 @@ def _find_independent_plate(
             if choice.log_probability.axis(plate) is not None
         }
         run = make_run(overrides)
-        all_terms = run.terms(program) + [choice.log_probability for choice in run.choices.values()]
-        return [term for term in all_terms if term.axis(plate) is None]
+        all_terms = run.collect_terms(program) + [choice.log_probability for choice in run.choices.values()]
+        return [term for term in all_terms if term.find_plate_axis(plate) is None]
 
     # Test the dependence without computing anything: with `out_axes=None`, tracing `vmap` raises a `ValueError` exactly
     # if a result depends on the mapped argument.
-    for plate in plates_with_choices(terms, choices):
+    for plate in list_plates_with_choices(terms, choices):
         try:
             jax.eval_shape(jax.vmap(functools.partial(outside_terms, plate), out_axes=None), np.zeros(2, np.int32))
         except ValueError:
@@ -226,7 +241,7 @@ def _find_independent_plate(
     return None
 
 
-def plates_with_choices(terms: list[Term], choices: Mapping[int, Choice]) -> list[str]:
+def list_plates_with_choices(terms: list[Term], choices: Mapping[int, Choice]) -> list[str]:
     """List the plates that have both terms and choices, the largest first."""
     sizes = {name: term.value.shape[axis] for term in terms for name, axis in term.plates}
     plates = {name for choice in choices.values() for name, _ in choice.log_probability.plates if name in sizes}
@@ -244,13 +259,16 @@ def _row_shape(choice: Choice, plate: str | None) -> tuple[int, ...]:
 
 def _sum_by_row(terms: list[Term], plate: str | None) -> Array:
     """Sum the terms for each row of the plate. The rows share equally what is outside it."""
-    sums = [term.by_row(plate) for term in terms]
+    sums = [term.sum_by_plate_row(plate) for term in terms]
     rows = max(term_sum.size for term_sum in sums)
     return functools.reduce(jnp.add, [term_sum if term_sum.size == rows else term_sum / rows for term_sum in sums])
 
 
-def mapped(fn: Callable[[Array], PyTree], over: Array) -> PyTree:
-    """Apply `fn` to each entry of `over` by `vmap`, in batches if there are many."""
-    if len(over) <= _MAX_BATCHED_RUNS:
-        return jax.vmap(fn)(over)
-    return jax.lax.map(fn, over, batch_size=_MAX_BATCHED_RUNS)
+def vmap_in_batches(fn: Callable[[Array], PyTree], inputs: Array) -> PyTree:
+    """Apply `fn` to each entry of `inputs` by `vmap`, in batches if there are many."""
+    if len(inputs) <= _MAX_BATCHED_RUNS:
+        return jax.vmap(fn)(inputs)
+    return jax.lax.map(fn, inputs, batch_size=_MAX_BATCHED_RUNS)
+
+
+serve_old_names(__name__)

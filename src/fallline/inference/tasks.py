@@ -9,21 +9,24 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
-from ..core.arrays._columns import match_tables
-from ..core.errors import InputError, guard
+from ..core.arrays._columns import reorder_frame_columns
+from ..core.errors import InputError, call_or_raise_input_error
 from .expected_loss import Traced
 
-__all__ = ["as_stack", "as_stream", "as_task", "count_rows"]
+__all__ = ["as_task", "count_rows", "stack_and_pad_tasks", "trace_task_sampler"]
 
 
-def as_stream(draw: Callable[[Array], PyTree], key: Array) -> tuple[Traced, None, PyTree]:
+def trace_task_sampler(draw_task: Callable[[Array], PyTree], key: Array) -> tuple[Traced, None, PyTree]:
     """Trace a function that draws a task. Return it, None in place of the tasks' lengths, and the shapes of a task."""
-    traced = guard("tasks", "a function of a key", lambda: Traced(lambda key: as_task("tasks", draw(key)), key))
+    traced = call_or_raise_input_error(
+        "tasks", "a function of a key", lambda: Traced(lambda key: as_task("tasks", draw_task(key)), key)
+    )
     return traced, None, jax.eval_shape(lambda key: traced(key), key)
 
 
-def as_stack(tasks: Sequence[PyTree]) -> tuple[PyTree, np.ndarray, PyTree]:
+def stack_and_pad_tasks(tasks: Sequence[PyTree]) -> tuple[PyTree, np.ndarray, PyTree]:
     """Stack a list of tasks. Return the stack, the tasks' lengths, and the first task of the stack.
 
     A task is a pytree of arrays with one row for each example. Short tasks are padded by repeating their own rows, so
@@ -31,17 +34,21 @@ def as_stack(tasks: Sequence[PyTree]) -> tuple[PyTree, np.ndarray, PyTree]:
     """
     expected = "a list of at least two tasks, or a function that draws one from a key"
     if not isinstance(tasks, list):
-        raise InputError("tasks", trees.describe(tasks), expected)
+        raise InputError("tasks", got=trees.describe_array(tasks), expected=expected)
     if len(tasks) < 2:
-        raise InputError("tasks", f"a list of {len(tasks)}", expected)
+        raise InputError("tasks", got=f"a list of {len(tasks)}", expected=expected)
 
     # The columns of tables are matched to those of the first task.
-    tasks = [as_task(f"tasks[{i}]", match_tables(f"tasks[{i}]", task, tasks[0])) for i, task in enumerate(tasks)]
+    tasks = [
+        as_task(f"tasks[{i}]", reorder_frame_columns(f"tasks[{i}]", task, tasks[0])) for i, task in enumerate(tasks)
+    ]
 
     row_shapes = [jax.tree.map(lambda leaf: leaf.shape[1:], task) for task in tasks]
     for i, shapes in enumerate(row_shapes):
         if shapes != row_shapes[0]:
-            raise InputError(f"tasks[{i}]", f"rows of the shapes {shapes}", f"those of the first task, {row_shapes[0]}")
+            raise InputError(
+                f"tasks[{i}]", got=f"rows of the shapes {shapes}", expected=f"those of the first task, {row_shapes[0]}"
+            )
 
     lengths = np.array([count_rows(task) for task in tasks], np.int32)
     rows = np.arange(lengths.max())
@@ -69,11 +76,16 @@ def as_task(name: str, task: PyTree) -> PyTree:
     leaves = jax.tree.leaves(task)
     lengths = {usable_rows(leaf) for leaf in leaves}
     if len(lengths) != 1 or 0 in lengths:
-        description = ", ".join(map(trees.describe, leaves)) or "no arrays"
-        raise InputError(name, description, "arrays of numbers that share one leading axis of at least one row")
+        description = ", ".join(map(trees.describe_array, leaves)) or "no arrays"
+        raise InputError(
+            name, got=description, expected="arrays of numbers that share one leading axis of at least one row"
+        )
     inputs.check_finite(name, task)
     return task
 
 
 def count_rows(task: PyTree) -> int:
     return len(jax.tree.leaves(task)[0])
+
+
+serve_old_names(__name__)

@@ -10,6 +10,7 @@ import numpy as np
 from jaxtyping import Float, Int, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, check_finite
 from ..core.errors import InputError, is_traced
@@ -19,16 +20,18 @@ __all__ = [
     "Activations",
     "Covariance",
     "as_activations",
-    "channels_last",
-    "covariance",
-    "joint_covariance",
-    "mutual_information",
+    "compute_cross_covariance",
+    "compute_joint_covariance",
+    "estimate_mutual_information",
+    "move_channels_last",
 ]
 
 _BLOCK_SIZE = 4096  # samples; their products are summed in the data's precision, and the blocks in float64
-_PILOT_SAMPLES = 256  # enough to see whether a mean is far from 0
+_NUM_PILOT_SAMPLES = 256  # enough to see whether a mean is far from 0
 _MAX_UNSHIFTED_MEAN = 4  # standard deviations; with a larger mean too many digits of the variance would cancel
-_ROUNDING_ERRORS = 8  # a unit is constant if its standard deviation is within so many rounding errors of its mean
+_CONSTANT_UNIT_TOLERANCE_IN_EPS = (
+    8  # a unit is constant if its standard deviation is within so many rounding errors of its mean
+)
 
 
 class Activations(NamedTuple):
@@ -38,20 +41,20 @@ class Activations(NamedTuple):
     positions: int
 
     @property
-    def examples(self) -> int:
+    def num_examples(self) -> int:
         return len(self.rows) // self.positions
 
     @property
-    def units(self) -> int:
+    def num_units(self) -> int:
         return self.rows.shape[1]
 
-    def take(self, examples: Int[np.ndarray, " m"]) -> Activations:
+    def select_examples(self, examples: Int[np.ndarray, " m"]) -> Activations:
         """Select the samples of some examples, in this order."""
-        by_example = self.rows.reshape(self.examples, self.positions, self.units)
-        return Activations(by_example[examples].reshape(-1, self.units), self.positions)
+        by_example = self.rows.reshape(self.num_examples, self.positions, self.num_units)
+        return Activations(by_example[examples].reshape(-1, self.num_units), self.positions)
 
 
-def channels_last(value: PyTree) -> PyTree:
+def move_channels_last(value: PyTree) -> PyTree:
     """Convert a PyTorch tensor to an array. If it has four axes or more, move its channels from second to last."""
     if not is_tensor(value):
         return value
@@ -65,11 +68,11 @@ def as_activations(name: str, value: ArrayLike) -> Activations:
     """
     expected = "a real array of shape (examples, units) or (examples, …, units), of at least two examples"
     if is_traced(value):
-        raise InputError(name, "a traced value", "a concrete array: units are matched on the host")
+        raise InputError(name, got="a traced value", expected="a concrete array: units are matched on the host")
     with jax.enable_x64(True):  # or 64-bit numbers would be converted to 32
-        array = np.asarray(as_floats(name, channels_last(value), expected, finite=False))
+        array = np.asarray(as_floats(name, move_channels_last(value), expected, requires_finite=False))
     if array.ndim < 2 or len(array) < 2:
-        raise InputError(name, trees.describe(array), expected)
+        raise InputError(name, got=trees.describe_array(array), expected=expected)
     return Activations(rows=array.reshape(-1, array.shape[-1]), positions=math.prod(array.shape[1:-1]))
 
 
@@ -101,17 +104,17 @@ class _MomentAccumulator:
         self.rows = layer.rows
         dtype = np.float64 if layer.rows.dtype == np.float64 else np.float32
 
-        stride = math.ceil(len(layer.rows) / _PILOT_SAMPLES)
+        stride = math.ceil(len(layer.rows) / _NUM_PILOT_SAMPLES)
         pilot_samples = layer.rows[::stride].astype(np.float64)
         pilot_means = np.mean(pilot_samples, axis=0)
         needs_shift = np.any(np.abs(pilot_means) > _MAX_UNSHIFTED_MEAN * np.std(pilot_samples, axis=0))
         self.shift = (pilot_means if needs_shift else 0 * pilot_means).astype(dtype)
 
-        self.sums = np.zeros(layer.units)
-        self.squares = np.zeros(layer.units)
+        self.sums = np.zeros(layer.num_units)
+        self.sums_of_squares = np.zeros(layer.num_units)
 
         # Every shifted block is written to this one buffer.
-        self._buffer = np.empty((_BLOCK_SIZE, layer.units), dtype)
+        self._buffer = np.empty((_BLOCK_SIZE, layer.num_units), dtype)
 
     def add_block(self, start: int) -> Float[np.ndarray, "block units"]:
         """Add the block of samples that begins at `start`, and return it shifted."""
@@ -119,7 +122,7 @@ class _MomentAccumulator:
         if np.any(self.shift) or block.dtype != self.shift.dtype:
             block = np.subtract(block, self.shift, out=self._buffer[: len(block)])
         self.sums += np.ones(len(block), block.dtype) @ block
-        self.squares += np.einsum("ij,ij->j", block, block)
+        self.sums_of_squares += np.einsum("ij,ij->j", block, block)
         return block
 
     @property
@@ -129,18 +132,20 @@ class _MomentAccumulator:
     def means_and_deviations(self) -> tuple[Float[np.ndarray, " units"], Float[np.ndarray, " units"]]:
         """Return the units' means and standard deviations. A deviation that is only rounding error becomes 0."""
         with np.errstate(over="ignore", invalid="ignore"):
-            variances = self.squares / len(self.rows) - self.shifted_means**2
+            variances = self.sums_of_squares / len(self.rows) - self.shifted_means**2
         if not np.all(np.isfinite(variances)):
             check_finite(self.name, self.rows)
-            raise InputError(self.name, "numbers whose squares overflow", "smaller units, or an array in float64")
+            raise InputError(
+                self.name, got="numbers whose squares overflow", expected="smaller units, or an array in float64"
+            )
 
         means = self.shift + self.shifted_means
         deviations = np.sqrt(np.maximum(variances, 0))
-        rounding = _ROUNDING_ERRORS * np.finfo(self.shift.dtype).eps * np.abs(means)
+        rounding = _CONSTANT_UNIT_TOLERANCE_IN_EPS * np.finfo(self.shift.dtype).eps * np.abs(means)
         return means, np.where(deviations > rounding, deviations, 0.0)
 
 
-def covariance(first: Activations, second: Activations) -> Covariance:
+def compute_cross_covariance(first: Activations, second: Activations) -> Covariance:
     """Compute the covariances between the units of two layers, in one pass over blocks of samples.
 
     Products are computed in the precision of the data, and the blocks are added up in float64.
@@ -150,7 +155,7 @@ def covariance(first: Activations, second: Activations) -> Covariance:
     samples = len(first.rows)
     first_moments = _MomentAccumulator("first", first)
     second_moments = _MomentAccumulator("second", second)
-    products = np.zeros((first.units, second.units))
+    products = np.zeros((first.num_units, second.num_units))
     with np.errstate(over="ignore", invalid="ignore"):  # overflow is reported below
         for start in range(0, samples, _BLOCK_SIZE):
             products += first_moments.add_block(start).T @ second_moments.add_block(start)
@@ -164,25 +169,25 @@ def covariance(first: Activations, second: Activations) -> Covariance:
     )
 
 
-def joint_covariance(first: Activations, second: Activations) -> Covariance:
+def compute_joint_covariance(first: Activations, second: Activations) -> Covariance:
     """Compute the square covariance matrix of all units of both layers, with those of `first` first."""
-    within_first = covariance(first, first).covariance
-    cross = covariance(first, second)
-    within_second = covariance(second, second).covariance
+    within_first = compute_cross_covariance(first, first).covariance
+    cross = compute_cross_covariance(first, second)
+    within_second = compute_cross_covariance(second, second).covariance
     means = np.concatenate(cross.means)
     deviations = np.concatenate(cross.deviations)
     matrix = np.block([[within_first, cross.covariance], [cross.covariance.T, within_second]])
     return Covariance((means, means), (deviations, deviations), matrix)
 
 
-def mutual_information(first: Activations, second: Activations, bins: int) -> Float[np.ndarray, "p q"]:
+def estimate_mutual_information(first: Activations, second: Activations, num_bins: int) -> Float[np.ndarray, "p q"]:
     """Estimate the mutual information, in nats, between each unit of one layer and each unit of another.
 
-    A unit's values are sorted into one bin for 0, and `bins` bins with equally many of the other values.
+    A unit's values are sorted into one bin for 0, and `num_bins` bins with equally many of the other values.
     """
-    first_bins = _assign_bins(first.rows, bins)
-    second_bins = _assign_bins(second.rows, bins)
-    bin_count = bins + 1
+    first_bins = _assign_bins(first.rows, num_bins)
+    second_bins = _assign_bins(second.rows, num_bins)
+    bin_count = num_bins + 1
     samples = len(first.rows)
 
     def one_hot(bin_indices: Int[np.ndarray, "block units"]) -> np.ndarray:
@@ -190,37 +195,44 @@ def mutual_information(first: Activations, second: Activations, bins: int) -> Fl
         return indicators.astype(np.float32).reshape(len(bin_indices), -1)
 
     # One matrix product counts all pairs of bins, for all pairs of units.
-    counts = np.zeros((first.units * bin_count, second.units * bin_count))
+    counts = np.zeros((first.num_units * bin_count, second.num_units * bin_count))
     for start in range(0, samples, _BLOCK_SIZE):
         block = slice(start, start + _BLOCK_SIZE)
         counts += one_hot(first_bins[block]).T @ one_hot(second_bins[block])
-    frequencies = counts.reshape(first.units, bin_count, second.units, bin_count) / samples
+    frequencies = counts.reshape(first.num_units, bin_count, second.num_units, bin_count) / samples
 
-    information = np.empty((first.units, second.units))
-    for unit in range(first.units):
-        information[unit] = _corrected_information(frequencies[unit].transpose(1, 0, 2), samples)
+    information = np.empty((first.num_units, second.num_units))
+    for unit in range(first.num_units):
+        information[unit] = _compute_debiased_information(frequencies[unit].transpose(1, 0, 2), samples)
     return information
 
 
-def _corrected_information(joint: Float[np.ndarray, "pairs bins bins"], samples: int) -> Float[np.ndarray, " pairs"]:
+def _compute_debiased_information(
+    joint_histograms: Float[np.ndarray, "pairs bins bins"], num_samples: int
+) -> Float[np.ndarray, " pairs"]:
     """Compute the mutual information of each joint histogram, minus its small-sample bias (Miller 1955)."""
-    row_marginal = joint.sum(axis=2, keepdims=True)
-    column_marginal = joint.sum(axis=1, keepdims=True)
-    is_occupied = joint > 0
-    ratios = np.where(is_occupied, joint, 1) / np.where(is_occupied, row_marginal * column_marginal, 1)
-    plug_in_estimate = np.sum(joint * np.log(ratios), axis=(1, 2))
+    row_marginal = joint_histograms.sum(axis=2, keepdims=True)
+    column_marginal = joint_histograms.sum(axis=1, keepdims=True)
+    is_occupied = joint_histograms > 0
+    ratios = np.where(is_occupied, joint_histograms, 1) / np.where(is_occupied, row_marginal * column_marginal, 1)
+    plug_in_estimate = np.sum(joint_histograms * np.log(ratios), axis=(1, 2))
 
-    cells, rows, columns = (np.sum(table > 0, axis=(1, 2)) for table in (joint, row_marginal, column_marginal))
-    bias = (cells - rows - columns + 1) / (2 * samples)
+    cells, rows, columns = (
+        np.sum(table > 0, axis=(1, 2)) for table in (joint_histograms, row_marginal, column_marginal)
+    )
+    bias = (cells - rows - columns + 1) / (2 * num_samples)
     return np.maximum(plug_in_estimate - bias, 0)
 
 
-def _assign_bins(rows: Float[np.ndarray, "samples units"], bins: int) -> Int[np.ndarray, "samples units"]:
-    """Number the bin of each value: 0 for the value 0, and 1 … `bins` by the quantiles of a unit's other values."""
+def _assign_bins(rows: Float[np.ndarray, "samples units"], num_bins: int) -> Int[np.ndarray, "samples units"]:
+    """Number the bin of each value: 0 for the value 0, and 1 … `num_bins` by the quantiles of a unit's other values."""
     bin_indices = np.zeros(rows.shape, np.int16)
     for unit, values in enumerate(rows.T):
         is_active = values != 0
         if np.any(is_active):
-            edges = np.quantile(values[is_active].astype(float), np.arange(1, bins) / bins)
+            edges = np.quantile(values[is_active].astype(float), np.arange(1, num_bins) / num_bins)
             bin_indices[is_active, unit] = 1 + np.searchsorted(edges, values[is_active], side="left")
     return bin_indices
+
+
+serve_old_names(__name__)

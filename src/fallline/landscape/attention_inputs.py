@@ -11,12 +11,13 @@ import numpy as np
 from jaxtyping import Bool, Float, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, check_finite, is_nnx_module
 from ..core.errors import InputError, check_count, is_traced
 from ..core.models import as_array, is_tensor, is_torch_module, without_tensors
 
-__all__ = ["Samples", "Scores", "read_samples", "read_scores"]
+__all__ = ["AttentionSamples", "ScoreMatrix", "read_attention_samples", "read_score_matrix"]
 
 _EXPECTED_WEIGHTS = (
     "an array of shape (d, e), a tuple (K, Q) with W = KQᵀ, or an attention layer of Equinox, Flax NNX or PyTorch"
@@ -29,20 +30,20 @@ _UNSUPPORTED_FEATURES = (
 )  # fmt: skip
 
 
-class Samples(NamedTuple):
+class AttentionSamples(NamedTuple):
     """Samples of one query each. Tokens that several queries share are repeated.
 
-    `allowed` marks the tokens to which a query may attend. `shape` is the shape of the user's queries, without their
+    `attention_mask` marks the tokens to which a query may attend. `query_shape` is the shape of the user's queries, without their
     last axis.
     """
 
     tokens: Float[np.ndarray, "n tokens d"]
     queries: Float[np.ndarray, "n e"]
-    allowed: Bool[np.ndarray, "n tokens"]
-    shape: tuple[int, ...]
+    attention_mask: Bool[np.ndarray, "n tokens"]
+    query_shape: tuple[int, ...]
 
 
-def read_samples(tokens: ArrayLike, queries: ArrayLike, mask: ArrayLike | None) -> Samples:
+def read_attention_samples(tokens: ArrayLike, queries: ArrayLike, mask: ArrayLike | None) -> AttentionSamples:
     """Check the tokens, the queries and the attention mask, and flatten them to samples of one query each.
 
     `tokens` has the shape (n, T, d), for n sequences of T tokens. `queries` has the shape (n, e) for one query per
@@ -54,24 +55,24 @@ def read_samples(tokens: ArrayLike, queries: ArrayLike, mask: ArrayLike | None) 
     sequences, length, _ = token_array.shape
     if length < 2:
         raise InputError(
-            "tokens", f"one token in each sample, shape {token_array.shape}", "at least two to select from"
+            "tokens", got=f"one token in each sample, shape {token_array.shape}", expected="at least two to select from"
         )
 
     expected = f"a real array of shape ({sequences}, e) or ({sequences}, m, e)"
     query_array = _as_float64("queries", queries, expected)
     if query_array.ndim not in (2, 3) or len(query_array) != sequences:
-        raise InputError("queries", trees.describe(query_array), expected)
+        raise InputError("queries", got=trees.describe_array(query_array), expected=expected)
     if not np.all(np.any(query_array, axis=-1)):
-        raise InputError("queries", "a query of zeros", "queries for which scores can differ")
+        raise InputError("queries", got="a query of zeros", expected="queries for which scores can differ")
 
     query_shape = query_array.shape[:-1]
     allowed = _read_mask(mask, (*query_shape, length))
     queries_per_sequence = math.prod(query_shape[1:])
-    return Samples(
+    return AttentionSamples(
         tokens=np.repeat(token_array, queries_per_sequence, axis=0),
         queries=query_array.reshape(-1, query_array.shape[-1]),
-        allowed=allowed.reshape(-1, length),
-        shape=query_shape,
+        attention_mask=allowed.reshape(-1, length),
+        query_shape=query_shape,
     )
 
 
@@ -90,20 +91,22 @@ def _read_mask(mask: PyTree, shape: tuple[int, ...]) -> np.ndarray:
     is_boolean_array = isinstance(mask, jax.Array | np.ndarray) and mask.dtype.kind == "b"
     shared_shape = (shape[0], shape[-1])
     if not is_boolean_array or np.shape(mask) not in (shape, shared_shape):
-        raise InputError("mask", trees.describe(mask), f"an array of True and False of shape {shape}")
+        raise InputError(
+            "mask", got=trees.describe_array(mask), expected=f"an array of True and False of shape {shape}"
+        )
 
     mask = np.asarray(mask)
     allowed &= mask if mask.ndim == len(shape) else mask[:, None]
     if not np.all(np.any(allowed, axis=-1)):
-        raise InputError("mask", "a query that may look at no token", "at least one for each")
+        raise InputError("mask", got="a query that may look at no token", expected="at least one for each")
     return allowed
 
 
-class Scores(NamedTuple):
-    """The matrix W of the scores. If `constant` is set, its last column multiplies a 1 appended to each query."""
+class ScoreMatrix(NamedTuple):
+    """The matrix W of the scores. If `has_bias_column` is set, its last column multiplies a 1 appended to each query."""
 
     matrix: Float[np.ndarray, "d e"]
-    constant: bool
+    has_bias_column: bool
 
 
 class _Projections(NamedTuple):
@@ -114,7 +117,7 @@ class _Projections(NamedTuple):
     query_bias: ArrayLike | None
 
 
-def read_scores(W: PyTree, head: int) -> Scores:
+def read_score_matrix(W: PyTree, head: int) -> ScoreMatrix:
     """Read the matrix of the scores from an array, from a pair (K, Q), or from one head of an attention layer.
 
     A layer's scaling and biases are included.
@@ -126,16 +129,18 @@ def read_scores(W: PyTree, head: int) -> Scores:
     if isinstance(W, tuple) and len(W) == 2:
         K, Q = (_as_float64("W", factor, _EXPECTED_WEIGHTS, ndim=2) for factor in W)
         if K.shape[1] != Q.shape[1]:
-            raise InputError("W", f"K of shape {K.shape} and Q of shape {Q.shape}", "as many columns in both")
-        return Scores(K @ Q.T, constant=False)
+            raise InputError(
+                "W", got=f"K of shape {K.shape} and Q of shape {Q.shape}", expected="as many columns in both"
+            )
+        return ScoreMatrix(K @ Q.T, has_bias_column=False)
 
     if is_torch_module(W):
-        return _scores_of_head(_read_torch_layer(W), head)
+        return _build_head_score_matrix(_read_torch_layer(W), head)
     if hasattr(W, "query_proj") and hasattr(W, "key_proj"):
-        return _scores_of_head(_read_equinox_layer(W), head)
+        return _build_head_score_matrix(_read_equinox_layer(W), head)
     if is_nnx_module(W) and hasattr(W, "query") and hasattr(W, "key"):
-        return _scores_of_head(_read_flax_layer(W), head)
-    return Scores(_as_float64("W", W, _EXPECTED_WEIGHTS, ndim=2), constant=False)
+        return _build_head_score_matrix(_read_flax_layer(W), head)
+    return ScoreMatrix(_as_float64("W", W, _EXPECTED_WEIGHTS, ndim=2), has_bias_column=False)
 
 
 def _read_equinox_layer(layer: PyTree) -> _Projections:
@@ -147,7 +152,7 @@ def _read_equinox_layer(layer: PyTree) -> _Projections:
 
 def _read_flax_layer(layer: PyTree) -> _Projections:
     if getattr(layer, "normalize_qk", False):
-        raise InputError("W", "a layer that normalizes its queries and keys", "scores of the form xᵀWz")
+        raise InputError("W", got="a layer that normalizes its queries and keys", expected="scores of the form xᵀWz")
     keys = np.asarray(layer.key.kernel[...], float).transpose(1, 2, 0)
     queries = np.asarray(layer.query.kernel[...], float).transpose(1, 2, 0)
     keys = np.repeat(keys, len(queries) // len(keys), axis=0)  # several heads may share their keys
@@ -162,7 +167,7 @@ def _read_torch_layer(layer: PyTree) -> _Projections:
     heads = _find_head_count(layer)
     if key_weight is None or query_weight is None or heads is None:
         description = f"the layer {type(layer).__name__}, which has no projections of queries and keys"
-        raise InputError("W", description, _EXPECTED_WEIGHTS)
+        raise InputError("W", got=description, expected=_EXPECTED_WEIGHTS)
 
     # The weights of all heads are stacked by rows. Reshape them to (heads, head width, input features).
     head_width = len(query_weight) // heads
@@ -185,7 +190,7 @@ def _refuse_unsupported_scores(layer: PyTree) -> None:
     for name in names:
         if any(feature in name for feature in _UNSUPPORTED_FEATURES):
             description = f"the layer {type(layer).__name__}, whose scores depend on {name}"
-            raise InputError("W", description, "scores of the form xᵀWz")
+            raise InputError("W", got=description, expected="scores of the form xᵀWz")
 
 
 def _find_head_count(layer: PyTree) -> int | None:
@@ -207,7 +212,7 @@ def _find_torch_projections(layer: PyTree) -> tuple[PyTree, PyTree, PyTree]:
             continue
         if not (_is_plain_linear(key) and _is_plain_linear(query)):
             description = f"the layer {type(layer).__name__}, with projections that are no plain Linear"
-            raise InputError("W", description, "merged adapters")
+            raise InputError("W", got=description, expected="merged adapters")
         return key.weight, query.weight, query.bias
 
     # torch.nn.MultiheadAttention packs queries, keys and values into one matrix if their sizes agree.
@@ -229,15 +234,15 @@ def _is_plain_linear(module: PyTree) -> bool:
     return type(module).__name__ == "Linear" and not list(module.children())
 
 
-def _scores_of_head(projections: _Projections, head: int) -> Scores:
+def _build_head_score_matrix(projections: _Projections, head: int) -> ScoreMatrix:
     """Form the matrix W = KQᵀ / √width, with which one head scores a token x for a query z as xᵀWz.
 
     K and Q are the head's key and query projections, with one row for each input feature. A nonzero bias of the queries
-    becomes a last column of W, which multiplies a 1 appended to z; `constant` in the result says so.
+    becomes a last column of W, which multiplies a 1 appended to z; `has_bias_column` in the result says so.
     """
     heads, width, _ = projections.keys.shape
     if head >= heads:
-        raise InputError("head", head, f"a number below that of heads, {heads}")
+        raise InputError("head", got=head, expected=f"a number below that of heads, {heads}")
     head = int(head)
     keys = projections.keys[head].T / np.sqrt(width)
     queries = projections.queries[head].T
@@ -252,12 +257,15 @@ def _scores_of_head(projections: _Projections, head: int) -> Scores:
 
     matrix = keys @ queries.T
     check_finite("W", matrix)
-    return Scores(matrix, constant=has_bias)
+    return ScoreMatrix(matrix, has_bias_column=has_bias)
 
 
 def _as_float64(name: str, value: PyTree, expected: str, ndim: int | None = None) -> np.ndarray:
     """Convert the user's array or tensor to a finite array in float64 on the host."""
     if is_traced(value):
-        raise InputError(name, "a traced value", "a concrete array: margins are computed on the host")
+        raise InputError(name, got="a traced value", expected="a concrete array: margins are computed on the host")
     with jax.enable_x64(True):  # or 64-bit numbers would be converted to 32
         return np.asarray(as_floats(name, without_tensors(value), expected, ndim=ndim), float)
+
+
+serve_old_names(__name__)

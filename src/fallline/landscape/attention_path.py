@@ -22,15 +22,15 @@ from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.errors import InputError, check_choice, check_flag, check_positive, guard
+from ..core.errors import InputError, call_or_raise_input_error, check_choice, check_flag, check_positive
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..core.running._host_loop import HostLoop, View
-from ..core.running._job import driver
+from ..core.running._host_loop import HostLoop, ProgressView
+from ..core.running._job import accepts_run_options
 from ..parts.ellipsoids import nearest_in_ball
 from ..parts.endings import ended
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
-from .attention_inputs import read_samples
+from .attention_inputs import read_attention_samples
 
 __all__ = ["AttentionPath", "attention_loss", "attention_path"]
 
@@ -39,10 +39,10 @@ _MAX_STEPS = 1000  # for each radius
 
 # Each step tries all of these at once: fractions of the Frank–Wolfe step, and lengths of a preconditioned step in units
 # of the scores.
-_STEP_FRACTIONS = 0.5 ** np.arange(24)
-_STEP_LENGTHS = 2.0 ** np.arange(-12, 12)
+_FRANK_WOLFE_STEP_FRACTIONS = 0.5 ** np.arange(24)
+_PRECONDITIONED_STEP_LENGTHS = 2.0 ** np.arange(-12, 12)
 
-_DEFAULT_RADIUS_COUNT = 7
+_DEFAULT_NUM_RADII = 7
 _LARGEST_DEFAULT_RADIUS = 64  # in units of the scores, at which softmax attention has long been saturated
 
 Head = Array | Callable[[Array], Array]
@@ -114,7 +114,7 @@ class AttentionPath(Result):
         return self.summary("norm      loss", *(f"{radius:<10.4g}{loss:.6g}" for radius, loss in rows))
 
 
-@driver
+@accepts_run_options
 def attention_path(
     tokens: ArrayLike,
     queries: ArrayLike,
@@ -144,11 +144,13 @@ def attention_path(
     **Raises:** `InputError` for data of another kind.
     """
     check_choice("norm", norm, ("frobenius", "nuclear"))
-    samples = read_samples(tokens, queries, None)
+    samples = read_attention_samples(tokens, queries, None)
     sample_count, _, token_size = samples.tokens.shape
-    if len(samples.shape) > 1:
-        raise InputError("queries", f"shape {np.shape(queries)}", f"({sample_count}, e): one for each sample")
-    signs = _read_labels(labels, samples.shape)
+    if len(samples.query_shape) > 1:
+        raise InputError(
+            "queries", got=f"shape {np.shape(queries)}", expected=f"({sample_count}, e): one for each sample"
+        )
+    signs = _read_labels(labels, samples.query_shape)
     check_flag("standardize", standardize)
 
     # Attention does not change when all tokens are shifted, so standardizing them only rescales the rows of W.
@@ -174,11 +176,11 @@ def attention_path(
         if not callable(head):
             head = jnp.asarray(_read_head_vector(head, token_size))
         data = (jnp.asarray(samples.tokens), jnp.asarray(samples.queries), jnp.asarray(signs), head)
-        path = _follow_path(data, sorted_radii, row_scales, deviations, is_nuclear=norm == "nuclear")
+        path = _follow_regularization_path(data, sorted_radii, row_scales, deviations, is_nuclear=norm == "nuclear")
     return dataclasses.replace(path, warnings=warnings)
 
 
-def _follow_path(
+def _follow_regularization_path(
     data: _Data, radii: np.ndarray, row_scales: np.ndarray, deviations: np.ndarray | None, *, is_nuclear: bool
 ) -> AttentionPath:
     """Minimize the attention loss in balls of growing radii, each time starting from the previous solution.
@@ -191,21 +193,23 @@ def _follow_path(
     start = jnp.zeros((tokens.shape[2], queries.shape[1]))
 
     # Trace the loss once, so that an error in the user's head is reported as an error of that argument.
-    guard("head", "a function", lambda: jax.eval_shape(lambda matrix: attention_loss(matrix, *data), start))
+    call_or_raise_input_error(
+        "head", "a function", lambda: jax.eval_shape(lambda matrix: attention_loss(matrix, *data), start)
+    )
     baseline = float(attention_loss(start, *data))
     scales = jnp.asarray(row_scales)
     preconditioner = None if deviations is None else jnp.asarray(deviations)
     solutions: list[_BallSolution] = []
 
-    def show_progress() -> View:
-        return View(len(solutions), {"loss": float(solutions[-1].loss)})
+    def show_progress() -> ProgressView:
+        return ProgressView(len(solutions), {"loss": float(solutions[-1].loss)})
 
-    # `HostLoop` displays the progress, and its `poll` tells whether the user has interrupted the run.
+    # `HostLoop` displays the progress, and its `report_and_check_stop` tells whether the user has interrupted the run.
     with HostLoop("attention_path", len(radii), show_progress) as loop:
         for radius in radii:
             solutions.append(_minimize_in_ball(data, start, scales, preconditioner, jnp.asarray(radius), is_nuclear))
             start = solutions[-1].W
-            should_stop = loop.poll(is_last=len(solutions) == len(radii))
+            should_stop = loop.report_and_check_stop(is_last=len(solutions) == len(radii))
             if should_stop:
                 break
 
@@ -226,13 +230,13 @@ def _read_labels(labels: ArrayLike, shape: tuple[int, ...]) -> np.ndarray:
     try:
         signs = np.asarray(labels, float)
     except (TypeError, ValueError):
-        raise InputError("labels", trees.describe(labels), expected) from None
+        raise InputError("labels", got=trees.describe_array(labels), expected=expected) from None
 
     are_bits = np.all((signs == 0) | (signs == 1))
     if are_bits and signs.any():
         signs = 2 * signs - 1
     if signs.shape != shape or not np.all(np.abs(signs) == 1):
-        raise InputError("labels", trees.describe(labels), expected)
+        raise InputError("labels", got=trees.describe_array(labels), expected=expected)
     return signs
 
 
@@ -245,8 +249,8 @@ def _default_radii(tokens: np.ndarray, queries: np.ndarray, deviations: np.ndarr
     query_norm = np.mean(np.linalg.norm(queries, axis=1))
     ratio = 2.0
     if deviations is not None:
-        ratio = (_LARGEST_DEFAULT_RADIUS * token_norm / deviations.min()) ** (1 / (_DEFAULT_RADIUS_COUNT - 1))
-    return (ratio ** np.arange(_DEFAULT_RADIUS_COUNT) / (token_norm * query_norm)).tolist()
+        ratio = (_LARGEST_DEFAULT_RADIUS * token_norm / deviations.min()) ** (1 / (_DEFAULT_NUM_RADII - 1))
+    return (ratio ** np.arange(_DEFAULT_NUM_RADII) / (token_norm * query_norm)).tolist()
 
 
 def _read_radii(radii: Sequence[float]) -> np.ndarray:
@@ -254,7 +258,7 @@ def _read_radii(radii: Sequence[float]) -> np.ndarray:
     is_sequence = np.iterable(radii) and not isinstance(radii, str)
     values = list(radii) if is_sequence else []
     if not values:
-        raise InputError("radii", repr(radii), "a sequence of numbers above 0")
+        raise InputError("radii", got=repr(radii), expected="a sequence of numbers above 0")
     for radius in values:
         check_positive("radii", radius)
     return np.sort(np.asarray(values, float))
@@ -271,9 +275,9 @@ def _read_head_vector(head: ArrayLike, size: int) -> Float[np.ndarray, " d"]:
     try:
         vector = np.asarray(head, float)
     except (TypeError, ValueError):
-        raise InputError("head", trees.describe(head), expected) from None
+        raise InputError("head", got=trees.describe_array(head), expected=expected) from None
     if vector.shape != (size,) or not np.all(np.isfinite(vector)):
-        raise InputError("head", trees.describe(head), expected)
+        raise InputError("head", got=trees.describe_array(head), expected=expected)
     return vector
 
 
@@ -312,7 +316,9 @@ def _minimize_in_ball(
         gradient = jax.grad(loss)(W)
 
         # A Frank–Wolfe step goes a fraction of the way to the point of the ball where the linearized loss is least.
-        trials = W + _STEP_FRACTIONS[:, None, None] * (_minimize_linear(gradient, radius, is_nuclear) - W)
+        trials = W + _FRANK_WOLFE_STEP_FRACTIONS[:, None, None] * (
+            _minimize_linear_over_ball(gradient, radius, is_nuclear) - W
+        )
         if deviations is not None:
             trials = jnp.concatenate([trials, _preconditioned_trials(W, gradient, deviations, queries, radius)])
 
@@ -329,11 +335,11 @@ def _minimize_in_ball(
     W, value, _, steps = jax.lax.while_loop(should_continue, step, initial_carry)
     gradient = jax.grad(loss)(W)
     # The Frank–Wolfe gap is 0 exactly at a stationary point.
-    gap = jnp.vdot(gradient, W - _minimize_linear(gradient, radius, is_nuclear))
+    gap = jnp.vdot(gradient, W - _minimize_linear_over_ball(gradient, radius, is_nuclear))
     return _BallSolution(W, value, gap, steps)
 
 
-def _minimize_linear(gradient: Array, radius: Array, is_nuclear: bool) -> Array:
+def _minimize_linear_over_ball(gradient: Array, radius: Array, is_nuclear: bool) -> Array:
     """Find the matrix in a nuclear or Frobenius ball that has the least inner product with the gradient."""
     if is_nuclear:
         left, _, right = jnp.linalg.svd(gradient, full_matrices=False)
@@ -344,5 +350,10 @@ def _minimize_linear(gradient: Array, radius: Array, is_nuclear: bool) -> Array:
 def _preconditioned_trials(W: Array, gradient: Array, deviations: Array, queries: Array, radius: Array) -> Array:
     """Take projected gradient steps of many lengths, in the metric in which the tokens' coordinates vary alike."""
     score_change = jnp.linalg.norm(gradient / deviations) * jnp.mean(jnp.linalg.norm(queries, axis=1))
-    steps = _STEP_LENGTHS[:, None, None] * gradient / deviations**2 / jnp.where(score_change > 0, score_change, 1)
+    steps = (
+        _PRECONDITIONED_STEP_LENGTHS[:, None, None]
+        * gradient
+        / deviations**2
+        / jnp.where(score_change > 0, score_change, 1)
+    )
     return jax.vmap(lambda trial: nearest_in_ball(trial, deviations**2, radius))(W - steps)

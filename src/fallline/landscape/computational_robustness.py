@@ -46,12 +46,12 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ._hermite import orthonormal_hermite
 
 __all__ = ["Advantage", "RobustTask", "computational_robustness", "moment_gap", "sq_advantage"]
 
-_MAX_NODES = 100  # NumPy's quadrature is tested up to this number
+_MAX_QUADRATURE_NODES = 100  # NumPy's quadrature is tested up to this number
 _FALSE_ALARM_RATE = 0.05  # of `sq_advantage`, for all statistics together
 
 # The gap between the nodes of the two classes, in standard deviations of the noise. With fewer the classes overlap.
@@ -173,7 +173,7 @@ def computational_robustness(
     check_count("dimension", dimension, 1)
     check_count("hidden", hidden, 1)
     if hidden > dimension:
-        raise InputError("hidden", hidden, f"at most the dimension, {dimension}")
+        raise InputError("hidden", got=hidden, expected=f"at most the dimension, {dimension}")
 
     # The classes 0 and 1 use quadrature rules of consecutive orders, whose nodes interlace.
     nodes_0, weights_0 = _gauss_hermite(nodes)
@@ -185,7 +185,9 @@ def computational_robustness(
     check_positive("noise", noise)
     if noise > node_gap / _MIN_SEPARATION:
         raise InputError(
-            "noise", noise, f"at most {node_gap / _MIN_SEPARATION:.3g}, a sixth of the gap between the nodes"
+            "noise",
+            got=noise,
+            expected=f"at most {node_gap / _MIN_SEPARATION:.3g}, a sixth of the gap between the nodes",
         )
     check_nonnegative("leak", leak)
 
@@ -206,8 +208,8 @@ def computational_robustness(
 def _gauss_hermite(nodes: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the nodes of the Gauss–Hermite rule for means over N(0, 1), and its weights, which sum to 1."""
     check_count("nodes", nodes, 1)
-    if nodes > _MAX_NODES:
-        raise InputError("nodes", nodes, f"fewer than {_MAX_NODES}")
+    if nodes > _MAX_QUADRATURE_NODES:
+        raise InputError("nodes", got=nodes, expected=f"fewer than {_MAX_QUADRATURE_NODES}")
     points, weights = np.polynomial.hermite_e.hermegauss(int(nodes))
     return points, _as_probabilities(weights)
 
@@ -218,7 +220,7 @@ def _as_probabilities(weights: ArrayLike) -> np.ndarray:
 
 
 def _make_rng(key: PRNGKeyArray | int, caller: str) -> np.random.Generator:
-    return np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, caller))))
+    return np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, caller))))
 
 
 @jax.jit
@@ -246,9 +248,9 @@ def moment_gap(nodes: int, order: int) -> float:
     **Arguments:** `nodes` is the number q of nodes of class 0, and `order` is the order of the moment.
     """
     check_count("order", order, 0)
-    max_order = 4 * _MAX_NODES
+    max_order = 4 * _MAX_QUADRATURE_NODES
     if order > max_order:
-        raise InputError("order", order, f"at most {max_order}")
+        raise InputError("order", got=order, expected=f"at most {max_order}")
 
     def hermite_mean(node_count: int) -> float:
         points, weights = _gauss_hermite(node_count)
@@ -285,13 +287,15 @@ def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Arra
     from scipy.special import ndtri
 
     if not isinstance(sample, tuple | list) or len(sample) != 2:
-        raise InputError("sample", type(sample).__name__, "a pair of examples and labels")
+        raise InputError("sample", got=type(sample).__name__, expected="a pair of examples and labels")
     examples = as_floats("sample[0]", sample[0], "examples, one a row")
     labels = as_floats("sample[1]", sample[1], "labels", ndim=1)
     classes = np.unique(labels)
     if len(classes) != 2 or np.ndim(examples) == 0 or len(examples) != len(labels):
         raise InputError(
-            "sample", f"{len(classes)} different labels, {trees.describe(examples)}", "two, one for each example"
+            "sample",
+            got=f"{len(classes)} different labels, {trees.describe_array(examples)}",
+            expected="two, one for each example",
         )
 
     # Compare the class means of each statistic, in its standard deviations. A constant statistic counts as 0.
@@ -315,7 +319,7 @@ def _evaluate_statistics(statistics: Callable[[Array], ArrayLike], x: Array) -> 
     except InputError:
         raise
     except Exception as error:
-        raise InputError("statistics", f"one that fails with {type(error).__name__}", expected) from error
+        raise InputError("statistics", got=f"one that fails with {type(error).__name__}", expected=expected) from error
     if np.ndim(values) == 0 or len(values) != len(x):
-        raise InputError("statistics", trees.describe(values), expected)
+        raise InputError("statistics", got=trees.describe_array(values), expected=expected)
     return np.asarray(values, np.float64).reshape(len(x), -1)

@@ -46,13 +46,13 @@ from .activations import (
     Activations,
     Covariance,
     as_activations,
-    channels_last,
-    covariance,
-    joint_covariance,
-    mutual_information,
+    compute_cross_covariance,
+    compute_joint_covariance,
+    estimate_mutual_information,
+    move_channels_last,
 )
 from .matching import Matching, match_greedily, match_one_to_one
-from .shared_subspaces import SparsePrediction, UnitClusters, cluster_units, predict_units
+from .shared_subspaces import SparsePrediction, UnitClusters, cluster_units, predict_units_by_lasso
 
 __all__ = ["CommonUnits", "UnitMatch", "convergent_learning", "match_units"]
 
@@ -79,13 +79,13 @@ class UnitMatch:
     untrained: UnitMatch | None = None
 
     @property
-    def _score(self) -> Float[np.ndarray, "p q"]:
+    def _match_scores(self) -> Float[np.ndarray, "p q"]:
         return self.correlation if self.signed else np.abs(self.correlation)
 
     @functools.cached_property
     def greedy(self) -> Matching:
         """The best partner of each unit of the first network; some may share it."""
-        return match_greedily(self.correlation, self._score)
+        return match_greedily(self.correlation, self._match_scores)
 
     @functools.cached_property
     def one_to_one(self) -> Matching:
@@ -93,7 +93,7 @@ class UnitMatch:
 
         `second[..., match.one_to_one.partners]` has the units of the second network in the order of the first.
         """
-        return match_one_to_one(self.correlation, self._score)
+        return match_one_to_one(self.correlation, self._match_scores)
 
     @functools.cached_property
     def reversed(self) -> UnitMatch:
@@ -113,23 +113,25 @@ class UnitMatch:
         What is left is chance, and for images what a position alone explains.
         """
         first, second = self.layers
-        return _match(first, second.take(_fixed_shuffle(first.examples)), self.signed)
+        return _build_unit_match(
+            first, second.select_examples(_make_fixed_permutation(first.num_examples)), self.signed
+        )
 
     @functools.cached_property
-    def _joint(self) -> Covariance:
-        return joint_covariance(*self.layers)
+    def _joint_covariance(self) -> Covariance:
+        return compute_joint_covariance(*self.layers)
 
     @functools.cached_property
     def within(self) -> tuple[Matching, Matching]:
         """For each unit of both networks, the most similar other unit of its own network."""
 
         def match_within(units: slice) -> Matching:
-            correlation = self._joint.correlation[units, units].copy()
+            correlation = self._joint_covariance.correlation[units, units].copy()
             np.fill_diagonal(correlation, 0)
             scores = correlation if self.signed else np.abs(correlation)
             return match_greedily(correlation, np.where(np.eye(len(scores)), -np.inf, scores))
 
-        first_count = self.layers[0].units
+        first_count = self.layers[0].num_units
         return match_within(slice(None, first_count)), match_within(slice(first_count, None))
 
     def predict(self, penalties: Sequence[float] = (0.0, 0.01, 0.03, 0.1, 0.3)) -> SparsePrediction:
@@ -140,21 +142,27 @@ class UnitMatch:
         **Raises:** `InputError` for penalties that are no numbers of at least 0, and for less than 4 examples.
         """
         if isinstance(penalties, str) or not np.iterable(penalties) or len(penalties) == 0:
-            raise InputError("penalties", repr(penalties), "a sequence of numbers of at least 0")
+            raise InputError("penalties", got=repr(penalties), expected="a sequence of numbers of at least 0")
         for penalty in penalties:
             check_nonnegative("penalties", penalty)
         first, second = self.layers
-        if first.examples < _MIN_EXAMPLES:
-            raise InputError("examples", first.examples, f"at least {_MIN_EXAMPLES}, of which one half is fitted")
+        if first.num_examples < _MIN_EXAMPLES:
+            raise InputError(
+                "examples", got=first.num_examples, expected=f"at least {_MIN_EXAMPLES}, of which one half is fitted"
+            )
 
         # The lasso needs only the covariances of all units of both networks, here those of the training half.
-        training_examples = _fixed_shuffle(first.examples)[: first.examples // 2]
-        training_covariance = joint_covariance(first.take(training_examples), second.take(training_examples))
-        training_fraction = len(training_examples) / first.examples
+        training_examples = _make_fixed_permutation(first.num_examples)[: first.num_examples // 2]
+        training_covariance = compute_joint_covariance(
+            first.select_examples(training_examples), second.select_examples(training_examples)
+        )
+        training_fraction = len(training_examples) / first.num_examples
 
         # The baseline predicts each unit from its one-to-one partner. At correlation c its relative error is 1 − c².
         partner_error = float(np.mean(1 - self.reversed.one_to_one.values**2))
-        return predict_units(self._joint, training_covariance, training_fraction, first.units, penalties, partner_error)
+        return predict_units_by_lasso(
+            self._joint_covariance, training_covariance, training_fraction, first.num_units, penalties, partner_error
+        )
 
     def clusters(self, k: int | None = None) -> UnitClusters:
         """Cluster the units of both networks together into `k` clusters, by default of about five units each.
@@ -163,19 +171,19 @@ class UnitMatch:
 
         **Raises:** `InputError` for a `k` below 2 or above the number of units that are not constant.
         """
-        # `_joint` is the covariance of all units with themselves, those of the first network first.
-        is_varying = self._joint.deviations[0] > 0
+        # `_joint_covariance` is the covariance of all units with themselves, those of the first network first.
+        is_varying = self._joint_covariance.deviations[0] > 0
         varying_count = int(np.sum(is_varying))
         if k is None:
             k = max(2, varying_count // _UNITS_PER_CLUSTER)
         check_count("k", k, 2)
         if k > varying_count:
-            raise InputError("k", k, f"at most the number of units that are not constant, {varying_count}")
+            raise InputError("k", got=k, expected=f"at most the number of units that are not constant, {varying_count}")
 
-        similarity = np.abs(self._joint.correlation[np.ix_(is_varying, is_varying)])
+        similarity = np.abs(self._joint_covariance.correlation[np.ix_(is_varying, is_varying)])
         labels = np.full(len(is_varying), -1)
         labels[is_varying] = cluster_units(similarity, int(k))
-        first_count = self.layers[0].units
+        first_count = self.layers[0].num_units
         return UnitClusters(labels[:first_count], labels[first_count:])
 
     def hierarchy(self) -> Float[np.ndarray, "m 4"]:
@@ -185,7 +193,7 @@ class UnitMatch:
         """
         from scipy.cluster.hierarchy import linkage
 
-        distances = 1 - np.abs(self._joint.correlation)
+        distances = 1 - np.abs(self._joint_covariance.correlation)
         return linkage(distances[np.triu_indices(len(distances), 1)], "average")
 
     def mutual_information(self, bins: int = 10) -> Float[np.ndarray, "p q"]:
@@ -197,12 +205,12 @@ class UnitMatch:
         **Raises:** `InputError` for less than 2 bins.
         """
         check_count("bins", bins, 2)
-        return mutual_information(*self.layers, int(bins))
+        return estimate_mutual_information(*self.layers, int(bins))
 
     def __str__(self) -> str:
         """Tabulate the mean correlations of the matchings beside their controls, and name the constant units."""
         first, second = self.layers
-        lines = [f"mean correlation of {first.units} and {second.units} units   best partner   one to one"]
+        lines = [f"mean correlation of {first.num_units} and {second.num_units} units   best partner   one to one"]
         matches = {
             "first to second": self,
             "second to first": self.reversed,
@@ -222,12 +230,14 @@ class UnitMatch:
         return "\n".join(lines)
 
 
-def _fixed_shuffle(examples: int) -> Int[np.ndarray, " n"]:
-    return np.random.default_rng(0).permutation(examples)
+def _make_fixed_permutation(num_examples: int) -> Int[np.ndarray, " n"]:
+    return np.random.default_rng(0).permutation(num_examples)
 
 
-def _match(first: Activations, second: Activations, signed: bool, untrained: UnitMatch | None = None) -> UnitMatch:
-    moments = covariance(first, second)
+def _build_unit_match(
+    first: Activations, second: Activations, signed: bool, untrained: UnitMatch | None = None
+) -> UnitMatch:
+    moments = compute_cross_covariance(first, second)
     first_deviations, second_deviations = moments.deviations
     dead = (np.flatnonzero(first_deviations == 0), np.flatnonzero(second_deviations == 0))
     return UnitMatch(moments.correlation, dead, signed, (first, second), untrained)
@@ -253,18 +263,20 @@ def match_units(
     untrained_match = None
     if untrained is not None:
         if not isinstance(untrained, tuple | list) or len(untrained) != 2:
-            raise InputError("untrained", trees.describe(untrained), "a pair of arrays, one for each network")
+            raise InputError(
+                "untrained", got=trees.describe_array(untrained), expected="a pair of arrays, one for each network"
+            )
         untrained_match = match_units(*untrained, signed=signed)
 
     # Both layers must have the same examples and positions. Only the last axis, that of the units, may differ.
-    first = channels_last(first)
-    second = channels_last(second)
+    first = move_channels_last(first)
+    second = move_channels_last(second)
     first_layer = as_activations("first", first)
     second_layer = as_activations("second", second)
     if np.shape(first)[:-1] != np.shape(second)[:-1]:
         expected = f"that of first, {np.shape(first)}, up to the last axis"
-        raise InputError("second", f"shape {np.shape(second)}", expected)
-    return _match(first_layer, second_layer, signed, untrained_match)
+        raise InputError("second", got=f"shape {np.shape(second)}", expected=expected)
+    return _build_unit_match(first_layer, second_layer, signed, untrained_match)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -310,5 +322,5 @@ def convergent_learning(networks: Sequence[ArrayLike]) -> CommonUnits:
     is_sequence = np.iterable(networks) and not isinstance(networks, str)
     layers = list(networks) if is_sequence else []
     if len(layers) < 2:
-        raise InputError("networks", trees.describe(networks), "at least two arrays of activations")
+        raise InputError("networks", got=trees.describe_array(networks), expected="at least two arrays of activations")
     return CommonUnits(tuple(match_units(layers[0], other) for other in layers[1:]))

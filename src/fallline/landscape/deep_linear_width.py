@@ -11,9 +11,9 @@ progress or diverges; for wide ones it converges at a rate that does not depend 
 | paper                    | here                                             |
 |--------------------------|--------------------------------------------------|
 | L, m                     | `depth`, `width`                                 |
-| f(·; W_1 … W_L) = U      | `end_to_end`                                     |
-| η = d_out / (3L ‖XᵀX‖₂)  | `step_size`                                      |
-| r, κ = λ_max / λ_r       | from `eigenvalues`: those of XᵀX that are not 0  |
+| f(·; W_1 … W_L) = U      | `multiply_scaled_layers`                                     |
+| η = d_out / (3L ‖XᵀX‖₂)  | `compute_theorem_step_size`                                      |
+| r, κ = λ_max / λ_r       | from `compute_gram_eigenvalues`: those of XᵀX that are not 0  |
 | OPT = min_Φ ½ ‖ΦX − Y‖²_F | `DeepLinear.lower_bound`                        |
 | 1 − ηLλ_r / (4 d_out)    | `certified_rate`                                 |
 
@@ -47,26 +47,35 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, Bool, Float, Scalar
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats, in_run_precision
-from ..core.errors import InputError, check_count, check_fraction, check_nonnegative, check_positive, is_traced, warn
+from ..core.arrays.inputs import as_floats, cast_to_run_precision
+from ..core.errors import (
+    InputError,
+    check_count,
+    check_fraction,
+    check_nonnegative,
+    check_positive,
+    is_traced,
+    warn_user,
+)
 from ..core.objectives.problem import Problem
 from ..core.results.status import Ending
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..core.running.sweep import sweep
 
 __all__ = [
     "DeepLinear",
     "WidthSweep",
     "certified_rate",
+    "compute_gram_eigenvalues",
+    "compute_theorem_step_size",
     "deep_linear_width",
-    "eigenvalues",
-    "end_to_end",
+    "draw_initial_weights",
     "infinite_width_factor",
-    "initial_weights",
+    "multiply_scaled_layers",
     "required_width",
-    "step_size",
 ]
 
 Weights = Sequence[Float[Array, "rows columns"]]
@@ -94,13 +103,13 @@ class DeepLinear(Problem):
     def __init__(self, X: ArrayLike, Y: ArrayLike):
         inputs = _as_matrix("X", X)
         targets = _as_matrix("Y", Y)
-        residual = targets - best_fit(inputs, targets)
-        self.inputs, self.targets = in_run_precision((inputs, targets))
+        residual = targets - compute_least_squares_fit(inputs, targets)
+        self.inputs, self.targets = cast_to_run_precision((inputs, targets))
         self.optimum = np.asarray(0.5 * np.sum(residual**2), jax.dtypes.canonicalize_dtype(float))
 
     def value(self, x: Weights) -> Float[Array, ""]:
         _check_weights(x, len(self.inputs), len(self.targets))
-        residual = jnp.matmul(end_to_end(x), jnp.asarray(self.inputs), precision="highest") - self.targets
+        residual = jnp.matmul(multiply_scaled_layers(x), jnp.asarray(self.inputs), precision="highest") - self.targets
         return 0.5 * jnp.sum(residual**2)
 
     @property
@@ -108,7 +117,7 @@ class DeepLinear(Problem):
         return cast(Scalar, self.optimum)
 
 
-def end_to_end(weights: Weights) -> Float[Array, "d_out d_in"]:
+def multiply_scaled_layers(weights: Weights) -> Float[Array, "d_out d_in"]:
     """Multiply the layers to the network's linear map U.
 
     Each layer is divided by the square root of its number of rows before the next multiplication. Otherwise the product
@@ -121,7 +130,7 @@ def end_to_end(weights: Weights) -> Float[Array, "d_out d_in"]:
     return product
 
 
-def initial_weights(
+def draw_initial_weights(
     key: Array | int, d_in: int, width: int, depth: int, d_out: int, dtype: DTypeLike = float
 ) -> list[Float[Array, "rows columns"]]:
     """Draw W_1 … W_L with independent N(0, 1) entries. The loss there is of order ‖X‖²_F + ‖Y‖²_F at any width.
@@ -133,7 +142,7 @@ def initial_weights(
     for name, size in {"d_in": d_in, "width": width, "depth": depth, "d_out": d_out}.items():
         check_count(name, size, 1)
     sizes = [d_in, *[width] * (depth - 1), d_out]
-    layer_keys = jax.random.split(check_key(key, "initial_weights"), depth)
+    layer_keys = jax.random.split(as_random_key(key, "initial_weights"), depth)
     return [
         jax.random.normal(layer_key, (fan_out, fan_in), dtype)
         for layer_key, fan_in, fan_out in zip(layer_keys, sizes[:-1], sizes[1:], strict=True)
@@ -143,7 +152,7 @@ def initial_weights(
 # ---- quantities of the theorem --------------------------------------------------------------------
 
 
-def eigenvalues(X: ArrayLike) -> Float[np.ndarray, " r"]:
+def compute_gram_eigenvalues(X: ArrayLike) -> Float[np.ndarray, " r"]:
     """Compute the r nonzero eigenvalues of XᵀX in decreasing order. The first over the last is κ.
 
     **Raises:** `InputError` where X is no finite real matrix, or zero.
@@ -152,7 +161,7 @@ def eigenvalues(X: ArrayLike) -> Float[np.ndarray, " r"]:
     return singular_values**2
 
 
-def best_fit(X: ArrayLike, Y: ArrayLike) -> Float[np.ndarray, "d_out n"]:
+def compute_least_squares_fit(X: ArrayLike, Y: ArrayLike) -> Float[np.ndarray, "d_out n"]:
     """Compute Φ* X, the least-squares fit of Y by a linear map of X, in float64.
 
     **Raises:** `InputError` for arrays that are no finite real matrices with as many columns, and for X = 0.
@@ -160,15 +169,15 @@ def best_fit(X: ArrayLike, Y: ArrayLike) -> Float[np.ndarray, "d_out n"]:
     _, row_basis = _thin_svd(X)
     targets = _as_matrix("Y", Y)
     if targets.shape[1] != row_basis.shape[1]:
-        raise InputError("Y", trees.describe(targets), f"{row_basis.shape[1]} columns, as X has")
+        raise InputError("Y", got=trees.describe_array(targets), expected=f"{row_basis.shape[1]} columns, as X has")
     return np.asarray(targets, np.float64) @ row_basis.T @ row_basis
 
 
-def step_size(X: ArrayLike, depth: int, d_out: int) -> float:
+def compute_theorem_step_size(X: ArrayLike, depth: int, d_out: int) -> float:
     """Compute the theorem's step size η = d_out / (3L ‖XᵀX‖₂) for the depth L."""
     check_count("depth", depth, 1)
     check_count("d_out", d_out, 1)
-    return float(d_out / (3 * depth * eigenvalues(X)[0]))
+    return float(d_out / (3 * depth * compute_gram_eigenvalues(X)[0]))
 
 
 def certified_rate(X: ArrayLike, depth: int, d_out: int, step_size: float) -> float:
@@ -179,7 +188,7 @@ def certified_rate(X: ArrayLike, depth: int, d_out: int, step_size: float) -> fl
     effective_steps = _effective_steps(X, depth, d_out, step_size)
     excess_factor = 3 * effective_steps[0]  # the step size over the theorem's
     if excess_factor > 1 + _STEP_SIZE_TOLERANCE:
-        warn(f"step_size: {step_size:g} is {excess_factor:.4g} times the theorem's; no rate is guaranteed for it")
+        warn_user(f"step_size: {step_size:g} is {excess_factor:.4g} times the theorem's; no rate is guaranteed for it")
     return float(1 - effective_steps[-1] / 4)
 
 
@@ -197,7 +206,7 @@ def _effective_steps(X: ArrayLike, depth: int, d_out: int, step_size: float) -> 
     check_count("depth", depth, 1)
     check_count("d_out", d_out, 1)
     check_positive("step_size", step_size)
-    return step_size * depth * eigenvalues(X) / d_out
+    return step_size * depth * compute_gram_eigenvalues(X) / d_out
 
 
 def required_width(
@@ -219,7 +228,7 @@ def required_width(
     check_count("d_out", d_out, 1)
     check_positive("kappa", kappa)
     if kappa < 1:
-        raise InputError("kappa", kappa, "a number of at least 1")
+        raise InputError("kappa", got=kappa, expected="a number of at least 1")
     check_nonnegative("phi_norm", phi_norm)
     check_positive("delta", delta)
     check_positive("C", C)
@@ -265,13 +274,13 @@ class WidthSweep:
     def violations(self) -> Bool[np.ndarray, "depths widths seeds times"]:
         """Where the gap is above the theorem's bound by more than rounding errors."""
         relative_bound = self.rate ** np.arange(self.gaps.shape[-1])
-        return self.gaps > np.maximum(relative_bound, self._resolution) * self.gaps[..., :1]
+        return self.gaps > np.maximum(relative_bound, self._relative_rounding_floor) * self.gaps[..., :1]
 
     @property
     def factor(self) -> Float[np.ndarray, "depths widths seeds"]:
         """The factor per step: the geometric mean over all steps until the gap is as small as rounding errors."""
         relative = self.gaps / self.gaps[..., :1]
-        steps = np.maximum(np.sum(relative > self._resolution, axis=-1) - 1, 1)
+        steps = np.maximum(np.sum(relative > self._relative_rounding_floor, axis=-1) - 1, 1)
         return np.take_along_axis(relative, steps[..., None], axis=-1)[..., 0] ** (1 / steps)
 
     def steps_to(self, target: float) -> Float[np.ndarray, "depths widths seeds"]:
@@ -284,7 +293,7 @@ class WidthSweep:
         return np.mean(self.ratio <= target, axis=-1)
 
     @property
-    def _resolution(self) -> float:
+    def _relative_rounding_floor(self) -> float:
         """The smallest gap that is not only rounding error, relative to the first."""
         return float(100 * np.finfo(self.gaps.dtype).eps) ** 2
 
@@ -338,24 +347,24 @@ def deep_linear_width(
     # With the targets replaced by their best linear fit, the gradients are the same and the loss is the gap to the
     # optimum.
     optimum = float(DeepLinear(inputs, targets).optimum)
-    problem = DeepLinear(inputs, best_fit(inputs, targets).astype(inputs.dtype))
+    problem = DeepLinear(inputs, compute_least_squares_fit(inputs, targets).astype(inputs.dtype))
 
     # The step size is inversely proportional to the depth, so the predicted rates are the same for all depths.
     d_out = len(targets)
-    step_sizes = [step_scale * step_size(inputs, depth, d_out) for depth in depths]
+    step_sizes = [step_scale * compute_theorem_step_size(inputs, depth, d_out) for depth in depths]
     rate = certified_rate(inputs, depths[0], d_out, step_sizes[0])
     infinite_width_rate = infinite_width_factor(inputs, depths[0], d_out, step_sizes[0])
 
     gaps = []
     drifts = []
     for depth, learning_rate in zip(depths, step_sizes, strict=True):
-        runs = [_run_seeds(problem, depth, width, seeds, steps, learning_rate) for width in widths]
+        runs = [_descend_from_each_seed(problem, depth, width, seeds, steps, learning_rate) for width in widths]
         gaps.append([run_gaps for run_gaps, _ in runs])
         drifts.append([run_drifts for _, run_drifts in runs])
     return WidthSweep(depths, widths, seeds, optimum, np.array(gaps), np.array(drifts), rate, infinite_width_rate)
 
 
-def _run_seeds(
+def _descend_from_each_seed(
     problem: DeepLinear, depth: int, width: int, seeds: tuple[int, ...], steps: int, learning_rate: float
 ) -> tuple[Float[np.ndarray, "seeds times"], Float[np.ndarray, " seeds"]]:
     """Run gradient descent from each seed's initial weights, at one depth and width.
@@ -365,7 +374,7 @@ def _run_seeds(
     """
 
     def initialize(key: Array) -> list[Float[Array, "rows columns"]]:
-        return initial_weights(key, len(problem.inputs), width, depth, len(problem.targets), problem.inputs.dtype)
+        return draw_initial_weights(key, len(problem.inputs), width, depth, len(problem.targets), problem.inputs.dtype)
 
     descent = optimizer(optax.sgd, learning_rate=learning_rate)
     runs = sweep(problem, initialize, descent, seeds, steps=steps, stop=None, record=("value",))
@@ -414,14 +423,14 @@ def _thin_svd(X: ArrayLike) -> tuple[Float[np.ndarray, " r"], Float[np.ndarray, 
     _, singular_values, right_vectors = np.linalg.svd(np.asarray(matrix, np.float64), full_matrices=False)
     rank = int(np.sum(singular_values > max(matrix.shape) * float(jnp.finfo(matrix.dtype).eps) * singular_values[0]))
     if rank == 0:
-        raise InputError("X", f"{trees.describe(matrix)} of rank 0", "a matrix that is not zero")
+        raise InputError("X", got=f"{trees.describe_array(matrix)} of rank 0", expected="a matrix that is not zero")
     return singular_values[:rank], right_vectors[:rank]
 
 
 def _as_matrix(name: str, value: ArrayLike) -> Float[np.ndarray, "rows columns"]:
     """Check the user's data, and return them as a matrix on the host. Numbers in 64 bits keep all their bits."""
     if is_traced(value):
-        raise InputError(name, "a traced value", "a concrete array, whose rank can be computed")
+        raise InputError(name, got="a traced value", expected="a concrete array, whose rank can be computed")
     matrix = as_floats(name, value, "a real array of two axes, a column for each example", ndim=2)
     return np.asarray(value if trees.is_floating(value) else matrix)
 
@@ -434,7 +443,9 @@ def _check_weights(x: object, d_in: int, d_out: int) -> None:
         if (d_in, *output_sizes) == (*input_sizes, d_out):
             return
     description = ", ".join(map(str, shapes)) or type(x).__name__
-    raise InputError("x0", description, f"a list of matrices W_1 … W_L whose product has the shape ({d_out}, {d_in})")
+    raise InputError(
+        "x0", got=description, expected=f"a list of matrices W_1 … W_L whose product has the shape ({d_out}, {d_in})"
+    )
 
 
 def _as_counts(name: str, numbers: Sequence[int], minimum: int) -> tuple[int, ...]:
@@ -442,9 +453,12 @@ def _as_counts(name: str, numbers: Sequence[int], minimum: int) -> tuple[int, ..
     try:
         values = np.ravel(numbers).tolist()
     except ValueError:  # the rows have different lengths
-        raise InputError(name, numbers, "whole numbers") from None
+        raise InputError(name, got=numbers, expected="whole numbers") from None
     if not values:
-        raise InputError(name, "none", "at least one")
+        raise InputError(name, got="none", expected="at least one")
     for value in values:
         check_count(name, value, minimum)
     return tuple(map(int, values))
+
+
+serve_old_names(__name__)

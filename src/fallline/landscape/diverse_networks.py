@@ -41,8 +41,8 @@ from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
 from ..core.arrays.inputs import as_float64, as_floats
-from ..core.errors import InputError, check_count, check_nonnegative, is_traced, warn
-from ..parts._ignored import differs, warn_ignored
+from ..core.errors import InputError, check_count, check_nonnegative, is_traced, warn_user
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from .arc_cosine import arc_cosine_kernel
 from .linearized import as_targets, linearize
 
@@ -54,7 +54,7 @@ _MIN_RESOLVED_EIGENVALUE = 1e-6
 _MAX_INPUT_OFFSET = 1e4
 
 _QUADRATURE_POINTS = 4096  # of the midpoint rule over the angle between two directions
-_NUDGE_ANGLE = 1e-2  # units closer than about this count as repeated, and are moved apart by as much
+_REPEATED_UNIT_ANGLE = 1e-2  # units closer than about this count as repeated, and are moved apart by as much
 _DEFAULT_STEPS = 300
 
 
@@ -119,16 +119,16 @@ def diversity(
     rank 3
     ```
     """
-    # The Jacobian is J = U S Vᵀ. `singular` is the diagonal of S in ascending order, and `left` is U.
+    # The Jacobian is J = U S Vᵀ. `singular_values` is the diagonal of S in ascending order, and `left_singular_vectors` is U.
     linearization = linearize(predict, model, inputs)
-    singular_values = linearization.singular
-    residuals = linearization.predicted - as_targets(targets, linearization)
+    singular_values = linearization.singular_values
+    residuals = linearization.predictions - as_targets(targets, linearization)
     m = residuals.size
 
     smallest = float(singular_values[0])
 
     # The gradient of the loss is Jᵀr / m for the residuals r, and ‖Jᵀr‖ = ‖S Uᵀr‖.
-    gradient_norm = float(np.linalg.norm(singular_values * (residuals @ linearization.left))) / m
+    gradient_norm = float(np.linalg.norm(singular_values * (residuals @ linearization.left_singular_vectors))) / m
     return Diversity(
         predictions=m,
         rank=int(np.count_nonzero(singular_values)),
@@ -156,7 +156,7 @@ def kernel_limit(inputs: ArrayLike) -> float:
     deviation = np.max(x.std(axis=0))
     is_far_from_origin = deviation > 0 and np.max(np.abs(x.mean(axis=0))) > _MAX_INPUT_OFFSET * deviation
     if is_far_from_origin and eigenvalues[0] < _MIN_RESOLVED_EIGENVALUE * eigenvalues[-1]:
-        warn("inputs: they are so far from the origin that the result is lost in rounding; center them")
+        warn_user("inputs: they are so far from the origin that the result is lost in rounding; center them")
     return max(float(eigenvalues[0]), 0.0)
 
 
@@ -213,16 +213,16 @@ def diversify(
     # Without weights, build the transformation for a training.
     if weights is None:
         if not callable(where):
-            raise InputError("where", repr(where), "a function that picks the weights, one unit a row")
+            raise InputError("where", got=repr(where), expected="a function that picks the weights, one unit a row")
         check_nonnegative("strength", strength)
-        warn_ignored("without `weights`", steps=differs(steps, _DEFAULT_STEPS))
+        warn_of_ignored_options("without `weights`", steps=differs_from_default(steps, _DEFAULT_STEPS))
         return _discrepancy_penalty(strength, where)
 
     check_count("steps", steps, 0)
-    warn_ignored("with `weights`", strength=differs(strength, 1.0), where=where is not None)
+    warn_of_ignored_options("with `weights`", strength=differs_from_default(strength, 1.0), where=where is not None)
     units = _read_units(weights)
     if not is_traced(units) and not np.all(np.any(np.asarray(units), axis=1)):
-        raise InputError("weights", "a unit whose weights are all 0", "rows with a direction")
+        raise InputError("weights", got="a unit whose weights are all 0", expected="rows with a direction")
     return _spread_directions(units, jnp.int32(steps))
 
 
@@ -237,10 +237,12 @@ def _spread_directions(units: Array, steps: Array) -> Array:
     directions = units / norms
 
     # Units with the same direction have the same gradient, and would never part without a nudge.
-    nudge = jnp.where(steps > 0, _NUDGE_ANGLE, 0) * jax.random.normal(jax.random.key(0), units.shape, units.dtype)
+    nudge = jnp.where(steps > 0, _REPEATED_UNIT_ANGLE, 0) * jax.random.normal(
+        jax.random.key(0), units.shape, units.dtype
+    )
 
     # Every direction is parallel to itself, so a repeated one is parallel to more than one.
-    is_repeated = jnp.sum(directions @ directions.T > 1 - _NUDGE_ANGLE**2, axis=1, keepdims=True) > 1
+    is_repeated = jnp.sum(directions @ directions.T > 1 - _REPEATED_UNIT_ANGLE**2, axis=1, keepdims=True) > 1
 
     def step(_index: Array, directions: Array) -> Array:
         moved = directions - len(units) * jax.grad(discrepancy)(directions)

@@ -46,20 +46,29 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree, Scalar
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays, as_floats
-from ..core.compilation.compiling import one_off
-from ..core.errors import InputError, check_count, check_flag, check_positive, guard, is_traced, warn
-from ..core.running.setup import check_key
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import (
+    InputError,
+    call_or_raise_input_error,
+    check_count,
+    check_flag,
+    check_positive,
+    is_traced,
+    warn_user,
+)
+from ..core.running.setup import as_random_key
 from ..core.tracing.example_gradients import example_gradients
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.curvature import Estimate, hutchinson, lanczos_quadrature, per_example_squared_norms
 
-__all__ = ["Condition", "Stability", "dynamical_stability", "largest_stable_step", "moment_map"]
+__all__ = ["Condition", "Stability", "dynamical_stability", "largest_stable_step", "propagate_second_moment"]
 
 _MAX_DENSE_ENTRIES = 2**24  # of the matrix of per-example gradients (64 MB), up to which everything is exact
 _MAX_RANK = 256  # of H, up to which the largest stable step is computed; each Lanczos vector has its square in entries
-_GRADIENT_BATCH = 64  # examples whose gradients are in memory at once
+_GRADIENT_BATCH_SIZE = 64  # examples whose gradients are in memory at once
 _MAX_RELATIVE_RESIDUAL = 1e-3  # mean square, over that of the targets, up to which a point interpolates
 _DEFAULT_PROBES = 32
 _DEFAULT_LANCZOS_STEPS = 20
@@ -201,7 +210,7 @@ def dynamical_stability(
     if batch_size is not None:
         check_count("batch_size", batch_size, 1)
         if batch_size > example_count and not replacement:
-            raise InputError("batch_size", batch_size, f"at most the number of examples, {example_count}")
+            raise InputError("batch_size", got=batch_size, expected=f"at most the number of examples, {example_count}")
     check_count("probes", probes, 2)
     check_count("lanczos_steps", lanczos_steps, 1)
 
@@ -210,13 +219,13 @@ def dynamical_stability(
     if exact is None:
         exact = example_count * parameter_count <= _MAX_DENSE_ENTRIES
     check_flag("exact", exact)
-    key = check_key(key, "dynamical_stability")
-    warn_ignored("without a `batch_size`", replacement=batch_size is None and not replacement)
+    key = as_random_key(key, "dynamical_stability")
+    warn_of_ignored_options("without a `batch_size`", replacement=batch_size is None and not replacement)
     if exact:
-        warn_ignored(
+        warn_of_ignored_options(
             "unless exact=False",
-            probes=differs(probes, _DEFAULT_PROBES),
-            lanczos_steps=differs(lanczos_steps, _DEFAULT_LANCZOS_STEPS),
+            probes=differs_from_default(probes, _DEFAULT_PROBES),
+            lanczos_steps=differs_from_default(lanczos_steps, _DEFAULT_LANCZOS_STEPS),
         )
 
     # The noise weight is the variance of a batch's mean gradient, relative to that of one example's gradient. It and
@@ -230,7 +239,7 @@ def dynamical_stability(
 
     relative_residual = stability.relative_residual
     if not is_traced(relative_residual) and float(relative_residual) > _MAX_RELATIVE_RESIDUAL:
-        warn(
+        warn_user(
             f"the mean squared residual is {float(relative_residual):.2g} of the targets' mean square: the "
             "conditions of dynamical stability hold at interpolating minima"
         )
@@ -248,7 +257,7 @@ class _HessianProperties(NamedTuple):
     alignment: Scalar
 
 
-@one_off
+@jit_run_once
 def _measure_stability(
     predict: Predict,
     params: PyTree,
@@ -272,9 +281,9 @@ def _measure_stability(
     noise_weight = noise_weight.astype(residuals.dtype)
     mean_squared_residual = jnp.mean(residuals**2)
     if exact:
-        properties = _compute_properties(predict, params, inputs, residuals, noise_weight)
+        properties = _compute_hessian_properties(predict, params, inputs, residuals, noise_weight)
     else:
-        properties = _estimate_properties(predict, params, inputs, key, probes, lanczos_steps)
+        properties = _estimate_hessian_properties(predict, params, inputs, key, probes, lanczos_steps)
 
     fourth_moment = jnp.mean(_squared_gradient_norms(predict, params, inputs) ** 2)
     return Stability(
@@ -282,36 +291,42 @@ def _measure_stability(
         fourth=fourth_moment,
         residual=mean_squared_residual,
         relative_residual=mean_squared_residual / jnp.mean(targets**2),
-        conditions=_list_conditions(properties, fourth_moment, step_size, batch_size, noise_weight),
+        conditions=_list_stability_conditions(properties, fourth_moment, step_size, batch_size, noise_weight),
     )
 
 
 def _check_model_and_data(predict: Predict, params: PyTree, inputs: PyTree, targets: Array) -> int:
     """Check that the model predicts one real number for each example, and return the number of examples."""
-    targets = as_floats("targets", targets, "real numbers, one for each of at least one example", finite=False)
+    targets = as_floats("targets", targets, "real numbers, one for each of at least one example", requires_finite=False)
 
     # The inputs and the targets must share their leading axis. A scalar counts as having length 0.
     arrays = [*jax.tree.leaves(inputs), targets]
     lengths = {jnp.shape(array)[0] if jnp.ndim(array) > 0 else 0 for array in arrays}
     if len(lengths) != 1 or 0 in lengths:
-        shapes = ", ".join(trees.describe(array) for array in arrays)
-        raise InputError("inputs and targets", shapes, "arrays that share one leading axis of at least one example")
+        shapes = ", ".join(trees.describe_array(array) for array in arrays)
+        raise InputError(
+            "inputs and targets", got=shapes, expected="arrays that share one leading axis of at least one example"
+        )
     example_count = lengths.pop()
 
     for path, leaf in jax.tree_util.tree_leaves_with_path(params):
         if not trees.is_floating(leaf) or jnp.iscomplexobj(leaf):
-            raise InputError("params" + jax.tree_util.keystr(path), trees.describe(leaf), "a real floating array")
+            raise InputError(
+                "params" + jax.tree_util.keystr(path), got=trees.describe_array(leaf), expected="a real floating array"
+            )
 
     if not callable(predict):
-        raise InputError("predict", repr(predict), "a function of params and inputs")
+        raise InputError("predict", got=repr(predict), expected="a function of params and inputs")
     function_name = getattr(predict, "__name__", "a function")
 
-    # Trace the model without running it. `guard` reports an exception in it as an error of the argument `predict`.
-    output = guard("predict", function_name, lambda: jax.eval_shape(predict, params, inputs))
+    # Trace the model without running it. `call_or_raise_input_error` reports an exception in it as an error of the argument `predict`.
+    output = call_or_raise_input_error("predict", function_name, lambda: jax.eval_shape(predict, params, inputs))
     if getattr(output, "shape", None) != (example_count,) or jnp.shape(targets) != (example_count,):
-        shapes = f"{jax.tree.map(trees.describe, output)} for targets {trees.describe(targets)}"
+        shapes = f"{jax.tree.map(trees.describe_array, output)} for targets {trees.describe_array(targets)}"
         raise InputError(
-            "predict", shapes, f"one real number for each of the {example_count} examples: shape ({example_count},)"
+            "predict",
+            got=shapes,
+            expected=f"one real number for each of the {example_count} examples: shape ({example_count},)",
         )
     return example_count
 
@@ -330,10 +345,10 @@ def _squared_gradient_norms(predict: Predict, params: PyTree, inputs: PyTree) ->
         batch = jax.tree.map(lambda leaf: leaf[None], row)
         return per_example_squared_norms(example_gradients(predict, params, batch))[0]
 
-    return jax.lax.map(squared_norm, inputs, batch_size=_GRADIENT_BATCH)
+    return jax.lax.map(squared_norm, inputs, batch_size=_GRADIENT_BATCH_SIZE)
 
 
-def _compute_properties(
+def _compute_hessian_properties(
     predict: Predict, params: PyTree, inputs: PyTree, residuals: Array, noise_weight: Array
 ) -> _HessianProperties:
     """Compute the properties of H = (1/n) Σ gᵢgᵢᵀ exactly, from the Gram matrix of the predictions' gradients gᵢ.
@@ -372,7 +387,7 @@ def _compute_properties(
     )
 
 
-def _estimate_properties(
+def _estimate_hessian_properties(
     predict: Predict, params: PyTree, inputs: PyTree, key: Array, probes: int, lanczos_steps: int
 ) -> _HessianProperties:
     """Estimate the properties of H = JᵀJ/n, for the Jacobian J of the n predictions, from products with vectors.
@@ -402,7 +417,7 @@ def _estimate_properties(
     )
 
 
-def _list_conditions(
+def _list_stability_conditions(
     properties: _HessianProperties, fourth_moment: Array, step_size: Array, batch_size: int | None, noise_weight: Array
 ) -> dict[str, Condition]:
     """List the necessary conditions for linear stability of SGD by name, each as `Condition(value, limit, error)`.
@@ -433,23 +448,28 @@ def _list_conditions(
     return conditions
 
 
-def moment_map(
-    rows: Float[Array, "n p"], moment: Float[Array, "p p"], step_size: float | Array, share: float | Array
+def propagate_second_moment(
+    prediction_gradients: Float[Array, "n p"],
+    moment: Float[Array, "p p"],
+    step_size: float | Array,
+    noise_weight: float | Array,
 ) -> Float[Array, "p p"]:
     """Map the second moment S of the deviation from a minimum through one step of linearized SGD, to T(S).
 
-    `rows` are the gradients gᵢ of the predictions, and `share` is the weight c of the noise, such as 1 / batch size.
+    `prediction_gradients` are the gradients gᵢ of the predictions, and `noise_weight` is the weight c of the noise, such as 1 / batch size.
     """
-    n = rows.shape[0]
-    hessian = rows.T @ rows / n
+    n = prediction_gradients.shape[0]
+    hessian = prediction_gradients.T @ prediction_gradients / n
     product = hessian @ moment
-    quadratic_forms = jnp.sum((rows @ moment) * rows, axis=1)
-    second_order = (1 - share) * product @ hessian + share / n * (rows * quadratic_forms[:, None]).T @ rows
+    quadratic_forms = jnp.sum((prediction_gradients @ moment) * prediction_gradients, axis=1)
+    second_order = (1 - noise_weight) * product @ hessian + noise_weight / n * (
+        prediction_gradients * quadratic_forms[:, None]
+    ).T @ prediction_gradients
     return moment - step_size * (product + moment @ hessian) + step_size**2 * second_order
 
 
 def largest_stable_step(
-    coordinates: Float[Array, "n r"], eigenvalues: Float[Array, " r"], share: float | Array, steps: int = 64
+    coordinates: Float[Array, "n r"], eigenvalues: Float[Array, " r"], noise_weight: float | Array, steps: int = 64
 ) -> Float[Array, ""]:
     """Compute the largest step size at which linearized SGD is stable in mean square. It can be used inside `jit`.
 
@@ -459,7 +479,7 @@ def largest_stable_step(
     **Arguments:**
     - `coordinates`: the predictions' gradients gᵢ, in the basis of the eigenvectors of the Hessian H.
     - `eigenvalues`: those of H in ascending order. Those at the level of rounding errors are ignored.
-    - `share`: the weight c of the noise, such as 1 / batch size, or 0 for gradient descent.
+    - `noise_weight`: the weight c of the noise, such as 1 / batch size, or 0 for gradient descent.
     - `steps`: the number of Lanczos steps, on r × r matrices.
     """
     n, r = coordinates.shape
@@ -472,14 +492,17 @@ def largest_stable_step(
     inverse_root = jnp.where(both_nonzero, jax.lax.rsqrt(eigenvalue_sums), 0)
 
     def apply_operator(moment: Array) -> Array:
-        """Apply M^{-1/2} N M^{-1/2} to a second moment. `share` is the weight c of the noise."""
+        """Apply M^{-1/2} N M^{-1/2} to a second moment. `noise_weight` is the weight c of the noise."""
         moment = inverse_root * moment
         quadratic_forms = jnp.sum((coordinates @ moment) * coordinates, axis=1)
-        mean_term = (1 - share) * (eigenvalues[:, None] * moment * eigenvalues)
-        noise_term = share / n * (coordinates * quadratic_forms[:, None]).T @ coordinates
+        mean_term = (1 - noise_weight) * (eigenvalues[:, None] * moment * eigenvalues)
+        noise_term = noise_weight / n * (coordinates * quadratic_forms[:, None]).T @ coordinates
         return inverse_root * (mean_term + noise_term)
 
     # Lanczos' method finds the largest eigenvalue. The template only gives it the shape of the operator's arguments.
     template = jnp.zeros((r, r), coordinates.dtype)
     largest_eigenvalue, _ = lanczos_quadrature(apply_operator, template, jax.random.key(0), min(steps, r * r)).largest
     return 1 / largest_eigenvalue
+
+
+serve_old_names(__name__)

@@ -66,10 +66,10 @@ from ..core.errors import (
 from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..core.running.stopping import residual
 from ..core.running.sweep import sweep
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 
 __all__ = ["INITIALIZATIONS", "DepthSweep", "DepthTimes", "LinearNet", "exponential_linear_nets", "initial_factors"]
 
@@ -95,20 +95,24 @@ class LinearNet(Problem):
         if isinstance(target, int | float):
             target = np.asarray(target, jax.dtypes.canonicalize_dtype(float))
         if not _is_floating_array(target) or not _is_scalar_or_square(target.shape):
-            raise InputError("target", trees.describe(target), "a real number, or a floating array of shape (d, d)")
+            raise InputError(
+                "target",
+                got=trees.describe_array(target),
+                expected="a real number, or a floating array of shape (d, d)",
+            )
         if not is_traced(target) and not np.all(np.isfinite(target)):
-            raise InputError("target", target, "finite numbers")
+            raise InputError("target", got=target, expected="finite numbers")
         self.target = target
 
     def value(self, x: Float[Array, "k ..."]) -> Float[Array, ""]:
         product = self._prefix_products(x)[-1]
-        return _half_square(self._error(product))
+        return _half_squared_norm(self._compute_residual(product))
 
     def value_and_gradient(self, x: Float[Array, "k ..."]) -> tuple[Float[Array, ""], Float[Array, "k ..."]]:
         """Compute the loss, and its gradient (w₁ ⋯ wᵢ₋₁)ᵀ error (wᵢ₊₁ ⋯ w_k)ᵀ in each factor wᵢ."""
-        multiply = _multiplication_for(x)
+        multiply = _choose_multiplication(x)
         *prefixes, product = self._prefix_products(x)
-        error = self._error(product)
+        error = self._compute_residual(product)
 
         # Propagate the error backward through the factors k, …, 2.
         backward_errors = [error]
@@ -117,13 +121,13 @@ class LinearNet(Problem):
         backward_errors.reverse()
 
         gradient = [multiply(prefix.T, backward) for prefix, backward in zip(prefixes, backward_errors, strict=True)]
-        return _half_square(error), jnp.stack(gradient)
+        return _half_squared_norm(error), jnp.stack(gradient)
 
     @property
     def lower_bound(self) -> float:
         return 0.0
 
-    def _error(self, product: Float[Array, ...]) -> Float[Array, ...]:
+    def _compute_residual(self, product: Float[Array, ...]) -> Float[Array, ...]:
         return product - jnp.asarray(self.target, product.dtype)
 
     def _prefix_products(self, x: Float[Array, "k ..."]) -> list[Float[Array, ...]]:
@@ -131,9 +135,11 @@ class LinearNet(Problem):
         factor_shape = np.shape(self.target)
         if not _is_floating_array(x) or x.ndim == 0 or x.shape[1:] != factor_shape:
             shape_text = str(("k", *factor_shape)).replace("'", "")
-            raise InputError("x0", trees.describe(x), f"factors: a real floating array of shape {shape_text}")
+            raise InputError(
+                "x0", got=trees.describe_array(x), expected=f"factors: a real floating array of shape {shape_text}"
+            )
         identity = jnp.eye(*factor_shape, dtype=x.dtype) if factor_shape else jnp.ones((), x.dtype)
-        return list(accumulate(x, _multiplication_for(x), initial=identity))
+        return list(accumulate(x, _choose_multiplication(x), initial=identity))
 
 
 def _is_floating_array(value: object) -> bool:
@@ -145,11 +151,11 @@ def _is_scalar_or_square(shape: tuple[int, ...]) -> bool:
     return shape == () or (len(shape) == 2 and shape[0] == shape[1])
 
 
-def _multiplication_for(x: Float[Array, "k ..."]) -> Callable[[Array, Array], Array]:
+def _choose_multiplication(x: Float[Array, "k ..."]) -> Callable[[Array, Array], Array]:
     return jnp.multiply if x.ndim == 1 else functools.partial(jnp.matmul, precision="highest")
 
 
-def _half_square(error: Float[Array, ...]) -> Float[Array, ""]:
+def _half_squared_norm(error: Float[Array, ...]) -> Float[Array, ""]:
     return 0.5 * jnp.sum(error * error)
 
 
@@ -168,8 +174,11 @@ def initial_factors(
     check_count("width", width, 1)
     check_nonnegative("scale", scale)
     shape = (int(depth),) if width == 1 else (int(depth), int(width), int(width))
-    warn_ignored(f"with {initialization!r}", scale=initialization != "near-identity" and differs(scale, _DEFAULT_SCALE))
-    return _draw_factors(check_key(key, "the initialization"), scale, shape=shape, initialization=initialization)
+    warn_of_ignored_options(
+        f"with {initialization!r}",
+        scale=initialization != "near-identity" and differs_from_default(scale, _DEFAULT_SCALE),
+    )
+    return _draw_factors(as_random_key(key, "the initialization"), scale, shape=shape, initialization=initialization)
 
 
 @functools.partial(jax.jit, static_argnames=("shape", "initialization"))
@@ -299,9 +308,11 @@ def exponential_linear_nets(
     check_nonnegative("scale", scale)
     check_count("width", width, 1)
     max_steps = int(steps)
-    key = check_key(key, "the initialization")
+    key = as_random_key(key, "the initialization")
     problem = _make_problem(target, int(width))
-    warn_ignored("with a `solver`", step_size=solver is not None and differs(step_size, _DEFAULT_STEP_SIZE))
+    warn_of_ignored_options(
+        "with a `solver`", step_size=solver is not None and differs_from_default(step_size, _DEFAULT_STEP_SIZE)
+    )
     if solver is None:
         solver = optimizer(optax.sgd, learning_rate=step_size)
 
@@ -334,7 +345,7 @@ def _make_problem(target: float, width: int) -> LinearNet:
     """Build the problem whose target is a number, or that number times the identity matrix of this width."""
     scalar_problem = LinearNet(target)
     if np.shape(scalar_problem.target) != ():
-        raise InputError("target", trees.describe(scalar_problem.target), "a number")
+        raise InputError("target", got=trees.describe_array(scalar_problem.target), expected="a number")
     if width == 1:
         return scalar_problem
     return LinearNet(scalar_problem.target * np.eye(width, dtype=scalar_problem.target.dtype))

@@ -11,46 +11,49 @@ import itertools
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..core.compilation.compiling import with_problem
+from .._deprecated import serve_old_names
+from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
 from ..core.tracing.pieces import Piece
 from .copositive import falling_ray
 from .relu_local_optimality import KinkConditions
 
-__all__ = ["flat_sides"]
+__all__ = ["find_flat_side_min_curvature"]
 
 _SIGN_TOLERANCE = 1e-4  # an entry of a unit eigenvector that is negative by less counts as 0
 
 
-def flat_sides(problem: Problem, x: PyTree, found: KinkConditions) -> tuple[Float[np.ndarray, " n"], float]:
+def find_flat_side_min_curvature(
+    problem: Problem, x: PyTree, conditions: KinkConditions
+) -> tuple[Float[np.ndarray, " n"], float]:
     """Find the direction of least curvature that leaves kinks only toward sides where the loss is flat to first order.
 
-    `found` has the first-order conditions at `x`. Its `normals` has one row for each kink at `x`, and `flat` lists the
+    `conditions` has the first-order conditions at `x`. Its `normals` has one row for each kink at `x`, and `flat` lists the
     pairs (kink, is the positive side) along which the loss does not change to first order. The direction stays on all
-    other kinks, and is orthogonal to the rows of `found.asleep`. Return it as a unit vector over the flattened
+    other kinks, and is orthogonal to the rows of `conditions.asleep`. Return it as a unit vector over the flattened
     parameters, with its curvature. The curvature is infinite if no direction was found.
     """
-    flat_kinks = sorted({kink for kink, _ in found.flat})
-    side_options = [[side for kink, side in found.flat if kink == flat_kink] for flat_kink in flat_kinks]
-    fixed_normals = np.concatenate([np.delete(found.normals, flat_kinks, axis=0), found.asleep])
+    flat_kinks = sorted({kink for kink, _ in conditions.flat})
+    side_options = [[side for kink, side in conditions.flat if kink == flat_kink] for flat_kink in flat_kinks]
+    fixed_normals = np.concatenate([np.delete(conditions.normals, flat_kinks, axis=0), conditions.asleep])
     free_basis = _orthogonal_complement(fixed_normals)
 
     # `piece` is a smooth piece of the loss at `x`. Its `sides` has the side of every switch, `places` the indices of
     # the kinks in `sides`, and `multipliers` their Lagrange multipliers, which vanish for kinks that may be left.
-    piece = found.piece
+    piece = conditions.piece
     multipliers = np.array(piece.multipliers)
     multipliers[flat_kinks] = 0
-    best_direction: np.ndarray = np.zeros(found.normals.shape[1])
+    best_direction: np.ndarray = np.zeros(conditions.normals.shape[1])
     best_curvature = np.inf
 
     # Each choice of sides selects a smooth piece of the loss, and a cone of directions that lead into that piece.
     for is_positive in itertools.product(*side_options):
         sides = np.array(piece.sides)
         sides[np.asarray(piece.places)[flat_kinks]] = is_positive
-        hessian = np.asarray(_hessian(problem, x, sides, piece.places, multipliers), np.float64)
+        hessian = np.asarray(_compute_lagrangian_hessian(problem, x, sides, piece.places, multipliers), np.float64)
 
         # Minimize the curvature over the non-negative combinations of the cone's rays: a test of copositivity.
-        signed_normals = np.where(is_positive, 1, -1)[:, None] * found.normals[flat_kinks]
+        signed_normals = np.where(is_positive, 1, -1)[:, None] * conditions.normals[flat_kinks]
         rays = _cone_generators(hessian, signed_normals, free_basis)
 
         coefficients, curvature = falling_ray(rays.T @ hessian @ rays, _SIGN_TOLERANCE)
@@ -82,6 +85,11 @@ def _orthogonal_complement(rows: Float[np.ndarray, "m n"]) -> Float[np.ndarray, 
     return orthogonal[:, len(rows) :]
 
 
-@with_problem
-def _hessian(problem: Problem, x: PyTree, sides: Array, places: Array, multipliers: Array) -> Array:
-    return Piece(problem, sides, places, multipliers).second_order(x)[1]
+@jit_with_problem
+def _compute_lagrangian_hessian(
+    problem: Problem, x: PyTree, sides: Array, kink_indices: Array, multipliers: Array
+) -> Array:
+    return Piece(problem, sides, kink_indices, multipliers).second_order(x)[1]
+
+
+serve_old_names(__name__)

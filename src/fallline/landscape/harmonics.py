@@ -25,20 +25,28 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.errors import InputError, check_count, check_counts, check_positive, in_one_line
+from ..core.errors import InputError, check_count, check_counts, check_positive, summarize_error
 
 __all__ = [
-    "HarmonicSpectrum", "activation_spectrum", "apply_activation", "checked_step", "harmonic_spectrum", "left_after",
-    "multiplicities", "predict_learning_curve", "zonal",
+    "HarmonicSpectrum",
+    "activation_spectrum",
+    "apply_activation",
+    "compute_residual_decay",
+    "count_harmonics_by_degree",
+    "evaluate_legendre_polynomials",
+    "harmonic_spectrum",
+    "predict_learning_curve",
+    "resolve_step_size",
 ]  # fmt: skip
 
 _QUADRATURE_NODES = 256  # on each side of 0
 _MAX_QUADRATURE_CHANGE = 0.03  # an integral that changes more when the nodes are halved is taken to diverge
 _MAX_DEVIATIONS = 12  # of a cosine between random directions; the density beyond is below 1e-31
 _MAX_DEFAULT_DEGREE = 6
-_MAX_NOISE = 0.1  # a degree is reported by default only if chance alone changes its fraction by less
+_MAX_FRACTION_NOISE = 0.1  # a degree is reported by default only if chance alone changes its fraction by less
 _FRACTION_SLACK = 0.05  # a fraction may leave [0, 1] by this much beyond its error, and still count as reliable
 _MAX_BLOCK_ENTRIES = 2**17  # pairs of examples that are in memory at once
 
@@ -47,7 +55,7 @@ Activation = Callable[[Array], Array]
 _Values = TypeVar("_Values", np.ndarray, Array)
 
 
-def zonal(cosine: _Values, dimension: float | Array, degrees: int) -> list[_Values]:
+def evaluate_legendre_polynomials(cosine: _Values, dimension: float | Array, degrees: int) -> list[_Values]:
     """Evaluate the Legendre polynomials P_0 … P_degrees of this dimension, by their three-term recurrence."""
     polynomials: list[PyTree] = [cosine * 0 + 1, cosine]
     for k in range(1, degrees):
@@ -56,7 +64,7 @@ def zonal(cosine: _Values, dimension: float | Array, degrees: int) -> list[_Valu
     return polynomials[: degrees + 1]
 
 
-def multiplicities(dimension: int, degrees: int) -> Float[np.ndarray, " degrees+1"]:
+def count_harmonics_by_degree(dimension: int, degrees: int) -> Float[np.ndarray, " degrees+1"]:
     """Count the independent spherical harmonics of each degree from 0 on, as floats since integers would overflow."""
     i = np.arange(1, degrees)
     k = np.arange(1, degrees + 1)
@@ -86,8 +94,8 @@ def activation_spectrum(
     dimension = int(dimension)
 
     # Evaluate the activation at the nodes of a fine and of a coarse quadrature rule, in one call.
-    cosines, weights = _quadrature(dimension, _QUADRATURE_NODES)
-    coarse_cosines, coarse_weights = _quadrature(dimension, _QUADRATURE_NODES // 2)
+    cosines, weights = _make_sphere_quadrature(dimension, _QUADRATURE_NODES)
+    coarse_cosines, coarse_weights = _make_sphere_quadrature(dimension, _QUADRATURE_NODES // 2)
     with jax.enable_x64(True):
         all_values = apply_activation(activation, np.append(coarse_cosines, cosines))
     coarse_values, values = np.split(all_values, [len(coarse_cosines)])
@@ -96,17 +104,24 @@ def activation_spectrum(
     integral = np.abs(values) @ weights
     coarse_integral = np.abs(coarse_values) @ coarse_weights
     if abs(coarse_integral - integral) > _MAX_QUADRATURE_CHANGE * integral:
-        raise InputError("activation", _function_name(activation), "a function that is integrable between −1 and 1")
+        raise InputError(
+            "activation", got=_function_name(activation), expected="a function that is integrable between −1 and 1"
+        )
 
     # a_k is the mean of the activation times the Legendre polynomial P_k. A sum within its rounding error is 0.
-    terms = np.stack([values * polynomial * weights for polynomial in zonal(cosines, dimension, int(degrees))])
+    terms = np.stack(
+        [
+            values * polynomial * weights
+            for polynomial in evaluate_legendre_polynomials(cosines, dimension, int(degrees))
+        ]
+    )
     coefficients = terms.sum(1)
     rounding_error = 100 * np.finfo(values.dtype).eps * np.abs(terms).sum(1)
     return np.where(np.abs(coefficients) > rounding_error, coefficients, 0.0)
 
 
 @functools.cache
-def _quadrature(dimension: int, nodes: int) -> tuple[np.ndarray, np.ndarray]:
+def _make_sphere_quadrature(dimension: int, nodes: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the cosines and weights of a Gauss–Legendre rule in the latitude, for means over the sphere.
 
     Each hemisphere has `nodes` nodes of its own, so that a kink at the equator does no harm.
@@ -118,23 +133,25 @@ def _quadrature(dimension: int, nodes: int) -> tuple[np.ndarray, np.ndarray]:
     return np.append(-cosines, cosines), np.append(weights, weights) / (2 * weights.sum())
 
 
-def apply_activation(activation: Activation, places: np.ndarray | Array) -> np.ndarray:
-    """Evaluate the user's activation at the points `places`.
+def apply_activation(activation: Activation, points: np.ndarray | Array) -> np.ndarray:
+    """Evaluate the user's activation at the points `points`.
 
     **Raises:** `InputError` unless it returns an array of finite real numbers of the same shape.
     """
     expected = "a function of arrays, elementwise, with finite real values"
     if not callable(activation):
-        raise InputError("activation", repr(activation), expected)
+        raise InputError("activation", got=repr(activation), expected=expected)
     name = _function_name(activation)
     try:
-        values = np.asarray(activation(jnp.asarray(places)))
+        values = np.asarray(activation(jnp.asarray(points)))
     except Exception as error:
-        raise InputError("activation", f"{name}, which fails with {in_one_line(error)}", expected) from error
+        raise InputError(
+            "activation", got=f"{name}, which fails with {summarize_error(error)}", expected=expected
+        ) from error
 
-    is_elementwise = values.shape == np.shape(places)
+    is_elementwise = values.shape == np.shape(points)
     if not (is_elementwise and values.dtype.kind == "f" and np.all(np.isfinite(values))):
-        raise InputError("activation", f"{name} returning {trees.describe(values)}", expected)
+        raise InputError("activation", got=f"{name} returning {trees.describe_array(values)}", expected=expected)
     return values
 
 
@@ -155,27 +172,33 @@ def predict_learning_curve(
     energies = np.asarray(as_floats("spectrum", spectrum, "an energy for each degree", ndim=1))
     check_counts("steps", steps, 0)
     coefficients = activation_spectrum(activation, dimension, len(energies) - 1)
-    return energies * left_after(steps, coefficients, checked_step(coefficients, step_size)) ** 2
+    return energies * compute_residual_decay(steps, coefficients, resolve_step_size(coefficients, step_size)) ** 2
 
 
-def left_after(steps: ArrayLike, coefficients: np.ndarray, step_size: float) -> Float[np.ndarray, "times degrees+1"]:
+def compute_residual_decay(
+    steps: ArrayLike, coefficients: np.ndarray, step_size: float
+) -> Float[np.ndarray, "times degrees+1"]:
     """Compute the factor (1 − step_size a_k²)ᵗ by which t steps of gradient descent shrink each degree k."""
     return (1 - step_size * coefficients**2) ** np.asarray(steps)[:, None]
 
 
-def checked_step(coefficients: np.ndarray, step_size: float | None) -> float:
+def resolve_step_size(coefficients: np.ndarray, step_size: float | None) -> float:
     """Check a step size of gradient descent against the activation's coefficients, or choose a stable one.
 
     **Raises:** `InputError` for a step size with which descent diverges, and for an activation that is 0.
     """
     max_curvature = float(np.max(coefficients**2))
     if max_curvature == 0:
-        raise InputError("activation", "coefficients that are all 0", "a function that is not 0 in these degrees")
+        raise InputError(
+            "activation", got="coefficients that are all 0", expected="a function that is not 0 in these degrees"
+        )
     if step_size is None:
         return 0.9 / max_curvature  # a little below 1 / curvature, so that no degree oscillates
     check_positive("step_size", step_size)
     if step_size >= 2 / max_curvature:
-        raise InputError("step_size", step_size, f"a number below {2 / max_curvature:.4g}, where descent is stable")
+        raise InputError(
+            "step_size", got=step_size, expected=f"a number below {2 / max_curvature:.4g}, where descent is stable"
+        )
     return float(step_size)
 
 
@@ -250,15 +273,15 @@ def harmonic_spectrum(
         expected = f"one number, or one row, for each of the {len(features)} examples"
         residuals = np.asarray(as_floats("residual", residual, expected), np.float64)
     if residuals.ndim not in (1, 2) or len(residuals) != len(features):
-        raise InputError("residual", trees.describe(residuals), expected)
+        raise InputError("residual", got=trees.describe_array(residuals), expected=expected)
 
     directions = _whitened_directions(features)
     example_count, dimension = directions.shape
 
     # By default, report the degrees whose fractions have a small standard error if the residual is pure noise.
     if degrees is None:
-        noise_by_degree = np.sqrt(2 * multiplicities(dimension, _MAX_DEFAULT_DEGREE)) / example_count
-        degrees = max(1, int(np.sum(noise_by_degree <= _MAX_NOISE)) - 1)
+        noise_by_degree = np.sqrt(2 * count_harmonics_by_degree(dimension, _MAX_DEFAULT_DEGREE)) / example_count
+        degrees = max(1, int(np.sum(noise_by_degree <= _MAX_FRACTION_NOISE)) - 1)
 
     # Units without biases can learn only the degrees in which the activation has a nonzero coefficient.
     reachable = activation_spectrum(activation, dimension, degrees) != 0
@@ -287,12 +310,16 @@ def _fit_energies(
 
     # For each example i, these are the means over j ≠ i of r_i·r_j P_k(x_i·x_j) and of P_m(x_i·x_j).
     with jax.enable_x64(True):
-        right_sides, polynomial_means = map(np.asarray, _pair_means(directions, residuals, float(dimension), degrees))
+        right_sides, polynomial_means = map(
+            np.asarray, _average_over_pairs(directions, residuals, float(dimension), degrees)
+        )
 
     # The normal equations have the Gram matrix mean P_k P_l. Expanding each product in the P_m gives every example's
     # term of that matrix, with the axes (k, example, l).
     example_grams = polynomial_means @ _product_coefficients(dimension, degrees)
-    scale = np.sqrt(multiplicities(dimension, degrees))  # makes the Gram matrix the identity for uniform directions
+    scale = np.sqrt(
+        count_harmonics_by_degree(dimension, degrees)
+    )  # makes the Gram matrix the identity for uniform directions
     inverse_gram = (
         np.linalg.pinv(example_grams.mean(1) * scale * scale[:, None], hermitian=True) * scale * scale[:, None]
     )
@@ -313,7 +340,7 @@ def _whitened_directions(features: np.ndarray) -> Float[np.ndarray, "examples ra
     is_used = column_maxima > 0
     scaled = np.asarray(features[:, is_used] / column_maxima[is_used], np.float64)
     if not scaled.any(axis=1).all():
-        raise InputError("inputs", "an example whose features are all 0", "rows with a direction")
+        raise InputError("inputs", got="an example whose features are all 0", expected="rows with a direction")
 
     # The left singular vectors are the whitened inputs: a linear map of them with orthonormal columns.
     left_vectors, singular_values, _ = np.linalg.svd(scaled, full_matrices=False)
@@ -322,21 +349,21 @@ def _whitened_directions(features: np.ndarray) -> Float[np.ndarray, "examples ra
     examples, rank = whitened.shape
     if not 2 <= rank < examples:
         description = f"{examples} examples with {rank} independent features"
-        raise InputError("inputs", description, "at least two such features, and more examples")
+        raise InputError("inputs", got=description, expected="at least two such features, and more examples")
     return whitened / np.linalg.norm(whitened, axis=1, keepdims=True)
 
 
 def _product_coefficients(dimension: int, degrees: int) -> Float[np.ndarray, "degrees+1 2*degrees+1 degrees+1"]:
     """Compute the coefficients c_kml in the expansion P_k P_l = Σ_m c_kml P_m of products of Legendre polynomials."""
-    cosines, weights = _quadrature(dimension, _QUADRATURE_NODES)
-    polynomials = np.stack(zonal(cosines, dimension, 2 * degrees))
+    cosines, weights = _make_sphere_quadrature(dimension, _QUADRATURE_NODES)
+    polynomials = np.stack(evaluate_legendre_polynomials(cosines, dimension, 2 * degrees))
     factors = polynomials[: degrees + 1]
-    dual_basis = polynomials * multiplicities(dimension, 2 * degrees)[:, None]
+    dual_basis = polynomials * count_harmonics_by_degree(dimension, 2 * degrees)[:, None]
     return np.einsum("kt,mt,lt->kml", factors * weights, dual_basis, factors)
 
 
 @functools.partial(jax.jit, static_argnames="degrees")
-def _pair_means(directions: Array, residuals: Array, dimension: Array, degrees: int) -> tuple[Array, Array]:
+def _average_over_pairs(directions: Array, residuals: Array, dimension: Array, degrees: int) -> tuple[Array, Array]:
     """For each example i, average r_i·r_j P_k(x_i·x_j) and P_m(x_i·x_j) over the other examples j.
 
     The r are the residuals, the x the directions, and P the Legendre polynomials, for k up to `degrees` and m up to
@@ -354,7 +381,7 @@ def _pair_means(directions: Array, residuals: Array, dimension: Array, degrees: 
         """Compute both sums over j ≠ i for a block of examples i, with the axes (example, degree, which sum)."""
         block_directions, block_columns = block
         sums_by_degree = []
-        for polynomial in zonal(block_directions @ directions.T, dimension, 2 * degrees):
+        for polynomial in evaluate_legendre_polynomials(block_directions @ directions.T, dimension, 2 * degrees):
             sums = polynomial @ columns - block_columns  # without j = i, where the polynomial is 1
             residual_products = jnp.sum(sums[:, :-1] * block_columns[:, :-1], axis=1)
             sums_by_degree.append(jnp.column_stack([residual_products, sums[:, -1]]))
@@ -365,3 +392,6 @@ def _pair_means(directions: Array, residuals: Array, dimension: Array, degrees: 
     # Drop the padding. On the last axis, entry 0 is the sum with the residuals and entry 1 the sum without.
     sums = sums.reshape(-1, 2 * degrees + 1, 2)[:count]
     return sums[:, : degrees + 1, 0] / (count - 1), sums[..., 1] / (count - 1)
+
+
+serve_old_names(__name__)

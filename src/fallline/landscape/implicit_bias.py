@@ -47,20 +47,20 @@ from scipy.optimize import linprog, nnls
 from .._deprecated import renamed_keywords
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats
-from ..core.errors import InputError, check_choice, check_flag, check_rate, is_traced
+from ..core.errors import InputError, check_choice, check_flag, check_rate_or_schedule, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..parts.endings import ended
 from ..parts.line_search import armijo
 from ..parts.mirror import Euclidean, Mirror
-from .separation import feasible_point, shortest_point, too_uneven
+from .separation import find_feasible_point, find_min_norm_point, make_bad_scaling_error
 
 __all__ = ["Interpolation", "Margin", "implicit_bias", "largest_margin", "steepest_descent"]
 
 _MAX_NEWTON_STEPS = 500  # an entropy with a tiny initial point needs many damped steps
 _ARMIJO_FRACTION = 1e-4  # the customary value
-_MAX_UNEXPLAINED = 1e-4  # of the norm of y; a system with a larger least-squares residual has no solution
-_MAX_SILENT_MISFIT = 0.01  # of the variation of y; where rounding alone leaves more, there is a warning
+_MAX_RELATIVE_RESIDUAL = 1e-4  # of the norm of y; a system with a larger least-squares residual has no solution
+_MAX_RESIDUAL_WITHOUT_WARNING = 0.01  # of the variation of y; where rounding alone leaves more, there is a warning
 
 _NNLS_TOLERANCE = 1e-7  # the fast method for the largest margin is trusted to about half the digits of float64
 _LP_TOLERANCE = 1e-4  # by which the solution of a linear program may miss a margin of 1
@@ -135,10 +135,10 @@ def implicit_bias(
         mirror = Euclidean()
     if not isinstance(mirror, Mirror):
         expected = "a mirror map such as Euclidean(), from fallline.parts.mirror"
-        raise InputError("mirror", type(mirror).__name__, expected)
+        raise InputError("mirror", got=type(mirror).__name__, expected=expected)
     features, targets = _read_examples(X, y)
     orthonormal_rows, right_side = _orthonormalize_system(features, targets)
-    start = _read_start(x0, mirror, features.shape[1])
+    start = _read_initial_point(x0, mirror, features.shape[1])
 
     # Mirror descent ends at the Bregman projection of its initial point onto the solutions of Xw = y.
     dtype = jax.dtypes.canonicalize_dtype(float)
@@ -157,7 +157,7 @@ def implicit_bias(
     # Warn if even that rounding error is a visible part of the variation of the targets.
     warnings = ()
     target_variation = float(np.linalg.norm(targets - targets.mean()) or target_norm)
-    if is_exact and residual_norm > _MAX_SILENT_MISFIT * target_variation:
+    if is_exact and residual_norm > _MAX_RESIDUAL_WITHOUT_WARNING * target_variation:
         warnings = (f"X: in these units the precision of the weights leaves a misfit of {misfit:.2g}",)
     divergence = float(mirror.divergence(x, start))
     return Interpolation(x=x, divergence=divergence, misfit=misfit, exact=is_exact, steps=int(steps), warnings=warnings)
@@ -171,20 +171,20 @@ def _orthonormalize_system(X: np.ndarray, y: np.ndarray) -> tuple[Float[np.ndarr
 
     target_norm = float(np.linalg.norm(y))
     unexplained = np.linalg.norm(y - left[:, in_range] @ projection)
-    if unexplained > _MAX_UNEXPLAINED * target_norm:
+    if unexplained > _MAX_RELATIVE_RESIDUAL * target_norm:
         description = f"values that the best linear fit misses by {unexplained / target_norm:.2g} of their norm"
-        raise InputError("y", description, "Xw for a w")
+        raise InputError("y", got=description, expected="Xw for a w")
     return right[in_range], projection / singular_values[in_range]
 
 
-def _read_start(x0: ArrayLike | None, mirror: Mirror, size: int) -> Float[Array, " d"]:
+def _read_initial_point(x0: ArrayLike | None, mirror: Mirror, size: int) -> Float[Array, " d"]:
     """Broadcast the user's initial point to a vector in the mirror map's domain. The default minimizes that map."""
     if x0 is None:
         x0 = mirror.inverse(np.zeros(size, jax.dtypes.canonicalize_dtype(float)))
     expected = f"a number or an array of shape ({size},)"
     start = as_floats("x0", x0, expected)
     if np.shape(start) not in ((), (size,)):
-        raise InputError("x0", trees.describe(start), expected)
+        raise InputError("x0", got=trees.describe_array(start), expected=expected)
     start = jnp.broadcast_to(start, (size,))
     mirror.check_start(start)
     return start
@@ -256,7 +256,9 @@ class Margin:
         """Compute the margin of the weights `w` as a fraction of the largest. It is negative if an example is wrong."""
         weights = as_float64("w", w, f"an array of shape {self.x.shape}", ndim=1)
         if weights.shape != self.x.shape or not weights.any():
-            raise InputError("w", trees.describe(weights), f"an array of shape {self.x.shape} that is not zero")
+            raise InputError(
+                "w", got=trees.describe_array(weights), expected=f"an array of shape {self.x.shape} that is not zero"
+            )
         return float(np.min(self.signed @ weights) / np.linalg.norm(weights, _NORM_ORDERS[self.norm]) / self.margin)
 
     def __str__(self) -> str:
@@ -280,20 +282,20 @@ def largest_margin(X: ArrayLike, labels: ArrayLike, norm: str = "l2") -> Margin:
 
     # The largest margin belongs to the shortest w with signed_features @ w ≥ 1. For the Euclidean norm, try
     # non-negative least squares first, which is fast but returns None for a very narrow margin.
-    w = _shortest_by_nnls(signed_features) if norm == "l2" else None
+    w = _minimize_l2_norm_by_nnls(signed_features) if norm == "l2" else None
     if w is None:
         # The general method finds any feasible w, and from there the shortest one in the Euclidean norm.
         bounds = np.ones(len(features))
         is_equality = np.zeros(len(features), bool)
-        w = feasible_point(signed_features, bounds, is_equality)
+        w = find_feasible_point(signed_features, bounds, is_equality)
         if w is None:
             expected = "classes on two sides of a hyperplane through 0"
-            raise InputError("labels", "classes that are not separable", expected)
-        w = shortest_point("X", signed_features, bounds, is_equality, w)
+            raise InputError("labels", got="classes that are not separable", expected=expected)
+        w = find_min_norm_point("X", signed_features, bounds, is_equality, w)
 
     # The other norms need a linear program, which is scaled by the Euclidean solution.
     if norm != "l2":
-        w = _shortest_by_linear_program(signed_features, norm, euclidean_solution=w)
+        w = _minimize_norm_by_lp(signed_features, norm, euclidean_solution=w)
 
     length = np.linalg.norm(w, _NORM_ORDERS[norm])
     return Margin(x=w / length, margin=float(np.min(signed_features @ w) / length), norm=norm, signed=signed_features)
@@ -304,17 +306,19 @@ def _labels_as_signs(labels: ArrayLike) -> np.ndarray:
     try:
         classes, class_indices = np.unique(np.asarray(labels), return_inverse=True)
     except (TypeError, ValueError):  # rows of different lengths, or objects without an order
-        raise InputError("labels", trees.describe(labels), "an array with two different values") from None
+        raise InputError(
+            "labels", got=trees.describe_array(labels), expected="an array with two different values"
+        ) from None
 
     has_nan = np.any(classes != classes)  # unlike `isnan`, this works for text too
     if has_nan:
-        raise InputError("labels", f"{len(classes)} different values with NaN", "two: one for each class")
+        raise InputError("labels", got=f"{len(classes)} different values with NaN", expected="two: one for each class")
     if len(classes) != 2:
-        raise InputError("labels", f"{len(classes)} different values", "two: one for each class")
+        raise InputError("labels", got=f"{len(classes)} different values", expected="two: one for each class")
     return 2.0 * class_indices - 1
 
 
-def _shortest_by_nnls(Z: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " d"] | None:
+def _minimize_l2_norm_by_nnls(Z: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " d"] | None:
     """Minimize ‖w‖₂ subject to Zw ≥ 1 by non-negative least squares. Return None for too narrow a margin."""
     n, d = Z.shape
     scale = np.max(np.abs(Z)) or 1.0
@@ -326,7 +330,7 @@ def _shortest_by_nnls(Z: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " d"] | 
     return w if abs(np.min(Z @ w) - 1) < _NNLS_TOLERANCE else None
 
 
-def _shortest_by_linear_program(
+def _minimize_norm_by_lp(
     Z: Float[np.ndarray, "n d"], norm: str, euclidean_solution: np.ndarray
 ) -> Float[np.ndarray, " d"]:
     """Minimize the "l1" or "linf" norm of w subject to Zw ≥ 1, by a linear program.
@@ -355,10 +359,10 @@ def _shortest_by_linear_program(
 
     solution = linprog(costs, inequalities, bounds)
     if not solution.success:
-        raise too_uneven("X")
+        raise make_bad_scaling_error("X")
     w = scales * (solution.x[:d] - solution.x[d : 2 * d])
     if np.min(Z @ w) < 1 - _LP_TOLERANCE:
-        raise too_uneven("X")
+        raise make_bad_scaling_error("X")
     return w
 
 
@@ -375,7 +379,7 @@ def steepest_descent(
 
     **Raises:** `InputError` for an unknown norm, or a rate that is negative.
     """
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     check_choice("norm", norm, _NORM_ORDERS)
     check_flag("normalized", normalized)
 
@@ -408,10 +412,12 @@ def _read_examples(
 ) -> tuple[Float[np.ndarray, "n d"], Float[np.ndarray, " n"]]:
     """Check the features and the targets, and convert them to float64 on the host."""
     if is_traced((X, y)):
-        raise InputError("X", "a traced value", "a concrete array: the limit is computed on the host")
+        raise InputError("X", got="a traced value", expected="a concrete array: the limit is computed on the host")
     features = as_float64("X", X, "a real array of shape (n, d), an example a row", ndim=2)
     expected = f"a real array of shape ({len(features)},)"
     targets = as_float64(target_name, y, expected, ndim=1)
     if len(targets) != len(features):
-        raise InputError(target_name, trees.describe(targets), f"{expected}, a number for each row of X")
+        raise InputError(
+            target_name, got=trees.describe_array(targets), expected=f"{expected}, a number for each row of X"
+        )
     return features, targets

@@ -19,13 +19,14 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Bool, Float
 
-from ..core.arrays.memory import check_allocation
+from .._deprecated import serve_old_names
+from ..core.arrays.memory import check_fits_in_memory
 from ..parts.bounded_quadratic import bounded_quadratic
-from .separation import feasible_point, shortest_point
+from .separation import find_feasible_point, find_min_norm_point
 
-__all__ = ["Constraints", "least_norm"]
+__all__ = ["BilinearConstraints", "find_min_norm_matrix"]
 
-_MIN_ADDED = 64  # constraints that join the working set at a time
+_MIN_ADDED_CONSTRAINTS = 64  # constraints that join the working set at a time
 _RANK_TOLERANCE = 1e-12  # a smaller relative singular value is rounding error
 _GRAM_TOLERANCE = 1e-13  # the same for the eigenvalues of a Gram matrix
 
@@ -47,46 +48,46 @@ _ARMIJO_FRACTION = 0.1
 Matrix = Float[np.ndarray, "d e"]
 
 
-class Constraints(NamedTuple):
+class BilinearConstraints(NamedTuple):
     """The constraints dₖᵀ W zₖ ≥ cₖ, with the `rows` dₖ, the `queries` zₖ and the lower bounds cₖ in `least`.
 
-    Those where `exact` is set are equalities.
+    Those where `is_equality` is set are equalities.
     """
 
     rows: Float[np.ndarray, "m d"]
     queries: Float[np.ndarray, "m e"]
     least: Float[np.ndarray, " m"]
-    exact: Bool[np.ndarray, " m"]
+    is_equality: Bool[np.ndarray, " m"]
 
-    def combine(self, u: Float[np.ndarray, " m"]) -> Matrix:
+    def apply_adjoint(self, u: Float[np.ndarray, " m"]) -> Matrix:
         """Compute the matrix G(u) = Σ uₖdₖzₖᵀ of the multipliers u."""
         return (self.rows.T * u) @ self.queries
 
-    def scores(self, W: Matrix) -> Float[np.ndarray, " m"]:
+    def evaluate_left_sides(self, W: Matrix) -> Float[np.ndarray, " m"]:
         """Compute the left-hand sides dₖᵀ W zₖ."""
         return np.einsum("kd,kd->k", self.rows, self.queries @ W.T)
 
-    def select(self, mask: Bool[np.ndarray, " m"]) -> Constraints:
+    def select(self, mask: Bool[np.ndarray, " m"]) -> BilinearConstraints:
         """Keep the constraints in the mask."""
-        return Constraints(self.rows[mask], self.queries[mask], self.least[mask], self.exact[mask])
+        return BilinearConstraints(self.rows[mask], self.queries[mask], self.least[mask], self.is_equality[mask])
 
 
-def least_norm(given: Constraints, norm: str) -> Matrix | None:
-    """Find the matrix W of least "frobenius" or "nuclear" norm that meets the `given` constraints.
+def find_min_norm_matrix(constraints: BilinearConstraints, norm: str) -> Matrix | None:
+    """Find the matrix W of least "frobenius" or "nuclear" norm that meets the `constraints` constraints.
 
     The constraints are dₖᵀ W zₖ ≥ cₖ or = cₖ, for the rows dₖ, the queries zₖ and the bounds cₖ. Return None if they
     are infeasible. If all bounds are 0, the solution is W = 0.
     """
-    rows, queries, bounds, _ = given
+    rows, queries, bounds, _ = constraints
     if not np.any(bounds):
         return np.zeros((rows.shape[1], queries.shape[1]))
     if norm == "frobenius":
-        return _solve_by_working_set(given, [_minimize_frobenius])
+        return _solve_by_working_set(constraints, [_minimize_frobenius])
 
     # The solution lies in the spans of the rows and of the queries, which may be small.
     row_basis = _orthonormal_span(rows)
     query_basis = _orthonormal_span(queries)
-    reduced = given._replace(rows=rows @ row_basis, queries=queries @ query_basis)
+    reduced = constraints._replace(rows=rows @ row_basis, queries=queries @ query_basis)
 
     # Cheaper solvers come first, and find most of the active constraints.
     solvers = [
@@ -104,7 +105,7 @@ def _orthonormal_span(vectors: Float[np.ndarray, "m d"]) -> Float[np.ndarray, "d
 
 
 def _solve_by_working_set(
-    constraints: Constraints, solvers: Sequence[Callable[[Constraints], Matrix | None]]
+    constraints: BilinearConstraints, solvers: Sequence[Callable[[BilinearConstraints], Matrix | None]]
 ) -> Matrix | None:
     """Solve with a subset of the constraints, and add the most violated others until the solution meets them all.
 
@@ -120,12 +121,12 @@ def _solve_by_working_set(
     def add_tightest(slacks: np.ndarray) -> None:
         """Add the constraints with the least slack to `in_working_set`, in place, enlarging it by half or more."""
         outside = np.flatnonzero(~in_working_set)
-        count = max(_MIN_ADDED, int(np.sum(in_working_set)) // 2)
+        count = max(_MIN_ADDED_CONSTRAINTS, int(np.sum(in_working_set)) // 2)
         in_working_set[outside[np.argsort(slacks[outside])[:count]]] = True
 
     # Choose the first inequalities by their slacks at the matrix whose multipliers are all 1.
-    first_guess = constraints.combine(np.ones(len(in_working_set)))
-    add_tightest(constraints.scores(first_guess) - bounds)
+    first_guess = constraints.apply_adjoint(np.ones(len(in_working_set)))
+    add_tightest(constraints.evaluate_left_sides(first_guess) - bounds)
 
     solution = None
     for solve in solvers:
@@ -133,7 +134,7 @@ def _solve_by_working_set(
             solution = solve(constraints.select(in_working_set))
             if solution is None:
                 return None
-            slacks = constraints.scores(solution) - bounds
+            slacks = constraints.evaluate_left_sides(solution) - bounds
             has_violation = np.min(slacks[~in_working_set], initial=0) < -_FEASIBILITY_TOLERANCE * largest_bound
             if not has_violation:
                 break
@@ -142,10 +143,10 @@ def _solve_by_working_set(
     return solution
 
 
-def _minimize_frobenius(constraints: Constraints) -> Matrix | None:
+def _minimize_frobenius(constraints: BilinearConstraints) -> Matrix | None:
     """Find the matrix W of least Frobenius norm with dₖᵀ W zₖ ≥ cₖ or = cₖ, or return None if there is none.
 
-    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution is W = Σ uₖdₖzₖᵀ (`combine`), and the
+    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution is W = Σ uₖdₖzₖᵀ (`apply_adjoint`), and the
     multipliers u solve a quadratic program with the Gram matrix of the dₖzₖᵀ. If its solver fails, two slower and more
     robust methods are tried in turn.
     """
@@ -156,30 +157,30 @@ def _minimize_frobenius(constraints: Constraints) -> Matrix | None:
     # The multiplier of an inequality is at least 0, and that of an equality is free.
     multipliers, violation = bounded_quadratic(gram, bounds, np.where(is_equality, -np.inf, 0.0))
     if not violation > tolerance:
-        return constraints.combine(multipliers)
+        return constraints.apply_adjoint(multipliers)
 
     # The constraints are linearly dependent, or infeasible.
-    W = constraints.combine(_multipliers_by_nnls(gram, bounds, is_equality))
-    slacks = constraints.scores(W) - bounds
+    W = constraints.apply_adjoint(_multipliers_by_nnls(gram, bounds, is_equality))
+    slacks = constraints.evaluate_left_sides(W) - bounds
     violation = np.max(np.where(is_equality, np.abs(slacks), -slacks))
     if violation > tolerance:
         return _minimize_without_gram(constraints)
     return W
 
 
-def _minimize_without_gram(constraints: Constraints) -> Matrix | None:
+def _minimize_without_gram(constraints: BilinearConstraints) -> Matrix | None:
     """Minimize the Frobenius norm with the products dₖzₖᵀ themselves, since a Gram matrix loses small coordinates."""
     rows, queries, bounds, is_equality = constraints
     count = len(rows)
     entries = rows.shape[1] * queries.shape[1]
     nbytes = 32.0 * count * entries  # four copies in float64
-    check_allocation("tokens", f"{count} pairs that may not be separable", nbytes, "give fewer")
+    check_fits_in_memory("tokens", f"{count} pairs that may not be separable", nbytes, "give fewer")
     products = (rows[:, :, None] * queries[:, None, :]).reshape(count, -1)
 
-    start = feasible_point(products, bounds, is_equality)
+    start = find_feasible_point(products, bounds, is_equality)
     if start is None:
         return None
-    return shortest_point("tokens", products, bounds, is_equality, start).reshape(rows.shape[1], -1)
+    return find_min_norm_point("tokens", products, bounds, is_equality, start).reshape(rows.shape[1], -1)
 
 
 def _multipliers_by_nnls(gram: np.ndarray, bounds: np.ndarray, is_equality: np.ndarray) -> Float[np.ndarray, " m"]:
@@ -212,7 +213,7 @@ def _multipliers_by_nnls(gram: np.ndarray, bounds: np.ndarray, is_equality: np.n
     return u / squared_residual / scale**2
 
 
-def _minimize_nuclear(constraints: Constraints, relative_gap: float) -> Matrix:
+def _minimize_nuclear(constraints: BilinearConstraints, relative_gap: float) -> Matrix:
     """Minimize the nuclear norm of W under feasible constraints dₖᵀ W zₖ ≥ cₖ or = cₖ, to within `relative_gap`.
 
     The dual maximizes cᵀu over multipliers u whose matrix G = Σ uₖdₖzₖᵀ has a spectral norm of at most 1. A barrier
@@ -223,7 +224,7 @@ def _minimize_nuclear(constraints: Constraints, relative_gap: float) -> Matrix:
 
     # Begin well inside the dual's feasible set, with a barrier as large as the solution.
     u = np.where(is_equality, 0.0, 1.0)
-    u *= 0.5 / (np.linalg.norm(constraints.combine(u), 2) or 1.0)
+    u *= 0.5 / (np.linalg.norm(constraints.apply_adjoint(u), 2) or 1.0)
     frobenius_solution = _minimize_frobenius(constraints)
     initial_mu = 1.0 if frobenius_solution is None else float(np.linalg.norm(frobenius_solution))
 
@@ -231,18 +232,18 @@ def _minimize_nuclear(constraints: Constraints, relative_gap: float) -> Matrix:
 
     # Follow the central path, on which the duality gap is at most μ times the number of barrier terms.
     while True:
-        u = _center(constraints, u, mu)
+        u = _move_to_central_path(constraints, u, mu)
         duality_gap = mu * barrier_terms
         if duality_gap <= relative_gap * (bounds @ u) or mu <= _MIN_RELATIVE_BARRIER * initial_mu:
             break
         mu /= _BARRIER_REDUCTION
 
     # Recover the primal solution W = 2μ G (I − GᵀG)⁻¹ from the centered multipliers.
-    G = constraints.combine(u)
+    G = constraints.apply_adjoint(u)
     return 2 * mu * G @ np.linalg.inv(np.eye(G.shape[1]) - G.T @ G)
 
 
-def _center(constraints: Constraints, u: np.ndarray, mu: float) -> np.ndarray:
+def _move_to_central_path(constraints: BilinearConstraints, u: np.ndarray, mu: float) -> np.ndarray:
     """Minimize the barrier function with the weight μ by damped Newton steps from the multipliers u, and return them.
 
     The barrier function is infinite outside its domain, so the backtracking also keeps u feasible.
@@ -263,9 +264,9 @@ def _center(constraints: Constraints, u: np.ndarray, mu: float) -> np.ndarray:
     return u
 
 
-def _barrier_value(constraints: Constraints, u: np.ndarray, mu: float) -> float:
+def _barrier_value(constraints: BilinearConstraints, u: np.ndarray, mu: float) -> float:
     """Evaluate −cᵀu/μ − log det(I − GᵀG) − Σ log uₖ, with the sum over the inequalities. It is infinite outside."""
-    singular_values = np.linalg.svd(constraints.combine(u), compute_uv=False)
+    singular_values = np.linalg.svd(constraints.apply_adjoint(u), compute_uv=False)
     _, _, bounds, is_equality = constraints
     signed_multipliers = u[~is_equality]
     if singular_values[0] >= 1 or np.min(signed_multipliers, initial=1) <= 0:
@@ -274,7 +275,7 @@ def _barrier_value(constraints: Constraints, u: np.ndarray, mu: float) -> float:
     return -float(bounds @ u / mu + log_determinant + np.sum(np.log(signed_multipliers)))
 
 
-def _newton_step(constraints: Constraints, u: np.ndarray, mu: float) -> tuple[np.ndarray, float]:
+def _newton_step(constraints: BilinearConstraints, u: np.ndarray, mu: float) -> tuple[np.ndarray, float]:
     """Compute the Newton step of the barrier function at the multipliers u, and the squared Newton decrement.
 
     The function is −cᵀu/μ − log det(I − GᵀG) − Σ log uₖ, where G = Σ uₖdₖzₖᵀ for the rows dₖ, the queries zₖ and the
@@ -283,7 +284,7 @@ def _newton_step(constraints: Constraints, u: np.ndarray, mu: float) -> tuple[np
     from scipy.linalg import cho_factor, cho_solve
 
     rows, queries, bounds, is_equality = constraints
-    G = constraints.combine(u)
+    G = constraints.apply_adjoint(u)
     inverse = np.linalg.inv(np.eye(G.shape[1]) - G.T @ G)
     mapped_rows = rows @ G
 
@@ -306,3 +307,6 @@ def _newton_step(constraints: Constraints, u: np.ndarray, mu: float) -> tuple[np
     scaled_hessian = scale[:, None] * (hessian + hessian.T) / 2 * scale + ridge
     step = -scale * cho_solve(cho_factor(scaled_hessian), scale * gradient)
     return step, -float(gradient @ step)
+
+
+serve_old_names(__name__)

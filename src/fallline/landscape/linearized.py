@@ -13,12 +13,13 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_arrays, as_float64, check_finite, split
-from ..core.errors import InputError, guard, warn
+from ..core.arrays.inputs import as_arrays, as_float64, check_finite, split_parameters
+from ..core.errors import InputError, call_or_raise_input_error, warn_user
 from ..core.tracing.example_gradients import example_gradients, gradient_gram
 
-__all__ = ["Linearized", "as_targets", "linearize"]
+__all__ = ["Linearization", "as_targets", "linearize"]
 
 _MAX_PREDICTIONS = 8192  # their Gram matrix then has 512 MB
 _MAX_JACOBIAN_ENTRIES = 2**25  # 256 MB
@@ -32,31 +33,31 @@ Predict = Callable[[PyTree, PyTree], Array]
 _Rebuild = Callable[[PyTree], PyTree]
 
 
-class Linearized(NamedTuple):
+class Linearization(NamedTuple):
     """A model's m predictions at the parameters `point`, and the decomposition J = U S Vᵀ of their Jacobian.
 
-    `predicted` has the predictions in one vector, and `shape` is the shape in which the model returns them. `left` is
-    U. `singular` is S in ascending order, with 0 for what is within rounding errors.
+    `predictions` has the predictions in one vector, and `output_shape` is the shape in which the model returns them. `left_singular_vectors` is
+    U. `singular_values` is S in ascending order, with 0 for what is within rounding errors.
     """
 
     point: PyTree
-    predicted: Float[np.ndarray, " m"]
-    left: Float[np.ndarray, "m m"]
-    singular: Float[np.ndarray, " m"]
-    shape: tuple[int, ...]
+    predictions: Float[np.ndarray, " m"]
+    left_singular_vectors: Float[np.ndarray, "m m"]
+    singular_values: Float[np.ndarray, " m"]
+    output_shape: tuple[int, ...]
 
 
-def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearized:
+def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearization:
     """Compute the predictions `predict(model, inputs)`, and the singular values and left vectors of their Jacobian J.
 
     **Raises:** `InputError` for more predictions than parameters, or more than 8,192, and where `predict` fails, is
     not finite, or lets the examples depend on each other.
     """
     if not callable(predict):
-        raise InputError("predict", repr(predict), "a function predict(model, inputs)")
+        raise InputError("predict", got=repr(predict), expected="a function predict(model, inputs)")
 
     # `rebuild(parameters)` puts the model together again from its trainable arrays.
-    parameters, rebuild = split(model, name="model")
+    parameters, rebuild = split_parameters(model, name="model")
     examples = _read_inputs(inputs)
     output_shape = _check_output_shape(predict, rebuild, parameters, examples)
     arguments = (predict, rebuild, _as_float64_tree(parameters), _as_float64_tree(examples))
@@ -80,16 +81,18 @@ def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearized:
             jacobian = np.asarray(_jacobian(*arguments))
         left_vectors, singular_values = _decompose_jacobian(jacobian)
         resolution = 4 * prediction_count * eps * singular_values[-1]
-        if singular_values[0] <= resolution and _has_full_rank_in_other_units(jacobian):
-            warn("inputs: the gradients are independent, but in these units float64 cannot show it; scale the columns")
+        if singular_values[0] <= resolution and _has_full_rank_after_scaling(jacobian):
+            warn_user(
+                "inputs: the gradients are independent, but in these units float64 cannot show it; scale the columns"
+            )
     elif singular_values[0] <= resolution:
-        warn(
+        warn_user(
             f"inputs: in so large a model, singular values below {resolution:.1e} are lost in the precision and count "
             "as 0"
         )
 
     singular_values = np.where(singular_values > resolution, singular_values, 0)
-    return Linearized(parameters, predictions, left_vectors, singular_values, output_shape)
+    return Linearization(parameters, predictions, left_vectors, singular_values, output_shape)
 
 
 def _check_output_shape(predict: Predict, rebuild: _Rebuild, parameters: PyTree, examples: PyTree) -> tuple[int, ...]:
@@ -99,23 +102,29 @@ def _check_output_shape(predict: Predict, rebuild: _Rebuild, parameters: PyTree,
     are parameters or than `_MAX_PREDICTIONS`.
     """
     function_name = getattr(predict, "__name__", "a function")
-    output = guard("predict", function_name, lambda: jax.eval_shape(lambda: predict(rebuild(parameters), examples)))
+    output = call_or_raise_input_error(
+        "predict", function_name, lambda: jax.eval_shape(lambda: predict(rebuild(parameters), examples))
+    )
     if not isinstance(output, jax.ShapeDtypeStruct):
-        raise InputError("predict", f"a function that returns a {type(output).__name__}", "one that returns an array")
+        raise InputError(
+            "predict", got=f"a function that returns a {type(output).__name__}", expected="one that returns an array"
+        )
     example_count = len(jax.tree.leaves(examples)[0])
     if output.shape[:1] != (example_count,):
         raise InputError(
-            "predict", f"an array of shape {output.shape}", f"one row for each of the {example_count} examples"
+            "predict",
+            got=f"an array of shape {output.shape}",
+            expected=f"one row for each of the {example_count} examples",
         )
 
     prediction_count = math.prod(output.shape)
     parameter_count = trees.flat_size(parameters)
     if prediction_count > parameter_count:
         description = f"{prediction_count} predictions of a model with {parameter_count} parameters"
-        raise InputError("inputs", description, f"at most {parameter_count} predictions")
+        raise InputError("inputs", got=description, expected=f"at most {parameter_count} predictions")
     if prediction_count > _MAX_PREDICTIONS:
         raise InputError(
-            "inputs", f"{prediction_count} predictions", f"at most {_MAX_PREDICTIONS}: give fewer examples"
+            "inputs", got=f"{prediction_count} predictions", expected=f"at most {_MAX_PREDICTIONS}: give fewer examples"
         )
     return output.shape
 
@@ -123,11 +132,15 @@ def _check_output_shape(predict: Predict, rebuild: _Rebuild, parameters: PyTree,
 def _check_predictions(predictions: np.ndarray, single_predictions: np.ndarray, gram: np.ndarray) -> None:
     """Refuse predictions or gradients that are not finite, and predictions that differ when each example is alone."""
     if not (np.isfinite(predictions).all() and np.isfinite(gram).all()):
-        raise InputError("predict", "predictions or gradients that are not finite", "finite ones for all examples")
+        raise InputError(
+            "predict", got="predictions or gradients that are not finite", expected="finite ones for all examples"
+        )
     tolerance = _PREDICTION_TOLERANCE * np.max(np.abs(predictions)) + _GRADIENT_TOLERANCE * np.sqrt(gram.max())
     if not np.max(np.abs(single_predictions - predictions)) <= tolerance:
         description = "a function whose rows depend on the other examples"
-        raise InputError("predict", description, "rows that do not: no statistics of the batch, and no dropout")
+        raise InputError(
+            "predict", got=description, expected="rows that do not: no statistics of the batch, and no dropout"
+        )
 
 
 def _decompose_jacobian(jacobian: Float[np.ndarray, "m p"]) -> tuple[np.ndarray, np.ndarray]:
@@ -138,22 +151,26 @@ def _decompose_jacobian(jacobian: Float[np.ndarray, "m p"]) -> tuple[np.ndarray,
     return right_vectors[::-1].T, singular_values[::-1]
 
 
-def _has_full_rank_in_other_units(jacobian: Float[np.ndarray, "m p"]) -> bool:
+def _has_full_rank_after_scaling(jacobian: Float[np.ndarray, "m p"]) -> bool:
     """Say whether the rows are independent once all parameters are scaled to have gradients of the same size."""
     column_maxima = np.max(np.abs(jacobian), axis=0)
     is_used = column_maxima > 0
     return np.linalg.matrix_rank(jacobian[:, is_used] / column_maxima[is_used]) == len(jacobian)
 
 
-def as_targets(targets: ArrayLike, at: Linearized) -> Float[np.ndarray, " m"]:
-    """Flatten the targets of the predictions in `at`.
+def as_targets(targets: ArrayLike, linearization: Linearization) -> Float[np.ndarray, " m"]:
+    """Flatten the targets of the predictions in `linearization`.
 
     **Raises:** `InputError` unless there is one for each prediction, as a vector or with a row for each example.
     """
     values = as_float64("targets", targets, "real numbers, one for each output")
-    has_wrong_rows = values.ndim > 1 and len(values) != at.shape[0]
-    if values.size != at.predicted.size or has_wrong_rows:
-        raise InputError("targets", trees.describe(values), f"{at.predicted.size} numbers, of shape {at.shape}")
+    has_wrong_rows = values.ndim > 1 and len(values) != linearization.output_shape[0]
+    if values.size != linearization.predictions.size or has_wrong_rows:
+        raise InputError(
+            "targets",
+            got=trees.describe_array(values),
+            expected=f"{linearization.predictions.size} numbers, of shape {linearization.output_shape}",
+        )
     return values.ravel()
 
 
@@ -164,7 +181,9 @@ def _read_inputs(inputs: PyTree) -> PyTree:
     leaves = jax.tree.leaves(examples)
     lengths = {np.shape(leaf)[0] if np.ndim(leaf) > 0 else 0 for leaf in leaves}
     if len(lengths) != 1 or 0 in lengths:
-        raise InputError("inputs", ", ".join(map(trees.describe, leaves)) or "nothing", "at least one example")
+        raise InputError(
+            "inputs", got=", ".join(map(trees.describe_array, leaves)) or "nothing", expected="at least one example"
+        )
     check_finite("inputs", examples)
     return examples
 
@@ -192,3 +211,6 @@ def _predictions_and_gram(
 def _jacobian(predict: Predict, rebuild: _Rebuild, parameters: PyTree, examples: PyTree) -> Float[Array, "m p"]:
     gradients = example_gradients(lambda parameters, batch: predict(rebuild(parameters), batch), parameters, examples)
     return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in jax.tree.leaves(gradients)], axis=1)
+
+
+serve_old_names(__name__)

@@ -44,19 +44,19 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays.inputs import as_float64
 from ..core.errors import InputError, check_count, check_positive
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from .arc_cosine import arc_cosine_kernel
 
 __all__ = ["FoundMinimum", "LinearFloor", "MinimaSearch", "linear_floor", "local_minima_search"]
 
 # Gradient descent runs this many searches side by side, and replaces the finished ones after each chunk of steps.
-_LANES = 64
+_NUM_PARALLEL_SEARCHES = 64
 _CHUNK_STEPS = 256
 _MAX_CHUNKS = 1000  # for one search
 
-_HANDOVER_GRADIENT = 1e-4  # the gradient norm at which Newton's method takes over
+_NEWTON_HANDOVER_GRADIENT_NORM = 1e-4  # the gradient norm at which Newton's method takes over
 _NEWTON_STEPS = 8  # enough for quadratic convergence from there to rounding error
-_FLAT_CURVATURE = 1e-9  # a smaller eigenvalue of the Hessian counts as 0
+_ZERO_CURVATURE_TOLERANCE = 1e-9  # a smaller eigenvalue of the Hessian counts as 0
 _MAX_GLOBAL_VALUE = 1e-3  # the spurious minima have values above 0.01
 _SAME_WEIGHTS_TOLERANCE = 1e-6  # by which the sorted weights of one minimum may differ between searches
 _RELATIVE_BALL_RADIUS = 1e-3  # of the largest unit's norm; the third derivative is bounded on this ball
@@ -150,20 +150,22 @@ def local_minima_search(
     if step_size is None:
         step_size = 2 / students
     check_positive("step_size", step_size)
-    key = check_key(key, "local_minima_search")
+    key = as_random_key(key, "local_minima_search")
 
     # Gradient descent brings each random initialization near a stationary point, and Newton's method finishes.
     with jax.enable_x64(True):
         starts = jax.random.normal(key, (trials, students, teachers), jnp.float64) / np.sqrt(teachers)
-        rough_points = _descend_all(np.asarray(starts), step_size)
+        rough_points = _descend_from_all_starts(np.asarray(starts), step_size)
         points, values, gradient_norms, hessians = map(np.asarray, _refine_by_newton(rough_points))
 
     # A search has found a minimum if its gradient vanishes and the smallest eigenvalue of its Hessian is positive. With
     # more students than teachers the minima are flat in some directions, so 0 is allowed too.
     min_eigenvalues = np.linalg.eigvalsh(np.where(np.isfinite(hessians), hessians, 0))[:, 0]
 
-    min_curvature = -_FLAT_CURVATURE if students > teachers else 0
-    is_minimum = np.isfinite(values) & (gradient_norms < _HANDOVER_GRADIENT**2) & (min_eigenvalues > min_curvature)
+    min_curvature = -_ZERO_CURVATURE_TOLERANCE if students > teachers else 0
+    is_minimum = (
+        np.isfinite(values) & (gradient_norms < _NEWTON_HANDOVER_GRADIENT_NORM**2) & (min_eigenvalues > min_curvature)
+    )
     minima = _group_minima(
         points[is_minimum], values[is_minimum], gradient_norms[is_minimum], min_eigenvalues[is_minimum]
     )
@@ -229,7 +231,7 @@ def _certified_radius(weights: np.ndarray, gradient_norm: float, curvature: floa
     return float(radius) if radius <= ball_radius and stays_smooth else None
 
 
-def _value(weights: Array) -> Array:
+def _teacher_student_loss(weights: Array) -> Array:
     """Compute half the expected squared difference between the student and a teacher whose weights are the identity."""
     teachers = jnp.eye(weights.shape[1], dtype=weights.dtype)
     student_term = jnp.sum(arc_cosine_kernel(weights, weights, 1))
@@ -238,8 +240,8 @@ def _value(weights: Array) -> Array:
     return student_term / 2 - cross_term + teacher_term / 2
 
 
-def _gradient(weights: Array) -> Array:
-    """Compute the gradient of `_value` in closed form, from the angle θ between each student unit and each unit."""
+def _teacher_student_gradient(weights: Array) -> Array:
+    """Compute the gradient of `_teacher_student_loss` in closed form, from the angle θ between each student unit and each unit."""
     teachers = jnp.eye(weights.shape[1], dtype=weights.dtype)
     units = jnp.concatenate([weights, teachers])
     signs = jnp.concatenate([jnp.ones(len(weights)), -jnp.ones(len(teachers))])
@@ -249,7 +251,7 @@ def _gradient(weights: Array) -> Array:
     return radial[:, None] * weights / jnp.linalg.norm(weights, axis=1, keepdims=True) + (kernel * signs) @ units
 
 
-def _descend_all(starts: np.ndarray, step_size: float) -> np.ndarray:
+def _descend_from_all_starts(starts: np.ndarray, step_size: float) -> np.ndarray:
     """Run gradient descent from each initial point until its gradient is small, and return the final points.
 
     A fixed number of searches run side by side, in lanes, so that the compiled steps always see the same shape. After
@@ -259,14 +261,16 @@ def _descend_all(starts: np.ndarray, step_size: float) -> np.ndarray:
     chunks_taken = np.zeros(len(starts), int)
 
     # With fewer searches than lanes, several lanes run the same search.
-    search_in_lane = np.arange(_LANES) % len(starts)
-    next_search = min(_LANES, len(starts))
+    search_in_lane = np.arange(_NUM_PARALLEL_SEARCHES) % len(starts)
+    next_search = min(_NUM_PARALLEL_SEARCHES, len(starts))
     while True:
         new_points, gradient_norms = _descend_chunk(jnp.asarray(points[search_in_lane]), step_size)
         points[search_in_lane] = np.asarray(new_points)
         chunks_taken[search_in_lane] += 1
 
-        is_steep = np.asarray(gradient_norms) > _HANDOVER_GRADIENT  # False for NaN, which also ends a search
+        is_steep = (
+            np.asarray(gradient_norms) > _NEWTON_HANDOVER_GRADIENT_NORM
+        )  # False for NaN, which also ends a search
         is_finished = ~is_steep | (chunks_taken[search_in_lane] >= _MAX_CHUNKS)
         if is_finished.all() and next_search == len(starts):
             return points
@@ -279,9 +283,9 @@ def _descend_all(starts: np.ndarray, step_size: float) -> np.ndarray:
 @jax.jit
 def _descend_chunk(weights: Array, step_size: float) -> tuple[Array, Array]:
     """Take a chunk of gradient steps in each lane. Return the new weights and the norms of their gradients."""
-    step = jax.vmap(lambda w: w - step_size * _gradient(w))
+    step = jax.vmap(lambda w: w - step_size * _teacher_student_gradient(w))
     weights = jax.lax.fori_loop(0, _CHUNK_STEPS, lambda _, weights: step(weights), weights)
-    return weights, jax.vmap(lambda w: jnp.linalg.norm(_gradient(w)))(weights)
+    return weights, jax.vmap(lambda w: jnp.linalg.norm(_teacher_student_gradient(w)))(weights)
 
 
 @jax.jit
@@ -294,16 +298,16 @@ def _refine_by_newton(points: np.ndarray) -> tuple[Array, Array, Array, Array]:
     shape = points.shape[1:]
 
     def hessian(w: Array) -> Array:
-        return jax.jacfwd(lambda flat: _gradient(flat.reshape(shape)).ravel())(w.ravel())
+        return jax.jacfwd(lambda flat: _teacher_student_gradient(flat.reshape(shape)).ravel())(w.ravel())
 
     def newton_step(_index: Array, w: Array) -> Array:
         # With more students than teachers the minima are flat. A small shift keeps the step short there.
-        regularized_hessian = hessian(w) + _FLAT_CURVATURE * jnp.eye(w.size)
-        return w - jnp.linalg.solve(regularized_hessian, _gradient(w).ravel()).reshape(shape)
+        regularized_hessian = hessian(w) + _ZERO_CURVATURE_TOLERANCE * jnp.eye(w.size)
+        return w - jnp.linalg.solve(regularized_hessian, _teacher_student_gradient(w).ravel()).reshape(shape)
 
     def refine(w: Array) -> tuple[Array, Array, Array, Array]:
         w = jax.lax.fori_loop(0, _NEWTON_STEPS, newton_step, w)
-        return w, _value(w), jnp.linalg.norm(_gradient(w)), hessian(w)
+        return w, _teacher_student_loss(w), jnp.linalg.norm(_teacher_student_gradient(w)), hessian(w)
 
     return jax.lax.map(refine, points)
 
@@ -342,7 +346,9 @@ def linear_floor(features: ArrayLike, targets: ArrayLike, predictions: ArrayLike
     if predictions is not None:
         predicted = _as_rows("predictions", predictions, len(inputs))
         if predicted.shape != outputs.shape:
-            raise InputError("predictions", f"shape {predicted.shape}", f"that of the targets, {outputs.shape}")
+            raise InputError(
+                "predictions", got=f"shape {predicted.shape}", expected=f"that of the targets, {outputs.shape}"
+            )
         network_error = float(np.mean((predicted - outputs) ** 2))
 
     # Divide each column by its range, or `lstsq` would take those in small units for 0. Constant ones drop out.
@@ -361,5 +367,5 @@ def _as_rows(name: str, values: ArrayLike, count: int) -> np.ndarray:
     expected = f"one number, or one row, for each of the {count} examples"
     array = as_float64(name, values, expected)
     if array.ndim not in (1, 2) or len(array) != count:
-        raise InputError(name, f"shape {array.shape}", expected)
+        raise InputError(name, got=f"shape {array.shape}", expected=expected)
     return array.reshape(count, -1)

@@ -49,7 +49,7 @@ _STEP_FRACTIONS = (1.0, 0.5, 0.25, 0.1, 0.01)
 
 _INITIAL_RELATIVE_RADIUS = 0.1  # of the trust region, relative to the point's size
 _EQUILIBRATION_ROUNDS = 30  # each takes the square root of the imbalance that is left
-_ROUNDING_ERRORS = 64  # that a pre-activation accumulates, in units of the machine epsilon
+_PREACTIVATION_ERROR_IN_EPS = 64  # that a pre-activation accumulates, in units of the machine epsilon
 
 
 class PolishState(State):
@@ -78,7 +78,7 @@ class _NormalSpace(NamedTuple):
     """
 
     basis: Float[Array, "n n"]
-    triangle: Float[Array, "n n"]
+    triangular_factor: Float[Array, "n n"]
     is_dependent: Bool[Array, " n"]
 
     @staticmethod
@@ -94,26 +94,26 @@ class _NormalSpace(NamedTuple):
         """Keep the part of a vector, or of each column, that leaves all z_b unchanged."""
         return vectors - self.basis @ (self.basis.T @ vectors)
 
-    def shortest_step(self, changes: Float[Array, " n"]) -> Float[Array, " n"]:
+    def solve_min_norm_step(self, changes: Float[Array, " n"]) -> Float[Array, " n"]:
         """Find the shortest step that changes the z_b by these amounts."""
-        return self.basis @ jax.scipy.linalg.solve_triangular(self.triangle, changes, trans=1)
+        return self.basis @ jax.scipy.linalg.solve_triangular(self.triangular_factor, changes, trans=1)
 
-    def multipliers(self, gradient: Float[Array, " n"]) -> Float[Array, " n"]:
+    def solve_multipliers(self, gradient: Float[Array, " n"]) -> Float[Array, " n"]:
         """Find the λ that minimize ‖gradient + Σ λ_b ∇z_b‖."""
-        return -jax.scipy.linalg.solve_triangular(self.triangle, self.basis.T @ gradient)
+        return -jax.scipy.linalg.solve_triangular(self.triangular_factor, self.basis.T @ gradient)
 
 
 class _LocalModel(NamedTuple):
-    """The quadratic model of the loss and the linearized active kinks, in coordinates divided by `units`.
+    """The quadratic model of the loss and the linearized active kinks, in coordinates divided by `coordinate_scales`.
 
-    Arrays over the active kinks are padded to the number n of coordinates. A padded entry of `indices` is the number of
+    Arrays over the active kinks are padded to the number n of coordinates. A padded entry of `active_indices` is the number of
     all kinks, which is out of range.
     """
 
-    indices: Int[Array, " n"]
-    sides: Bool[Array, " gaps"]  # of the smooth piece; the active kinks count as negative
-    gaps: Float[Array, " n"]
-    units: Float[Array, " n"]
+    active_indices: Int[Array, " n"]
+    is_on_positive_side: Bool[Array, " gaps"]  # of the smooth piece; the active kinks count as negative
+    preactivations: Float[Array, " n"]
+    coordinate_scales: Float[Array, " n"]
     gradient: Float[Array, " n"]
     hessian: Float[Array, "n n"]  # of the Lagrangian
     normals: Float[Array, "n n"]
@@ -135,9 +135,9 @@ class _NewtonStep(NamedTuple):
 class _LineMinimum(NamedTuple):
     """The lowest point along a step: its fraction of the step, its loss, and the kink there (out of range for none)."""
 
-    fraction: Scalar
+    step_fraction: Scalar
     value: Scalar
-    kink: Int[Array, ""]
+    kink_index: Int[Array, ""]
 
 
 class _KinkTest(NamedTuple):
@@ -145,7 +145,7 @@ class _KinkTest(NamedTuple):
 
     multipliers: Float[Array, " n"]
     steepest_kink: Int[Array, ""]
-    steepest_fall: Scalar
+    steepest_descent_rate: Scalar
     falls_on_positive_side: Scalar
     stationarity: Scalar  # the size of the steepest descent along or across the kinks, in the original coordinates
 
@@ -170,19 +170,23 @@ class Polish(Solver):
         size = trees.flat_size(x)
         if size > _MAX_COORDINATES:
             expected = f"at most {_MAX_COORDINATES}: each step computes a dense Hessian"
-            raise InputError("x0", f"{size} coordinates", expected)
+            raise InputError("x0", got=f"{size} coordinates", expected=expected)
 
-        # Tracing the objective makes `kinks` record its nonsmooth operations: their `names`, whether a side of each can
-        # be chosen (`has_sides`), and the operations that it cannot analyze (`unknown`).
+        # Tracing the objective makes `kinks` record its nonsmooth operations: their `operation_names`, whether a side of each can
+        # be chosen (`has_sides`), and the operations that it cannot analyze (`unlocated_kinks`).
         kinks = Pieces()
         objective = Kinked.of(problem).objective
         jax.eval_shape(lambda x: kinks.gaps(objective, x), x)
-        unsupported = {name for name, has_sides in zip(kinks.names, kinks.has_sides, strict=True) if not has_sides}
-        unsupported |= set(kinks.unknown)
+        unsupported = {
+            name for name, has_sides in zip(kinks.operation_names, kinks.has_sides, strict=True) if not has_sides
+        }
+        unsupported |= set(kinks.unlocated_kinks)
         unsupported -= {"comparison"}  # a test such as x == 0 matters at single points only
         if unsupported:
             expected = "kinks of relu, leaky_relu, abs, clip, maximum or where; write max pooling with jnp.maximum"
-            raise InputError("problem", f"an objective with kinks of {', '.join(sorted(unsupported))}", expected)
+            raise InputError(
+                "problem", got=f"an objective with kinks of {', '.join(sorted(unsupported))}", expected=expected
+            )
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolishState:
         """Evaluate the loss and the pre-activations z of its kinks z = 0 (`gaps`) at `x`, with no kink active (`held`).
@@ -222,20 +226,21 @@ class Polish(Solver):
         eps = jnp.finfo(flat_x.dtype).eps
         negligible_decrease = jnp.maximum(eps, self.tolerance) * jnp.abs(state.value)
 
-        # The model's coordinates are the point's divided by `model.units`. An infinite radius asks for a new one.
-        model = _build_model(kinked, state)
-        point_size = jnp.maximum(jnp.linalg.norm(flat_x / model.units), jnp.linalg.norm(model.gradient))
+        # The model's coordinates are the point's divided by `model.coordinate_scales`. An infinite radius asks for a new one.
+        model = _build_local_model(kinked, state)
+        point_size = jnp.maximum(jnp.linalg.norm(flat_x / model.coordinate_scales), jnp.linalg.norm(model.gradient))
         needs_radius = jnp.isinf(state.radius) | (state.radius == 0)
         radius = jnp.where(needs_radius, _INITIAL_RELATIVE_RADIUS * point_size, state.radius)
 
         # Move to the lowest point along the Newton step, unless the loss there is noticeably higher.
         newton = _solve_trust_region(model, radius)
 
-        line_minimum = _search_line(kinked, state, model.units * newton.step, negligible_decrease)
+        line_minimum = _search_line(kinked, state, model.coordinate_scales * newton.step, negligible_decrease)
         is_accepted = line_minimum.value <= state.value + negligible_decrease
-        stops_on_kink = is_accepted & (line_minimum.kink < no_kink)
+        stops_on_kink = is_accepted & (line_minimum.kink_index < no_kink)
         x = trees.unflatten(
-            flat_x + jnp.where(is_accepted, line_minimum.fraction, 0) * model.units * newton.step, state.x
+            flat_x + jnp.where(is_accepted, line_minimum.step_fraction, 0) * model.coordinate_scales * newton.step,
+            state.x,
         )
         gaps, twins = kinked.with_twins(x)
         radius = _update_radius(radius, newton, line_minimum, is_accepted, stops_on_kink)
@@ -243,15 +248,17 @@ class Polish(Solver):
         # Release a kink if the loss falls noticeably across it, and faster than along all the active kinks.
         kink_test = _test_active_kinks(kinked, state, model, newton.step)
         has_converged_along_kinks = newton.predicted_decrease <= negligible_decrease
-        fall_matters = kink_test.steepest_fall**2 > 2 * newton.max_curvature * negligible_decrease
-        fall_dominates = (kink_test.steepest_fall > newton.tangent_gradient_norm) | has_converged_along_kinks
+        fall_matters = kink_test.steepest_descent_rate**2 > 2 * newton.max_curvature * negligible_decrease
+        fall_dominates = (kink_test.steepest_descent_rate > newton.tangent_gradient_norm) | has_converged_along_kinks
         releases_kink = ~stops_on_kink & fall_matters & fall_dominates
         released_kink = jnp.where(releases_kink, kink_test.steepest_kink, no_kink)
 
         # Activate the kink that stopped the step. A released kink and its copies go to the side where the loss falls.
-        held = _update_active_set(state.held, model, jnp.where(is_accepted, line_minimum.kink, no_kink), released_kink)
+        held = _update_active_set(
+            state.held, model, jnp.where(is_accepted, line_minimum.kink_index, no_kink), released_kink
+        )
 
-        sides = jnp.where(is_accepted & (line_minimum.fraction > 0), gaps > 0, state.sides)
+        sides = jnp.where(is_accepted & (line_minimum.step_fraction > 0), gaps > 0, state.sides)
         sides = jnp.where(state.twins == released_kink, kink_test.falls_on_positive_side, sides)
 
         # The point may rest on kinks that no step has met: those with |z| ≤ `near`. Only their multipliers tell whether
@@ -269,7 +276,9 @@ class Polish(Solver):
             gaps=gaps,
             sides=sides,
             held=held | is_untested,
-            multipliers=jnp.zeros_like(state.multipliers).at[model.indices].set(kink_test.multipliers, mode="drop"),
+            multipliers=jnp.zeros_like(state.multipliers)
+            .at[model.active_indices]
+            .set(kink_test.multipliers, mode="drop"),
             twins=twins,
             radius=jnp.where(resets_radius, jnp.inf, radius),
             near=jnp.where(is_untested, -1, near),
@@ -279,10 +288,10 @@ class Polish(Solver):
         )
 
 
-def _build_model(kinked: Kinked, state: PolishState) -> _LocalModel:
+def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalModel:
     """Expand the loss's smooth piece to second order and the active kinks to first order, in scaled coordinates.
 
-    `kinked` gives access to the smooth pieces of the loss. In the state, `gaps` are the pre-activations z of the kinks
+    `piecewise_loss` gives access to the smooth pieces of the loss. In the state, `gaps` are the pre-activations z of the kinks
     z = 0, `held` marks the active kinks, and `twins` maps each kink to the one that stands for all its copies.
     """
     # Gather the active kinks into arrays of a fixed length, the number of coordinates. The padding has an index out of
@@ -296,17 +305,17 @@ def _build_model(kinked: Kinked, state: PolishState) -> _LocalModel:
     # normals are the gradients ∇z_b.
     sides = state.sides & ~state.held[state.twins]
 
-    lagrangian_gradient, hessian, normals = kinked.piece(sides, indices, multipliers).second_order(state.x)
+    lagrangian_gradient, hessian, normals = piecewise_loss.piece(sides, indices, multipliers).second_order(state.x)
     gradient = lagrangian_gradient - multipliers @ normals
 
     # Rescale the coordinates so that the largest entry in each row of the Hessian is about 1.
-    units = _equilibrate(hessian)
+    units = _compute_equilibration_scales(hessian)
     scaled_normals = normals * units
     return _LocalModel(
-        indices=indices,
-        sides=sides,
-        gaps=gaps,
-        units=units,
+        active_indices=indices,
+        is_on_positive_side=sides,
+        preactivations=gaps,
+        coordinate_scales=units,
         gradient=gradient * units,
         hessian=hessian * jnp.outer(units, units),
         normals=scaled_normals,
@@ -318,13 +327,13 @@ def _build_model(kinked: Kinked, state: PolishState) -> _LocalModel:
 def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
     """Step back onto the active kinks, and from there minimize the quadratic model along them, within the radius.
 
-    The normal step is the shortest one that makes the linearized pre-activations (`model.gaps`) of the active kinks 0.
+    The normal step is the shortest one that makes the linearized pre-activations (`model.preactivations`) of the active kinks 0.
     The tangent step keeps them there, and only its length is bounded by `radius`. Both are in the model's coordinates.
     """
     normal_space = model.normal_space
     n = len(model.gradient)
     float_info = jnp.finfo(model.gradient.dtype)
-    normal_step = normal_space.shortest_step(-model.gaps)
+    normal_step = normal_space.solve_min_norm_step(-model.preactivations)
 
     # Along the kinks' normals the projected Hessian is 0. Adding a large curvature there keeps the step tangent.
     tangent_hessian = normal_space.project_on_tangents(normal_space.project_on_tangents(model.hessian).T)
@@ -348,7 +357,7 @@ def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
     )
 
 
-def _search_line(kinked: Kinked, state: PolishState, step: Array, negligible_decrease: Scalar) -> _LineMinimum:
+def _search_line(piecewise_loss: Kinked, state: PolishState, step: Array, negligible_decrease: Scalar) -> _LineMinimum:
     """Find the lowest loss along a step, among the first kinks that it crosses and a few fixed fractions of it.
 
     `step` is a flat vector in the original coordinates. Return the fraction of the step, the loss there, and the index
@@ -356,12 +365,12 @@ def _search_line(kinked: Kinked, state: PolishState, step: Array, negligible_dec
     """
     gaps = state.gaps  # the pre-activations, which are 0 on their kinks
     no_kink = gaps.size
-    _, gap_changes = jax.jvp(kinked.gaps, (state.x,), (trees.unflatten(step, state.x),))
+    _, gap_changes = jax.jvp(piecewise_loss.gaps, (state.x,), (trees.unflatten(step, state.x),))
 
     # Select the inactive kinks that the step approaches from the point's side. A pre-activation that changes only by
     # rounding errors depends on the active ones, and is ignored.
     gap_scale = jnp.max(jnp.maximum(jnp.abs(gap_changes), jnp.abs(gaps)), initial=0)
-    rounding_error = _ROUNDING_ERRORS * jnp.finfo(step.dtype).eps * gap_scale
+    rounding_error = _PREACTIVATION_ERROR_IN_EPS * jnp.finfo(step.dtype).eps * gap_scale
     approaches = jnp.where(state.sides, gap_changes < -rounding_error, gap_changes > rounding_error) & ~state.held
     approaches &= state.twins == jnp.arange(no_kink)  # of a kink's copies, test only the representative
 
@@ -375,36 +384,40 @@ def _search_line(kinked: Kinked, state: PolishState, step: Array, negligible_dec
 
     fractions = jnp.concatenate([jnp.minimum(first_crossings, 1), jnp.asarray(_STEP_FRACTIONS, step.dtype)])
     kink_at_fraction = jnp.concatenate([crossed_kinks, jnp.full(len(_STEP_FRACTIONS), no_kink)])
-    values = kinked.along(state.x, step, fractions)
+    values = piecewise_loss.along(state.x, step, fractions)
 
     # Among values that differ negligibly prefer the farthest point, so that the last step reaches the minimum itself.
     best = jnp.argmin(jnp.where(jnp.isfinite(values), values - negligible_decrease * fractions, jnp.inf))
-    return _LineMinimum(fraction=fractions[best], value=values[best], kink=jnp.minimum(kink_at_fraction[best], no_kink))
+    return _LineMinimum(
+        step_fraction=fractions[best], value=values[best], kink_index=jnp.minimum(kink_at_fraction[best], no_kink)
+    )
 
 
 def _update_radius(
-    radius: Scalar, newton: _NewtonStep, lowest: _LineMinimum, is_accepted: Scalar, stops_on_kink: Scalar
+    radius: Scalar, newton_step: _NewtonStep, line_minimum: _LineMinimum, is_accepted: Scalar, stops_on_kink: Scalar
 ) -> Scalar:
     """Double the radius after a full step to the boundary, and shrink it unless a kink was what cut the step short."""
-    after_full_step = jnp.where(newton.reaches_boundary, 2, 1) * radius
-    after_short_step = jnp.where(stops_on_kink, radius, lowest.fraction * newton.tangent_length)
-    after_success = jnp.where(lowest.fraction == 1, after_full_step, after_short_step)
-    return jnp.where(is_accepted, after_success, newton.tangent_length / 4)
+    after_full_step = jnp.where(newton_step.reaches_boundary, 2, 1) * radius
+    after_short_step = jnp.where(stops_on_kink, radius, line_minimum.step_fraction * newton_step.tangent_length)
+    after_success = jnp.where(line_minimum.step_fraction == 1, after_full_step, after_short_step)
+    return jnp.where(is_accepted, after_success, newton_step.tangent_length / 4)
 
 
-def _test_active_kinks(kinked: Kinked, state: PolishState, model: _LocalModel, step: Array) -> _KinkTest:
+def _test_active_kinks(piecewise_loss: Kinked, state: PolishState, model: _LocalModel, step: Array) -> _KinkTest:
     """Estimate the active kinks' multipliers after a step, and find the kink across which the loss falls fastest.
 
     A kink has a normal ∇z and a multiplier λ, and the gradient jumps by μ∇z across it; μ is called its limit. The slope
     of the loss is −λ‖∇z‖ downhill on the negative side and (λ − μ)‖∇z‖ downhill on the positive side, so the loss rises
-    on both if 0 < λ < μ. `model` and `step` are in coordinates divided by `model.units`.
+    on both if 0 < λ < μ. `model` and `step` are in coordinates divided by `model.coordinate_scales`.
     """
-    multipliers = model.normal_space.multipliers(model.gradient + model.hessian @ step)
+    multipliers = model.normal_space.solve_multipliers(model.gradient + model.hessian @ step)
     tangent_gradient = model.gradient + multipliers @ model.normals
 
     # Switch each kink to its positive side, and measure the gradient's jump along the kink's normal.
-    switched_gradients = kinked.piece(model.sides, model.indices, multipliers).switched(state.x, state.twins)
-    jumps = model.units * switched_gradients - tangent_gradient
+    switched_gradients = piecewise_loss.piece(model.is_on_positive_side, model.active_indices, multipliers).switched(
+        state.x, state.twins
+    )
+    jumps = model.coordinate_scales * switched_gradients - tangent_gradient
     normal_lengths = jnp.linalg.norm(model.normals, axis=1)
     safe_lengths = jnp.where(normal_lengths > 0, normal_lengths, 1)
     limits = jnp.sum(jumps * model.normals, axis=1) / safe_lengths**2
@@ -415,27 +428,27 @@ def _test_active_kinks(kinked: Kinked, state: PolishState, model: _LocalModel, s
     unscaled_fall = jnp.max(jnp.maximum(fall_rates, 0) * model.unscaled_normal_lengths / safe_lengths)
     return _KinkTest(
         multipliers=multipliers,
-        steepest_kink=model.indices[steepest],
-        steepest_fall=fall_rates[steepest],
+        steepest_kink=model.active_indices[steepest],
+        steepest_descent_rate=fall_rates[steepest],
         falls_on_positive_side=multipliers[steepest] - limits[steepest] > -multipliers[steepest],
-        stationarity=jnp.hypot(jnp.linalg.norm(tangent_gradient / model.units), unscaled_fall),
+        stationarity=jnp.hypot(jnp.linalg.norm(tangent_gradient / model.coordinate_scales), unscaled_fall),
     )
 
 
-def _update_active_set(held: Array, model: _LocalModel, added: Array, released: Array) -> Array:
+def _update_active_set(is_active: Array, model: _LocalModel, added_kink: Array, released_kink: Array) -> Array:
     """Add one kink to the active set, and remove one and all that are dependent. An index out of range is ignored."""
-    dependent_indices = jnp.where(model.normal_space.is_dependent, model.indices, held.size)
-    is_dependent = jnp.zeros_like(held).at[dependent_indices].set(True, mode="drop")
-    held = held.at[added].set(True, mode="drop")
-    return held.at[released].set(False, mode="drop") & ~is_dependent
+    dependent_indices = jnp.where(model.normal_space.is_dependent, model.active_indices, is_active.size)
+    is_dependent = jnp.zeros_like(is_active).at[dependent_indices].set(True, mode="drop")
+    is_active = is_active.at[added_kink].set(True, mode="drop")
+    return is_active.at[released_kink].set(False, mode="drop") & ~is_dependent
 
 
-def _rounding_error(gaps: Float[Array, " gaps"]) -> Float[Array, " gaps"]:
+def _rounding_error(preactivations: Float[Array, " gaps"]) -> Float[Array, " gaps"]:
     """Estimate what rounding leaves of these pre-activations after a step onto their kinks."""
-    return _ROUNDING_ERRORS * jnp.finfo(gaps.dtype).eps * jnp.abs(gaps)
+    return _PREACTIVATION_ERROR_IN_EPS * jnp.finfo(preactivations.dtype).eps * jnp.abs(preactivations)
 
 
-def _equilibrate(hessian: Float[Array, "n n"]) -> Float[Array, " n"]:
+def _compute_equilibration_scales(hessian: Float[Array, "n n"]) -> Float[Array, " n"]:
     """Find units of the coordinates in which the largest entry of each row of the Hessian is about 1."""
 
     def improve(_round: Array, units: Array) -> Array:

@@ -34,13 +34,13 @@ from numpy.typing import ArrayLike
 from ..core.algorithms.optimizer import optimizer
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats
-from ..core.errors import InputError, check_count, check_flag, check_nonnegative, in_one_line, warn
+from ..core.errors import InputError, check_count, check_flag, check_nonnegative, summarize_error, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.result import Quality, Result
 from ..core.results.status import Status
 from ..core.running import loop
-from ..core.running.progress import check_progress
-from ..core.running.setup import check_key
+from ..core.running.progress import check_progress_option
+from ..core.running.setup import as_random_key
 from ..core.running.stopping import gradient_norm
 from ..parts.scaling import unscaled, warn_if_unscaled
 
@@ -53,12 +53,14 @@ _NEGLIGIBLE_GAP = 1e-4
 _DEFAULT_DECAY_FRACTION = 0.01  # of the least decay at which all weights vanish
 _RANK_TOLERANCE = 1e-3  # relative singular value; the decay drives the unused ones far below it
 _DOMINANCE_RATIO = 4.0  # a direction or a mean that is so many times larger than the rest sets the default decay alone
-_MAX_UNEXPLAINED = 0.03  # of the loss of a constant prediction; with more left, a dominant direction gets a warning
+_MAX_UNEXPLAINED_FRACTION = (
+    0.03  # of the loss of a constant prediction; with more left, a dominant direction gets a warning
+)
 
 Loss = Callable[[Array, Array], Array]
 
 
-def squared(prediction: Array, target: Array) -> Array:
+def squared_error(prediction: Array, target: Array) -> Array:
     """Compute the squared error of each prediction."""
     return (prediction - target) ** 2
 
@@ -79,22 +81,24 @@ class QuadraticNetwork(Problem):
     weight_decay: float
     loss: Loss = eqx.field(static=True)
 
-    def __init__(self, X: ArrayLike, y: ArrayLike, weight_decay: float = 0.0, loss: Loss = squared):
+    def __init__(self, X: ArrayLike, y: ArrayLike, weight_decay: float = 0.0, loss: Loss = squared_error):
         """Check the data and the weight decay, and trace the loss to check that it is elementwise."""
         self.inputs = as_floats("X", X, "a real array of shape (n, d), an example a row", ndim=2)
         expected = f"a real array of shape ({len(self.inputs)},), a number for each row of X"
         self.targets = as_floats("y", y, expected, ndim=1)
         if len(self.targets) != len(self.inputs):
-            raise InputError("y", trees.describe(self.targets), expected)
+            raise InputError("y", got=trees.describe_array(self.targets), expected=expected)
         check_nonnegative("weight_decay", weight_decay)
 
         expected = "a function loss(prediction, target) of two arrays, with a loss for each entry"
         try:
             losses = jax.eval_shape(loss, self.targets, self.targets)
         except Exception as error:
-            raise InputError("loss", f"{type(loss).__name__} that fails with {in_one_line(error)}", expected) from error
+            raise InputError(
+                "loss", got=f"{type(loss).__name__} that fails with {summarize_error(error)}", expected=expected
+            ) from error
         if getattr(losses, "shape", None) != self.targets.shape:
-            raise InputError("loss", f"a function that returns {trees.describe(losses)}", expected)
+            raise InputError("loss", got=f"a function that returns {trees.describe_array(losses)}", expected=expected)
         self.weight_decay = weight_decay
         self.loss = loss
 
@@ -171,7 +175,7 @@ class QuadraticFit(Result):
         expected = f"a real array of shape (n, {self.weights.shape[1]})"
         inputs = as_floats("X", X, expected, ndim=2)
         if inputs.shape[1] != self.weights.shape[1]:
-            raise InputError("X", trees.describe(inputs), expected)
+            raise InputError("X", got=trees.describe_array(inputs), expected=expected)
         return np.asarray(predict(jnp.asarray(self.weights), inputs))
 
     def __str__(self) -> str:
@@ -187,7 +191,7 @@ def quadratic_network(
     units: int | None = None,
     weight_decay: float | None = None,
     *,
-    loss: Loss = squared,
+    loss: Loss = squared_error,
     steps: int = 5000,
     key: Array | int = 0,
     standardize: bool | None = None,
@@ -207,7 +211,7 @@ def quadratic_network(
 
     **Raises:** `InputError` for data and numbers that cannot be used.
     """
-    check_progress(progress)
+    check_progress_option(progress)
 
     # Building the problem checks the data and the loss.
     unscaled_problem = QuadraticNetwork(X, y, 0.0 if weight_decay is None else weight_decay, loss)
@@ -240,7 +244,7 @@ def quadratic_network(
         decay = _default_decay(QuadraticNetwork(scaled_inputs, y, 0.0, loss))
 
     problem = QuadraticNetwork(scaled_inputs, y, decay, loss)
-    fit = _train(problem, units, steps, check_key(key, "the initial point"), progress)
+    fit = _train_by_lbfgs(problem, units, steps, as_random_key(key, "the initial point"), progress)
 
     # Warn if the default decay seems to have been too strong, and map the weights back to the original inputs.
     if weight_decay is None and not warnings:
@@ -256,7 +260,9 @@ def _default_decay(problem: QuadraticNetwork) -> float:
     return 2 * _DEFAULT_DECAY_FRACTION * max(-smallest_eigenvalue, 0.0)
 
 
-def _train(problem: QuadraticNetwork, units: int, steps: int, key: Array, progress: bool | str) -> QuadraticFit:
+def _train_by_lbfgs(
+    problem: QuadraticNetwork, units: int, steps: int, key: Array, progress: bool | str
+) -> QuadraticFit:
     """Minimize the objective by L-BFGS, from random weights whose predictions have the size of the targets.
 
     The result has a bound on the distance to the global optimum (`gap`), the numerical rank of the weights, and the
@@ -310,11 +316,11 @@ def _check_default_decay(problem: QuadraticNetwork, weights: Float[Array, "units
     fit_loss = float(jnp.mean(problem.loss(predict(weights, problem.inputs), targets)))
     constant_loss = float(jnp.mean(problem.loss(jnp.full_like(targets, np.mean(targets)), targets)))
 
-    if _has_dominant_direction(problem.inputs) and fit_loss > _MAX_UNEXPLAINED * constant_loss:
+    if _has_dominant_direction(problem.inputs) and fit_loss > _MAX_UNEXPLAINED_FRACTION * constant_loss:
         message = "X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True"
     elif fit_loss > constant_loss > 0 and np.mean(targets) > _DOMINANCE_RATIO * np.std(targets):
         message = "y: its mean sets the scale of the default decay, and the fit is worse than it; lower `weight_decay`"
     else:
         return ()
-    warn(message)
+    warn_user(message)
     return (message,)

@@ -49,8 +49,8 @@ from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..core.running.progress import check_progress, show_progress
-from ..core.running.setup import check_key
+from ..core.running.progress import check_progress_option, iterate_with_progress
+from ..core.running.setup import as_random_key
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import DenseNetwork, as_network
 from ..parts.endings import ended
@@ -192,15 +192,15 @@ def sample_sparse(
     42 of 10001 weights, relative error 0.1
     ```
     """
-    check_progress(progress)
+    check_progress_option(progress)
     check_count("paths", paths, 1)
     check_count("repeats", repeats, 1)
     check_flag("systematic", systematic)
     model = as_network(model)
     examples = inputs.as_floats("data", data, "an array with one example in each row")
     if examples.ndim < 2:
-        raise InputError("data", trees.describe(examples), "an array with one example in each row")
-    rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "sample_sparse"))).tolist())
+        raise InputError("data", got=trees.describe_array(examples), expected="an array with one example in each row")
+    rng = np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "sample_sparse"))).tolist())
 
     # Errors are measured relative to the variation of the outputs, or to their size if they are constant.
     first_example = jnp.asarray(examples[0])
@@ -211,9 +211,9 @@ def sample_sparse(
 
     # Large means of the inputs and the outputs would attract all paths, so they are moved into the biases.
     features = np.asarray(flat_examples, np.float64)
-    input_shift = _large_means(features) * has_bias[0]
+    input_shift = _find_large_column_means(features) * has_bias[0]
     output_bias = np.asarray(layers.biases[-1]) if has_bias[-1] else np.zeros(outputs.shape[1])
-    output_shift = np.where(_large_means(outputs) != 0, output_bias, 0)
+    output_shift = np.where(_find_large_column_means(outputs) != 0, output_bias, 0)
 
     # Rescale the units so that their absolute incoming weights are probabilities, along which paths can be drawn.
     input_bound = np.max(np.abs(features - input_shift), axis=0)
@@ -221,14 +221,14 @@ def sample_sparse(
 
     # Draw several sparse networks, undo the shifts in each, and keep the one that is nearest on the data.
     samples = []
-    for _ in show_progress("sample_sparse", range(repeats), repeats, progress):
-        path_counts = _draw_paths(matrices, paths, rng, systematic=systematic)
+    for _ in iterate_with_progress("sample_sparse", range(repeats), repeats, progress):
+        path_counts = _draw_path_counts(matrices, paths, rng, systematic=systematic)
         sample = _network_from_counts(matrices, path_counts, input_bound, layers)
         samples.append(_shift_network(sample, -input_shift, output_shift))
     errors = [float(np.linalg.norm(np.asarray(sample(flat_examples)) - outputs)) / output_scale for sample in samples]
     best_sample = samples[int(np.argmin(errors))]
 
-    parameters, _ = inputs.split(model, name="model")
+    parameters, _ = inputs.split_parameters(model, name="model")
     return SparseNetwork(
         model=best_sample if isinstance(model, DenseNetwork) else with_layers(model, first_example, best_sample),
         nonzeros=sum(int(np.count_nonzero(leaf)) for leaf in jax.tree.leaves(best_sample)),
@@ -253,14 +253,16 @@ def _evaluate_on_data(layers: DenseNetwork, examples: Array) -> tuple[Array, np.
     flat_examples = jnp.asarray(examples).reshape(len(examples), -1)
     input_size = layers.weights[0].shape[1]
     if flat_examples.shape[1] != input_size:
-        raise InputError("data", trees.describe(examples), f"{input_size} numbers in each row, as the model takes")
+        raise InputError(
+            "data", got=trees.describe_array(examples), expected=f"{input_size} numbers in each row, as the model takes"
+        )
     outputs = np.asarray(layers(flat_examples), np.float64)
     if not outputs.any():
-        raise InputError("model", "a network that is 0 for all data", "one with other outputs")
+        raise InputError("model", got="a network that is 0 for all data", expected="one with other outputs")
     return flat_examples, outputs
 
 
-def _large_means(rows: np.ndarray) -> np.ndarray:
+def _find_large_column_means(rows: np.ndarray) -> np.ndarray:
     """Return the mean of each column that varies far from 0, and 0 for the others."""
     means = rows.mean(axis=0)
     is_far = np.abs(means) > _MAX_UNCENTERED_MEAN * rows.std(axis=0)
@@ -298,19 +300,23 @@ def _normalize_layers(layers: DenseNetwork, input_bound: np.ndarray) -> list[_Ma
     return matrices
 
 
-def _draw_paths(matrices: list[_Matrix], paths: int, rng: np.random.Generator, *, systematic: bool) -> list[_Matrix]:
+def _draw_path_counts(
+    matrices: list[_Matrix], num_paths: int, rng: np.random.Generator, *, systematic: bool
+) -> list[_Matrix]:
     """Draw paths from the outputs to the inputs, in proportion to the absolute weights. Count each weight's paths."""
     output_weights = np.sum(np.abs(matrices[-1]), axis=1)
-    visits = _distribute(np.array([paths]), output_weights[None], rng, systematic=systematic)[0]
+    visits = _split_totals_randomly(np.array([num_paths]), output_weights[None], rng, systematic=systematic)[0]
     counts = []
     for matrix in reversed(matrices):
-        layer_counts = _distribute(visits, np.abs(matrix), rng, systematic=systematic)
+        layer_counts = _split_totals_randomly(visits, np.abs(matrix), rng, systematic=systematic)
         counts.insert(0, layer_counts)
         visits = np.sum(layer_counts, axis=0)[:-1]  # a path ends at the bias
     return counts
 
 
-def _distribute(totals: np.ndarray, weights: _Matrix, rng: np.random.Generator, *, systematic: bool) -> _Matrix:
+def _split_totals_randomly(
+    totals: np.ndarray, weights: _Matrix, rng: np.random.Generator, *, systematic: bool
+) -> _Matrix:
     """Split each of the integer `totals` at random, in proportion to its row of `weights`, and return the counts.
 
     The split is multinomial. If it is `systematic`, each count is instead its expected value rounded up or down. A row
@@ -364,4 +370,6 @@ def _check_relus(activation_names: tuple[str, ...]) -> None:
     unsupported = set(activation_names[:-1]) - {"relu"}
     unsupported |= set(activation_names[-1:]) - {"identity"}
     if unsupported:
-        raise InputError("model", f"a network with {', '.join(sorted(unsupported))}", "ReLUs between its layers")
+        raise InputError(
+            "model", got=f"a network with {', '.join(sorted(unsupported))}", expected="ReLUs between its layers"
+        )

@@ -42,16 +42,17 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree, Scalar
 from scipy.optimize import linprog
 
+from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
-from ..core.compilation.compiling import with_problem
+from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import InputError
-from ..core.objectives.binding import bind
+from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import Problem
 from ..core.tracing.pieces import Kinked, Piece
 from ..parts.kinks import nearest_kinks
 from ..parts.linalg import row_basis
 
-__all__ = ["KinkConditions", "kink_conditions", "relu_local_optimality"]
+__all__ = ["KinkConditions", "check_kink_conditions", "relu_local_optimality"]
 
 _RANK_TOLERANCE = 1e-8  # the kinks' unit normals count as dependent if their smallest singular value is below this
 _FLAT_TOLERANCE = 1e-4  # a ratio λ_b/μ_b this close to 0 or 1 counts as equal to it
@@ -137,8 +138,8 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     [1.] [3.] None
     ```
     """
-    point, rebuild = inputs.split(x)
-    problem = bind(loss, point, rebuild, args=args)
+    point, rebuild = inputs.split_parameters(x)
+    problem = trace_problem(loss, point, rebuild, args=args)
     point_scale = max(float(trees.norm(point)), 1.0)
 
     # `kinks.places` has the indices of the kinks on which the point lies. It is None if they cannot be analyzed.
@@ -146,15 +147,17 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     if kinks.places is None:
         operations = ", ".join(kinks.unknown or kinks.on)
         expected = "kinks of relu, leaky_relu, abs, maximum or where"
-        raise InputError("loss", f"one with a kink at x in {operations}", expected)
+        raise InputError("loss", got=f"one with a kink at x in {operations}", expected=expected)
 
     # Large parameters alone, such as a bias far from 0, must not loosen the tolerance. The loss has to be large too.
     loss_scale = max(abs(float(problem.value(point))), 1.0)
     slope_tolerance = _RELATIVE_SLOPE_TOLERANCE * min(point_scale, loss_scale)
     try:
-        return kink_conditions(problem, point, kinks.places, slope_tolerance)
+        return check_kink_conditions(problem, point, kinks.places, slope_tolerance)
     except FloatingPointError:
-        raise InputError("loss", "one with a piece that has no finite gradient at x", "smooth pieces") from None
+        raise InputError(
+            "loss", got="one with a piece that has no finite gradient at x", expected="smooth pieces"
+        ) from None
 
 
 def _require_finite(derivatives: Array) -> np.ndarray:
@@ -174,11 +177,11 @@ class _ActiveKinks:
         self.x = x
         self.indices = indices
         is_positive = np.asarray(_positive_sides(problem, x))
-        self.sides = is_positive & ~np.isin(np.arange(len(is_positive)), indices)
+        self.is_on_positive_side = is_positive & ~np.isin(np.arange(len(is_positive)), indices)
 
         # Arrays over the kinks are padded to a power of two, so that few lengths need to be compiled.
         self._padded_length = max(_MIN_PADDED_LENGTH, 1 << len(indices).bit_length())
-        gradient, normals = _gradient_and_normals(problem, x, self.sides, self._padded_indices())
+        gradient, normals = _gradient_and_normals(problem, x, self.is_on_positive_side, self._padded_indices())
         self.gradient = _require_finite(gradient)
         self.normals = _require_finite(normals)[: len(indices)]
 
@@ -187,7 +190,7 @@ class _ActiveKinks:
         return np.linalg.norm(self.normals, axis=1)
 
     def _padded_indices(self) -> np.ndarray:
-        padded = np.full(self._padded_length, len(self.sides), np.int32)  # this index is that of no kink
+        padded = np.full(self._padded_length, len(self.is_on_positive_side), np.int32)  # this index is that of no kink
         padded[: len(self.indices)] = self.indices
         return padded
 
@@ -196,29 +199,29 @@ class _ActiveKinks:
         padded[: len(multipliers)] = multipliers
         return padded
 
-    def keep(self, mask: Bool[np.ndarray, " m"]) -> None:
+    def restrict_to(self, mask: Bool[np.ndarray, " m"]) -> None:
         """Forget the kinks outside the mask."""
         self.indices = self.indices[mask]
         self.normals = self.normals[mask]
 
-    def gradient_jumps(self, multipliers: np.ndarray) -> Float[np.ndarray, "m n"]:
+    def compute_gradient_jumps(self, multipliers: np.ndarray) -> Float[np.ndarray, "m n"]:
         """Compute how the gradient jumps across each kink. Kinks in later layers contribute by their multipliers."""
         padded = self._pad_multipliers(multipliers)
-        jumps = _gradient_jumps(self.problem, self.x, self.sides, self._padded_indices(), padded)
+        jumps = _gradient_jumps(self.problem, self.x, self.is_on_positive_side, self._padded_indices(), padded)
         return _require_finite(jumps)[: len(multipliers)]
 
-    def limits(self, jumps: Float[np.ndarray, "m n"]) -> Float[np.ndarray, " m"]:
+    def compute_multiplier_limits(self, jumps: Float[np.ndarray, "m n"]) -> Float[np.ndarray, " m"]:
         """Express each jump of the gradient as a multiple μ_b of the kink's normal."""
         lengths = self.normal_lengths
         return np.sum(jumps * self.normals, axis=1) / np.where(lengths > 0, lengths, 1) ** 2
 
-    def lagrangian(self, multipliers: np.ndarray) -> Piece:
+    def build_lagrangian(self, multipliers: np.ndarray) -> Piece:
         """Build the smooth piece plus Σ λ_b z_b."""
-        return Piece(self.problem, self.sides, self._padded_indices(), self._pad_multipliers(multipliers))
+        return Piece(self.problem, self.is_on_positive_side, self._padded_indices(), self._pad_multipliers(multipliers))
 
 
-def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float) -> KinkConditions:
-    """Compute and test the first-order conditions at the kinks with the indices `places`.
+def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray, zero: float) -> KinkConditions:
+    """Compute and test the first-order conditions at the kinks with the indices `kink_indices`.
 
     The multipliers λ make the gradient plus Σ λ_b ∇z_b as small as possible, for the kinks' pre-activations z_b. The
     loss rises across a kink if λ_b lies between 0 and a limit, which is the jump of the slope there. Slopes up to
@@ -227,24 +230,24 @@ def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float
     **Raises:** `FloatingPointError` where a piece has no finite gradient, as beside the guard of a square root.
     """
     # `kinks.normals` has the ∇z_b as rows, and `kinks.gradient` is that of the smooth piece where all z_b ≤ 0.
-    kinks = _ActiveKinks(problem, x, places)
+    kinks = _ActiveKinks(problem, x, kink_indices)
     multipliers = np.zeros(0)
-    if len(places) > 0:
+    if len(kink_indices) > 0:
         multipliers = np.linalg.lstsq(kinks.normals.T, -kinks.gradient, rcond=None)[0]
     residual_gradient = kinks.gradient + multipliers @ kinks.normals
-    jumps = kinks.gradient_jumps(multipliers)
+    jumps = kinks.compute_gradient_jumps(multipliers)
 
     # A unit without any weights has linearly dependent kinks, with no jump of the gradient and no multiplier.
     rank = len(row_basis(kinks.normals, _RANK_TOLERANCE))
-    is_dead = np.zeros(len(places), bool)
-    if rank < len(places):
+    is_dead = np.zeros(len(kink_indices), bool)
+    if rank < len(kink_indices):
         has_no_jump = np.linalg.norm(jumps, axis=1) <= _NEGLIGIBLE_JUMP * zero
         is_dead = has_no_jump & (np.abs(multipliers) * kinks.normal_lengths <= zero)
     dead_basis = row_basis(kinks.normals[is_dead], _RANK_TOLERANCE)
 
     # Set these dead kinks aside, and count the rank that the other normals add to theirs.
     if is_dead.any():
-        kinks.keep(~is_dead)
+        kinks.restrict_to(~is_dead)
         jumps = jumps[~is_dead]
         multipliers = multipliers[~is_dead]
         rank = len(row_basis(np.concatenate([kinks.normals, dead_basis]), _RANK_TOLERANCE)) - len(dead_basis)
@@ -255,29 +258,29 @@ def kink_conditions(problem: Problem, x: PyTree, places: np.ndarray, zero: float
     if rank < len(multipliers) and np.linalg.norm(residual_gradient) <= zero:
         multipliers, jumps, is_balanced = _balance_multipliers(kinks, multipliers, jumps)
 
-    verdict = _judge(kinks, multipliers, jumps, residual_gradient, rank, is_balanced, zero)
+    verdict = _judge_first_order(kinks, multipliers, jumps, residual_gradient, rank, is_balanced, zero)
     return KinkConditions(
         multipliers=multipliers,
-        limits=kinks.limits(jumps),
+        limits=kinks.compute_multiplier_limits(jumps),
         normals=kinks.normals,
         rest=residual_gradient,
-        unclear=verdict.unclear,
-        descent=verdict.descent,
+        unclear=verdict.undecided_reason,
+        descent=verdict.descent_direction,
         flat=verdict.flat_sides,
-        piece=kinks.lagrangian(multipliers),
+        piece=kinks.build_lagrangian(multipliers),
         asleep=dead_basis,
     )
 
 
-class _Verdict(NamedTuple):
+class _FirstOrderVerdict(NamedTuple):
     """Why nothing is decided, or a descent direction, or else the sides on which the loss is flat to first order."""
 
-    unclear: str = ""
-    descent: np.ndarray | None = None
+    undecided_reason: str = ""
+    descent_direction: np.ndarray | None = None
     flat_sides: tuple[tuple[int, bool], ...] = ()
 
 
-def _judge(
+def _judge_first_order(
     kinks: _ActiveKinks,
     multipliers: np.ndarray,
     jumps: np.ndarray,
@@ -285,36 +288,38 @@ def _judge(
     rank: int,
     is_balanced: bool,
     tolerance: float,
-) -> _Verdict:
+) -> _FirstOrderVerdict:
     """Decide whether the loss falls to first order along the kinks or across one, and if not find its flat sides.
 
     `jumps` are the gradient's jumps across the kinks, `residual_gradient` is the gradient along them, and `rank` is the
     rank of their normals. A kink's limit is its jump as a multiple of its normal. `is_balanced` says that dependent
     kinks have multipliers strictly between 0 and their limits. Slopes up to `tolerance` count as 0.
 
-    The verdict has a unit descent direction, or a reason why nothing can be decided (`unclear`), or the sides of kinks
+    The verdict has a unit descent direction, or a reason why nothing can be decided (`undecided_reason`), or the sides of kinks
     on which the loss is flat to first order.
     """
     slope_along_kinks = float(np.linalg.norm(residual_gradient))
     if slope_along_kinks > tolerance:
-        return _Verdict(descent=-residual_gradient / slope_along_kinks)
+        return _FirstOrderVerdict(descent_direction=-residual_gradient / slope_along_kinks)
 
     # Across a continuous kink the gradient can only jump along the normal.
-    limits = kinks.limits(jumps)
+    limits = kinks.compute_multiplier_limits(jumps)
     tangential_jumps = np.linalg.norm(jumps - limits[:, None] * kinks.normals, axis=1)
     if (tangential_jumps > _PARALLEL_TOLERANCE * np.linalg.norm(jumps, axis=1) + tolerance).any():
-        return _Verdict(unclear="one of them is more than a bend: the objective or its gradient jumps there")
+        return _FirstOrderVerdict(
+            undecided_reason="one of them is more than a bend: the objective or its gradient jumps there"
+        )
 
     # Dependent normals leave the multipliers undetermined, so multipliers outside their limits prove nothing.
     kink_count = len(multipliers)
     are_dependent = rank < kink_count
     if are_dependent and not is_balanced:
         reason = f"the gradients of the {kink_count} pre-activations there have rank {rank}: they depend on each other"
-        return _Verdict(unclear=reason)
+        return _FirstOrderVerdict(undecided_reason=reason)
 
-    descent = _descent_across_kink(kinks, multipliers, limits, tolerance)
+    descent = _find_descent_across_kink(kinks, multipliers, limits, tolerance)
     if descent is not None:
-        return _Verdict(descent=descent)
+        return _FirstOrderVerdict(descent_direction=descent)
 
     # The multipliers are no more accurate than the gradient along the kinks is small.
     flat_sides = _find_flat_sides(kinks, multipliers, limits, slope_error=10 * slope_along_kinks + 1e-6 * tolerance)
@@ -323,15 +328,15 @@ def _judge(
         reason = f"the loss is flat on a side of {len(flat_sides)} of them, while their gradients depend on each other"
     elif len(flat_sides) > _MAX_FLAT_SIDES:
         reason = f"there are {len(flat_sides)} flat sides, of which at most {_MAX_FLAT_SIDES} can be tested together"
-    return _Verdict(unclear=reason, flat_sides=flat_sides)
+    return _FirstOrderVerdict(undecided_reason=reason, flat_sides=flat_sides)
 
 
-def _descent_across_kink(
-    kinks: _ActiveKinks, multipliers: np.ndarray, limits: np.ndarray, tolerance: float
+def _find_descent_across_kink(
+    kinks: _ActiveKinks, multipliers: np.ndarray, multiplier_limits: np.ndarray, tolerance: float
 ) -> np.ndarray | None:
     """Find the unit vector that leaves only the kink across which the loss falls fastest, if it falls across any."""
     fall_on_negative_side = -multipliers
-    fall_on_positive_side = multipliers - limits
+    fall_on_positive_side = multipliers - multiplier_limits
     fall_rates = np.maximum(fall_on_negative_side, fall_on_positive_side) * kinks.normal_lengths
     if len(fall_rates) == 0 or not fall_rates.max() > tolerance:
         return None
@@ -342,13 +347,15 @@ def _descent_across_kink(
 
 
 def _find_flat_sides(
-    kinks: _ActiveKinks, multipliers: np.ndarray, limits: np.ndarray, slope_error: float
+    kinks: _ActiveKinks, multipliers: np.ndarray, multiplier_limits: np.ndarray, slope_error: float
 ) -> tuple[tuple[int, bool], ...]:
     """List the pairs (kink, whether its side is the positive one) where a multiplier is at 0 or at its limit."""
     lengths = kinks.normal_lengths
-    tolerances = np.maximum(_FLAT_TOLERANCE * np.abs(limits), slope_error / np.where(lengths > 0, lengths, 1))
+    tolerances = np.maximum(
+        _FLAT_TOLERANCE * np.abs(multiplier_limits), slope_error / np.where(lengths > 0, lengths, 1)
+    )
     negative_sides = [(int(kink), False) for kink in np.flatnonzero(multipliers <= tolerances)]
-    positive_sides = [(int(kink), True) for kink in np.flatnonzero(multipliers >= limits - tolerances)]
+    positive_sides = [(int(kink), True) for kink in np.flatnonzero(multipliers >= multiplier_limits - tolerances)]
     return (*negative_sides, *positive_sides)
 
 
@@ -361,11 +368,11 @@ def _balance_multipliers(
     Return the multipliers (the old ones after a failure), the last jumps, and whether the search succeeded.
     """
     for _ in range(_MAX_BALANCING_ROUNDS):
-        candidate = _most_interior_multipliers(kinks.normals, kinks.limits(jumps), multipliers)
+        candidate = _most_interior_multipliers(kinks.normals, kinks.compute_multiplier_limits(jumps), multipliers)
         if candidate is None:
             break
-        jumps = kinks.gradient_jumps(candidate)
-        limits = kinks.limits(jumps)
+        jumps = kinks.compute_gradient_jumps(candidate)
+        limits = kinks.compute_multiplier_limits(jumps)
         is_interior = (candidate > _FLAT_TOLERANCE * limits) & (candidate < (1 - _FLAT_TOLERANCE) * limits)
         if is_interior.all():
             return candidate, jumps, True
@@ -373,22 +380,24 @@ def _balance_multipliers(
 
 
 def _most_interior_multipliers(
-    normals: Float[np.ndarray, "m n"], limits: Float[np.ndarray, " m"], multipliers: Float[np.ndarray, " m"]
+    normals: Float[np.ndarray, "m n"], multiplier_limits: Float[np.ndarray, " m"], multipliers: Float[np.ndarray, " m"]
 ) -> Float[np.ndarray, " m"] | None:
     """Find the multipliers λ that lie deepest inside [0, limits], among those with the same sum Σ λ_b normal_b.
 
     A linear program in (λ, t) maximizes t subject to t · limits ≤ λ ≤ (1 − t) · limits. Return None if it fails, or if
     no multipliers lie strictly inside.
     """
-    kink_count = len(limits)
+    kink_count = len(multiplier_limits)
 
     # Project the equations for the sum on a basis of the normals, which makes them independent. The last column is t's.
     basis = row_basis(normals, _RANK_TOLERANCE)
     equations = np.column_stack([basis @ normals.T, np.zeros(len(basis))])
     solution = linprog(
         c=-np.eye(kink_count + 1)[-1],  # minimize −t
-        A_ub=np.block([[-np.eye(kink_count), limits[:, None]], [np.eye(kink_count), limits[:, None]]]),
-        b_ub=np.concatenate([np.zeros(kink_count), limits]),
+        A_ub=np.block(
+            [[-np.eye(kink_count), multiplier_limits[:, None]], [np.eye(kink_count), multiplier_limits[:, None]]]
+        ),
+        b_ub=np.concatenate([np.zeros(kink_count), multiplier_limits]),
         A_eq=equations,
         b_eq=equations[:, :-1] @ multipliers,
         bounds=[(None, None)] * kink_count + [(0, 0.5)],
@@ -398,19 +407,22 @@ def _most_interior_multipliers(
     return None
 
 
-@with_problem
+@jit_with_problem
 def _positive_sides(problem: Problem, x: PyTree) -> Array:
     return Kinked.of(problem).gaps(x) > 0
 
 
-@with_problem
+@jit_with_problem
 def _gradient_and_normals(problem: Problem, x: PyTree, sides: Array, indices: Array) -> tuple[Array, Array]:
     """Compute the gradient of the smooth piece with these sides, and those of the pre-activations at `indices`."""
     return Piece(problem, sides, indices, jnp.zeros(indices.shape, trees.real_dtype(x))).slopes(x)
 
 
-@with_problem
+@jit_with_problem
 def _gradient_jumps(problem: Problem, x: PyTree, sides: Array, indices: Array, multipliers: Array) -> Array:
     """Compute for each kink how the gradient changes when that kink is switched to its positive side."""
     piece = Piece(problem, sides, indices, multipliers)
     return piece.switched(x, jnp.arange(len(sides))) - trees.flatten(piece.gradient(x))
+
+
+serve_old_names(__name__)

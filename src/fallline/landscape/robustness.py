@@ -22,20 +22,20 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.errors import InputError, check_nonnegative, in_one_line
-from ..core.running.progress import check_progress, show_progress
+from ..core.errors import InputError, check_nonnegative, summarize_error
+from ..core.running.progress import check_progress_option, iterate_with_progress
 from ..parts.attack import worst_inputs
 from ..parts.scaling import column_scales
 from .computational_robustness import RobustTask
 
 __all__ = ["RobustChoice", "RobustnessReport", "robustness_report", "select_robust"]
 
-_TASK_EXAMPLES = 2000  # drawn from a task; they measure an accuracy to about 1%
+_NUM_TASK_EXAMPLES = 2000  # drawn from a task; they measure an accuracy to about 1%
 _TASK_SEED = 20190609  # one that nobody is likely to train with
-_DEFAULT_RADIUS_COUNT = 8
+_DEFAULT_NUM_RADII = 8
 _FAILURE_PROBABILITY = 0.05  # of the bound on a choice's error
 _PROBABILITY_TOLERANCE = 1e-3  # scores that are not negative and sum to 1 within this are taken for probabilities
-_DISTANCE_BLOCK = 512  # rows of the matrix of distances that are in memory at once
+_DISTANCE_BLOCK_ROWS = 512  # rows of the matrix of distances that are in memory at once
 
 Classifier = Callable[[Array], Array]
 LabeledData = RobustTask | tuple[ArrayLike, ArrayLike]
@@ -172,14 +172,14 @@ def select_robust(
 
     **Raises:** `InputError` as `robustness_report`, and without candidates.
     """
-    check_progress(progress)
+    check_progress_option(progress)
     if not isinstance(candidates, Sequence) or isinstance(candidates, str) or len(candidates) == 0:
-        raise InputError("candidates", trees.describe(candidates), "a list of at least one model")
+        raise InputError("candidates", got=trees.describe_array(candidates), expected="a list of at least one model")
     x, y = _read_examples("data", data)
     radii = _choose_radii(eps, x)
 
     accuracies = np.empty((len(candidates), len(radii)))
-    for i, model in enumerate(show_progress("select_robust", candidates, len(candidates), progress)):
+    for i, model in enumerate(iterate_with_progress("select_robust", candidates, len(candidates), progress)):
         loss, is_robust = _make_margin_loss(f"candidates[{i}]", model, x, y)
         for j, radius in enumerate(radii):
             # The radii grow, so an example that was broken once stays broken.
@@ -198,12 +198,12 @@ def _choose_radii(eps: ArrayLike | None, x: Array) -> np.ndarray:
     if eps is None:
         statistics = column_scales(x)
         typical_distance = float(np.linalg.norm(statistics.scale[~statistics.constant]))
-        return typical_distance / 2.0 ** np.arange(_DEFAULT_RADIUS_COUNT, 0, -1)
+        return typical_distance / 2.0 ** np.arange(_DEFAULT_NUM_RADII, 0, -1)
 
     expected = "a radius of at least 0, or several"
     radii = np.sort(np.atleast_1d(np.asarray(as_floats("eps", eps, expected), np.float64)))
     if radii.ndim > 1 or radii[0] < 0:
-        raise InputError("eps", eps, expected)
+        raise InputError("eps", got=eps, expected=expected)
     return radii
 
 
@@ -217,9 +217,11 @@ def _read_examples(argument: str, data: LabeledData) -> tuple[Array, Array]:
     messages give to `data`.
     """
     if isinstance(data, RobustTask):
-        return data.draw(_TASK_EXAMPLES, _TASK_SEED)
+        return data.draw(_NUM_TASK_EXAMPLES, _TASK_SEED)
     if not isinstance(data, tuple | list) or len(data) != 2:
-        raise InputError(argument, trees.describe(data), "a pair of inputs and labels, or a RobustTask")
+        raise InputError(
+            argument, got=trees.describe_array(data), expected="a pair of inputs and labels, or a RobustTask"
+        )
     inputs, labels = data
     x = jnp.asarray(as_floats(f"{argument}[0]", inputs, "inputs, one a row"))
 
@@ -227,13 +229,13 @@ def _read_examples(argument: str, data: LabeledData) -> tuple[Array, Array]:
     try:
         y = np.asarray(labels).astype(float)
     except (ValueError, TypeError):  # names, or rows of different lengths
-        raise InputError(f"{argument}[1]", trees.describe(labels), expected) from None
+        raise InputError(f"{argument}[1]", got=trees.describe_array(labels), expected=expected) from None
     if np.isin(y, (-1, 1)).all():
         y = np.where(y == -1, 0, y)
 
     are_class_indices = np.all((y >= 0) & (y < 2**31) & (y == np.floor(y)))
     if y.shape != x.shape[:1] or not are_class_indices:
-        raise InputError(f"{argument}[1]", trees.describe(labels), expected)
+        raise InputError(f"{argument}[1]", got=trees.describe_array(labels), expected=expected)
     return x, jnp.asarray(y, jnp.int32)
 
 
@@ -244,15 +246,17 @@ def _make_margin_loss(argument: str, model: Classifier, x: Array, y: Array) -> t
     """
     expected = "a function of JAX from inputs, one a row, to scores; for a model of single inputs jax.vmap(model)"
     if not callable(model):
-        raise InputError(argument, repr(model), expected)
+        raise InputError(argument, got=repr(model), expected=expected)
     loss = Partial(_margin_loss, model, y, int(np.max(y)) + 1)
     try:
         return loss, _is_correct(loss, x)
     except Exception as error:
-        raise InputError(argument, f"a function that fails with {in_one_line(error)}", expected) from error
+        raise InputError(
+            argument, got=f"a function that fails with {summarize_error(error)}", expected=expected
+        ) from error
 
 
-def _margin_loss(model: Classifier, y: Array, classes: int, x: Array) -> Array:
+def _margin_loss(model: Classifier, y: Array, num_classes: int, x: Array) -> Array:
     """Compute for each input by how much the best wrong class outscores the true class y. Below 0 the model is correct.
 
     The model returns a score or a probability for each class. For two classes it may instead return one score, which is
@@ -261,10 +265,10 @@ def _margin_loss(model: Classifier, y: Array, classes: int, x: Array) -> Array:
     scores = model(x)
     shape = getattr(scores, "shape", ())
     has_one_score = shape in ((len(x),), (len(x), 1))
-    if has_one_score and classes <= 2:
+    if has_one_score and num_classes <= 2:
         return jnp.where(y > 0, -1, 1) * scores.reshape(len(x))
-    if len(shape) != 2 or shape[0] != len(x) or shape[1] < classes:
-        raise TypeError(f"a result {trees.describe(scores)} for {len(x)} inputs of {classes} classes")
+    if len(shape) != 2 or shape[0] != len(x) or shape[1] < num_classes:
+        raise TypeError(f"a result {trees.describe_array(scores)} for {len(x)} inputs of {num_classes} classes")
 
     # A probability near 1 is rounded to 1 and has no gradient, but the logarithms of the others still have one.
     sums_to_one = jnp.abs(jnp.sum(scores, axis=1) - 1) < _PROBABILITY_TOLERANCE
@@ -278,12 +282,12 @@ def _margin_loss(model: Classifier, y: Array, classes: int, x: Array) -> Array:
 
 
 @eqx.filter_jit
-def _evaluate(loss: Partial, x: Array) -> Array:
+def _evaluate_loss(loss: Partial, x: Array) -> Array:
     return loss(x)
 
 
 def _is_correct(loss: Partial, x: Array) -> np.ndarray:
-    return np.asarray(_evaluate(loss, x) < 0)
+    return np.asarray(_evaluate_loss(loss, x) < 0)
 
 
 def _attack_by_ascent(loss: Partial, x: Array, radius: float) -> tuple[np.ndarray, np.ndarray]:
@@ -301,8 +305,8 @@ def _is_far_from_other_classes(x: np.ndarray, y: np.ndarray, distance: float) ->
     threshold = distance**2 + 1e-12 * squared_norms.max()  # rounding gives even equal rows a small distance
 
     is_far = np.empty(len(points), bool)
-    for start in range(0, len(points), _DISTANCE_BLOCK):
-        block = slice(start, start + _DISTANCE_BLOCK)
+    for start in range(0, len(points), _DISTANCE_BLOCK_ROWS):
+        block = slice(start, start + _DISTANCE_BLOCK_ROWS)
         squared_distances = squared_norms[block, None] + squared_norms - 2 * points[block] @ points.T
         is_same_class = y[block, None] == y
         is_far[block] = np.all((squared_distances > threshold) | is_same_class, axis=1)

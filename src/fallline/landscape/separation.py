@@ -12,12 +12,13 @@ from jaxtyping import Bool, Float
 from scipy.linalg import solve_triangular
 from scipy.optimize import linprog
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 
-__all__ = ["feasible_point", "shortest_point", "too_uneven"]
+__all__ = ["find_feasible_point", "find_min_norm_point", "make_bad_scaling_error"]
 
 _EPS = np.finfo(float).eps
-_MAX_CHANGES = 50  # of the active set, for each row and each column; more mean that rounding makes it cycle
+_MAX_ACTIVE_SET_CHANGES = 50  # of the active set, for each row and each column; more mean that rounding makes it cycle
 _FEASIBILITY_TOLERANCE = 1e-10  # relative to the largest bound
 
 Rows = Float[np.ndarray, "n d"]
@@ -25,8 +26,10 @@ Rows = Float[np.ndarray, "n d"]
 Vector = Float[np.ndarray, " d"]
 
 
-def feasible_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.ndarray, " n"]) -> Vector | None:
-    """Find some w with rows @ w ≥ `least`, and equality where `exact` is set. Return None if there is none.
+def find_feasible_point(
+    rows: Rows, lower_bounds: Float[np.ndarray, " n"], is_equality: Bool[np.ndarray, " n"]
+) -> Vector | None:
+    """Find some w with rows @ w ≥ `lower_bounds`, and equality where `is_equality` is set. Return None if there is none.
 
     A linear program without an objective decides this on an orthonormal basis of the scaled columns, so that the units
     of the columns do not matter. A matrix of zeros counts as infeasible.
@@ -44,14 +47,14 @@ def feasible_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.nd
 
     # If all equalities are homogeneous, w can be scaled up. So the inequalities may keep their larger, unscaled bounds,
     # which stay far above the tolerance of the linear program.
-    is_homogeneous = not least[exact].any()
-    bounds = least if is_homogeneous else least / row_scales
+    is_homogeneous = not lower_bounds[is_equality].any()
+    bounds = lower_bounds if is_homogeneous else lower_bounds / row_scales
     solution = linprog(
         c=np.zeros(basis.shape[1]),
-        A_ub=-basis[~exact],
-        b_ub=-bounds[~exact],
-        A_eq=basis[exact],
-        b_eq=bounds[exact],
+        A_ub=-basis[~is_equality],
+        b_ub=-bounds[~is_equality],
+        A_eq=basis[is_equality],
+        b_eq=bounds[is_equality],
         bounds=(None, None),
     )
     if not solution.success:
@@ -61,22 +64,26 @@ def feasible_point(rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.nd
     return solution.x / singular_values[in_range] @ right[in_range] / column_scales
 
 
-def shortest_point(
-    argument: str, rows: Rows, least: Float[np.ndarray, " n"], exact: Bool[np.ndarray, " n"], w: Vector
+def find_min_norm_point(
+    argument_name: str,
+    rows: Rows,
+    lower_bounds: Float[np.ndarray, " n"],
+    is_equality: Bool[np.ndarray, " n"],
+    w: Vector,
 ) -> Vector:
-    """Minimize ‖w‖ subject to rows @ w ≥ `least`, by a primal active-set method from the feasible point `w`.
+    """Minimize ‖w‖ subject to rows @ w ≥ `lower_bounds`, by a primal active-set method from the feasible point `w`.
 
-    The rows where `exact` is set are equalities, and must be linearly independent.
+    The rows where `is_equality` is set are equalities, and must be linearly independent.
 
-    **Raises:** `InputError` for the `argument` that the rows came from, if rounding errors keep the method from ending.
+    **Raises:** `InputError` for the `argument_name` that the rows came from, if rounding errors keep the method from ending.
     """
     # Sort the columns by size, since QR is accurate for small ones too if the large ones come first.
     column_order = np.argsort(-np.max(np.abs(rows), axis=0))
     rows = rows[:, column_order]
     w = w[column_order]
-    is_active = exact.copy()
+    is_active = is_equality.copy()
 
-    for _ in range(_MAX_CHANGES * sum(rows.shape)):
+    for _ in range(_MAX_ACTIVE_SET_CHANGES * sum(rows.shape)):
         # Find the target: the shortest point that meets the active constraints with equality. Give up if these have
         # become linearly dependent.
         if np.count_nonzero(is_active) > rows.shape[1]:
@@ -84,19 +91,19 @@ def shortest_point(
         basis, triangle = np.linalg.qr(rows[is_active].T)
         if not np.diagonal(triangle).all():
             break
-        coordinates = solve_triangular(triangle, least[is_active], trans=1)
+        coordinates = solve_triangular(triangle, lower_bounds[is_active], trans=1)
         target = basis @ coordinates
 
         # The multipliers of equalities may have any sign. Setting them to 0 keeps these from being released.
-        multipliers = np.where(exact[is_active], 0, solve_triangular(triangle, coordinates))
+        multipliers = np.where(is_equality[is_active], 0, solve_triangular(triangle, coordinates))
 
         # An inactive constraint blocks the way if the target violates it by more than the errors of the computation.
-        slack = np.maximum(rows @ w - least, 0)
-        target_slack = rows @ target - least
+        slack = np.maximum(rows @ w - lower_bounds, 0)
+        target_slack = rows @ target - lower_bounds
         solve_error = np.max(np.abs(target_slack[is_active]), initial=0)
         rounding_error = 16 * _EPS * np.abs(rows) @ np.abs(target) + 4 * solve_error
         blocking = np.flatnonzero(
-            ~is_active & (target_slack < -rounding_error - _FEASIBILITY_TOLERANCE * np.max(least))
+            ~is_active & (target_slack < -rounding_error - _FEASIBILITY_TOLERANCE * np.max(lower_bounds))
         )
 
         if len(blocking) > 0:  # go as far as the first constraint in the way, and activate it
@@ -108,10 +115,13 @@ def shortest_point(
             is_active[np.flatnonzero(is_active)[np.argmin(multipliers)]] = False
         else:  # the target is optimal; restore the order of the columns
             return target[np.argsort(column_order)]
-    raise too_uneven(argument)
+    raise make_bad_scaling_error(argument_name)
 
 
-def too_uneven(argument: str) -> InputError:
+def make_bad_scaling_error(argument_name: str) -> InputError:
     """Build the error for a problem that has a solution, which rounding errors have hidden."""
     description = "separable data whose best margin float64 does not resolve"
-    return InputError(argument, description, "centered and scaled columns")
+    return InputError(argument_name, got=description, expected="centered and scaled columns")
+
+
+serve_old_names(__name__)

@@ -9,11 +9,12 @@ import jax
 import numpy as np
 from jaxtyping import Float, Int
 
+from .._deprecated import serve_old_names
 from ..core.running import loop
 from ..parts.k_means import KMeans, lloyd
 from .activations import Covariance
 
-__all__ = ["SparsePrediction", "UnitClusters", "cluster_units", "predict_units", "sparse_weights"]
+__all__ = ["SparsePrediction", "UnitClusters", "cluster_units", "predict_units_by_lasso", "solve_lasso_path"]
 
 _MAX_PROXIMAL_STEPS = 5000
 _GRADIENT_TOLERANCE = 1e-4  # the gradient's entries are correlations, which no sample determines more exactly
@@ -55,32 +56,44 @@ class SparsePrediction:
         return "\n".join(["penalty   error     units used", f"partner   {self.one_to_one:<10.3f}1", *lines])
 
 
-def predict_units(
-    whole: Covariance, fitted: Covariance, share: float, p: int, penalties: Sequence[float], one_to_one: float
+def predict_units_by_lasso(
+    full_covariance: Covariance,
+    training_covariance: Covariance,
+    training_fraction: float,
+    num_predictors: int,
+    penalties: Sequence[float],
+    one_to_one: float,
 ) -> SparsePrediction:
-    """Predict the later units from the first `p` by a lasso for each penalty, and measure the errors on held-out data.
+    """Predict the later units from the first `num_predictors` by a lasso for each penalty, and measure the errors on held-out data.
 
-    `whole` is the covariance of all units on all examples, and `fitted` that on the training examples, which are the
-    fraction `share` of them. `one_to_one` is an error to compare with, which is only passed on.
+    `full_covariance` is the covariance of all units on all examples, and `training_covariance` that on the training examples, which are the
+    fraction `training_fraction` of them. `one_to_one` is an error to compare with, which is only passed on.
     """
     # Second moments of the standardized units. Those of the held-out examples follow by subtraction.
-    deviations = np.where(whole.deviations[0] > 0, whole.deviations[0], np.inf)
-    mean_shift = fitted.means[0] - whole.means[0]
-    train = (fitted.covariance + np.outer(mean_shift, mean_shift)) / np.outer(deviations, deviations)
-    test = (whole.covariance / np.outer(deviations, deviations) - share * train) / (1 - share)
+    deviations = np.where(full_covariance.deviations[0] > 0, full_covariance.deviations[0], np.inf)
+    mean_shift = training_covariance.means[0] - full_covariance.means[0]
+    train = (training_covariance.covariance + np.outer(mean_shift, mean_shift)) / np.outer(deviations, deviations)
+    test = (full_covariance.covariance / np.outer(deviations, deviations) - training_fraction * train) / (
+        1 - training_fraction
+    )
 
-    weights = sparse_weights(train[:p, :p], train[:p, p:], penalties)
-    explained = np.sum(weights * (2 * test[:p, p:] - test[:p, :p] @ weights), axis=1)
-    errors = np.where(deviations[p:] < np.inf, np.diagonal(test)[p:] - explained, 1.0)
+    weights = solve_lasso_path(
+        train[:num_predictors, :num_predictors], train[:num_predictors, num_predictors:], penalties
+    )
+    explained = np.sum(
+        weights * (2 * test[:num_predictors, num_predictors:] - test[:num_predictors, :num_predictors] @ weights),
+        axis=1,
+    )
+    errors = np.where(deviations[num_predictors:] < np.inf, np.diagonal(test)[num_predictors:] - explained, 1.0)
     return SparsePrediction(np.asarray(penalties, float), errors, weights, one_to_one)
 
 
-def sparse_weights(
-    gram: Float[np.ndarray, "p p"], products: Float[np.ndarray, "p q"], penalties: Sequence[float]
+def solve_lasso_path(
+    gram: Float[np.ndarray, "p p"], cross_moments: Float[np.ndarray, "p q"], penalties: Sequence[float]
 ) -> Float[np.ndarray, "l p q"]:
     """Solve the lasso min_W ½ tr(Wᵀ gram W) − tr(Wᵀ products) + λ ‖W‖₁ for each penalty λ, and stack the solutions.
 
-    `gram` has the second moments of the predictors, and `products` their mean products with the targets. For λ = 0 the
+    `gram` has the second moments of the predictors, and `cross_moments` their mean products with the targets. For λ = 0 the
     solution is that of least squares, by the pseudoinverse of `gram`.
     """
     eigenvalues, eigenvectors = np.linalg.eigh(gram)
@@ -89,29 +102,31 @@ def sparse_weights(
     basis = eigenvectors[:, in_range]
 
     # Go from the largest penalty to the smallest, so that each solution is the start of the next.
-    solutions = np.empty((len(penalties), *products.shape))
-    weights = np.zeros_like(products)
+    solutions = np.empty((len(penalties), *cross_moments.shape))
+    weights = np.zeros_like(cross_moments)
     for index in np.argsort(penalties)[::-1]:
         penalty = float(penalties[index])
         if penalty == 0:
-            solutions[index] = basis @ ((basis.T @ products) / eigenvalues[in_range, None])
+            solutions[index] = basis @ ((basis.T @ cross_moments) / eigenvalues[in_range, None])
         else:
-            weights = _fista(gram, products, penalty, lipschitz, start=weights)
+            weights = _fista(gram, cross_moments, penalty, lipschitz, start=weights)
             solutions[index] = weights
     return solutions
 
 
-def _fista(gram: np.ndarray, products: np.ndarray, penalty: float, lipschitz: float, start: np.ndarray) -> np.ndarray:
-    """Minimize ½ wᵀ gram w − wᵀp + penalty ‖w‖₁ for each column p of `products`, by accelerated proximal steps (FISTA).
+def _fista(
+    gram: np.ndarray, cross_moments: np.ndarray, penalty: float, lipschitz: float, start: np.ndarray
+) -> np.ndarray:
+    """Minimize ½ wᵀ gram w − wᵀp + penalty ‖w‖₁ for each column p of `cross_moments`, by accelerated proximal steps (FISTA).
 
     `lipschitz` is the largest eigenvalue of `gram`, whose inverse is the step size. Each column has its own momentum.
     """
     weights = start
     extrapolated = start
-    momentum = np.ones(products.shape[1])
+    momentum = np.ones(cross_moments.shape[1])
     for _ in range(_MAX_PROXIMAL_STEPS):
         # Take a gradient step and soft-threshold it. Stop when that hardly moves the point.
-        gradient_step = extrapolated - (gram @ extrapolated - products) / lipschitz
+        gradient_step = extrapolated - (gram @ extrapolated - cross_moments) / lipschitz
         new_weights = np.sign(gradient_step) * np.maximum(np.abs(gradient_step) - penalty / lipschitz, 0)
         if np.max(np.abs(new_weights - extrapolated), initial=0) * lipschitz <= _GRADIENT_TOLERANCE:
             return new_weights
@@ -175,3 +190,6 @@ def cluster_units(similarity: Float[np.ndarray, "m m"], k: int) -> Int[np.ndarra
     # Number the clusters from 0 without gaps, in case one is empty.
     _, consecutive_labels = np.unique(np.asarray(best_run.state.labels), return_inverse=True)
     return consecutive_labels
+
+
+serve_old_names(__name__)

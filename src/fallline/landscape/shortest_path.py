@@ -36,13 +36,15 @@ from jaxtyping import Float, PyTree
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_float64, split
-from ..core.errors import InputError, check_count, check_positive, warn
-from .linearized import Linearized, Predict, as_targets, linearize
+from ..core.arrays.inputs import as_float64, split_parameters
+from ..core.errors import InputError, check_count, check_positive, warn_user
+from .linearized import Linearization, Predict, as_targets, linearize
 
 __all__ = ["TrainingPath", "linear_constants", "shortest_path"]
 
-_ROUNDING = 1e-9  # relative to the first misfit or the path's length; an inequality may be violated by so much
+_INEQUALITY_TOLERANCE = (
+    1e-9  # relative to the first misfit or the path's length; an inequality may be violated by so much
+)
 _CONSTANT_TOLERANCE = 1e-5  # relative; the user's constants may have been computed in float32
 _SINGULAR_VALUE_ROUNDING = 1e-14  # relative to the largest singular value
 
@@ -104,7 +106,7 @@ class TrainingPath:
     @property
     def violated(self) -> tuple[str, ...]:
         """The names of the inequalities that do not hold."""
-        slack = _ROUNDING * max(self.first_misfit, self.length)
+        slack = _INEQUALITY_TOLERANCE * max(self.first_misfit, self.length)
         return tuple(name for name, (left, right) in self.inequalities.items() if not left <= right + slack)
 
     def rate(self, step_size: float, examples: int | None = None) -> float:
@@ -188,30 +190,32 @@ def shortest_path(
     ```
     """
     if not isinstance(checkpoints, list | tuple):
-        raise InputError("checkpoints", type(checkpoints).__name__, "a list of models")
+        raise InputError("checkpoints", got=type(checkpoints).__name__, expected="a list of models")
     if constants is not None:
         _check_constants(constants)
 
     # Flatten the parameters of each model along the training into one row of `path`.
     models = [start, *checkpoints, trained]
-    points = [np.asarray(trees.flatten(split(model, name="model")[0]), np.float64) for model in models]
+    points = [np.asarray(trees.flatten(split_parameters(model, name="model")[0]), np.float64) for model in models]
     if len({point.shape for point in points}) > 1:
-        raise InputError("trained", f"{points[-1].size} parameters", f"{points[0].size}, as the start has")
+        raise InputError("trained", got=f"{points[-1].size} parameters", expected=f"{points[0].size}, as the start has")
     path = np.stack(points)
 
     # Each linearization has the predictions and the Jacobian's SVD. Without targets, the last predictions serve.
     linearizations = [linearize(predict, model, inputs) for model in models]
     initial = linearizations[0]
-    target_values = linearizations[-1].predicted if targets is None else as_targets(targets, initial)
+    target_values = linearizations[-1].predictions if targets is None else as_targets(targets, initial)
     alpha, beta = _singular_value_bounds(linearizations, constants)
 
     # The nearest solution of the linearized model is ‖J⁺r‖ = ‖S⁺Uᵀr‖ away, for the initial Jacobian J = USVᵀ.
-    residual = initial.predicted - target_values
+    residual = initial.predictions - target_values
     distance_to_solution = np.linalg.norm(
-        residual @ initial.left / np.where(initial.singular > 0, initial.singular, np.inf)
+        residual
+        @ initial.left_singular_vectors
+        / np.where(initial.singular_values > 0, initial.singular_values, np.inf)
     )
     return TrainingPath(
-        misfits=np.array([np.linalg.norm(point.predicted - target_values) for point in linearizations]),
+        misfits=np.array([np.linalg.norm(point.predictions - target_values) for point in linearizations]),
         distances=np.linalg.norm(path - path[0], axis=1),
         length=float(np.sum(np.linalg.norm(np.diff(path, axis=0), axis=1))),
         nearest=float(distance_to_solution),
@@ -222,32 +226,32 @@ def shortest_path(
 
 
 def _singular_value_bounds(
-    linearizations: Sequence[Linearized], constants: tuple[float, float] | None
+    linearizations: Sequence[Linearization], constants: tuple[float, float] | None
 ) -> tuple[float, float]:
     """Return a lower and an upper bound (α, β) on the singular values of the Jacobians at all checkpoints.
 
     These are the user's `constants` if given, and else the measured extremes. Raise an `InputError` if the measured
     singular values contradict the constants. Warn, and return α = 0, if a Jacobian lacks full rank.
     """
-    smallest = min(point.singular[0] for point in linearizations)  # the singular values are in ascending order
-    largest = max(point.singular[-1] for point in linearizations)
+    smallest = min(point.singular_values[0] for point in linearizations)  # the singular values are in ascending order
+    largest = max(point.singular_values[-1] for point in linearizations)
     alpha, beta = (smallest, largest) if constants is None else constants
 
     alpha_is_too_large = alpha - smallest > _CONSTANT_TOLERANCE * smallest + _SINGULAR_VALUE_ROUNDING * largest
     beta_is_too_small = largest - beta > _CONSTANT_TOLERANCE * largest
     if alpha_is_too_large or beta_is_too_small:
         expected = f"α ≤ {smallest:.4g} and β ≥ {largest:.4g}, the singular values on this path"
-        raise InputError("constants", (alpha, beta), expected)
+        raise InputError("constants", got=(alpha, beta), expected=expected)
 
     if not smallest > 0:
-        warn("the predictions' gradients are dependent (α = 0): the bounds from above say nothing")
+        warn_user("the predictions' gradients are dependent (α = 0): the bounds from above say nothing")
         return 0.0, beta
     return alpha, beta
 
 
 def _check_constants(constants: tuple[float, float]) -> None:
     if not isinstance(constants, list | tuple) or len(constants) != 2:
-        raise InputError("constants", repr(constants), "a pair (α, β), as linear_constants gives it")
+        raise InputError("constants", got=repr(constants), expected="a pair (α, β), as linear_constants gives it")
     for index, constant in enumerate(constants):
         check_positive(f"constants[{index}]", constant)
 
@@ -262,9 +266,9 @@ def linear_constants(inputs: ArrayLike, least_slope: float, most_slope: float) -
     check_positive("least_slope", least_slope)
     check_positive("most_slope", most_slope)
     if most_slope < least_slope:
-        raise InputError("most_slope", most_slope, f"at least least_slope, {least_slope}")
+        raise InputError("most_slope", got=most_slope, expected=f"at least least_slope, {least_slope}")
     x = as_float64("inputs", inputs, "real numbers, one row for each example")
     if x.ndim != 2 or len(x) > x.shape[1]:
-        raise InputError("inputs", trees.describe(x), "at most as many rows as columns")
+        raise InputError("inputs", got=trees.describe_array(x), expected="at most as many rows as columns")
     singular_values = np.linalg.svd(x, compute_uv=False)
     return float(least_slope * singular_values[-1]), float(most_slope * singular_values[0])

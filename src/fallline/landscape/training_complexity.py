@@ -45,18 +45,18 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PRNGKeyArray, PyTree
 
-from ..core.arrays.inputs import split
-from ..core.errors import InputError, check_choice, check_count, check_counts, check_positive, guard
-from ..core.running.setup import check_key
+from ..core.arrays.inputs import split_parameters
+from ..core.errors import InputError, call_or_raise_input_error, check_choice, check_count, check_counts, check_positive
+from ..core.running.setup import as_random_key
 from ._hermite import orthonormal_hermite
 from .harmonics import (
     Activation,
     activation_spectrum,
     apply_activation,
-    checked_step,
-    left_after,
-    multiplicities,
-    zonal,
+    compute_residual_decay,
+    count_harmonics_by_degree,
+    evaluate_legendre_polynomials,
+    resolve_step_size,
 )
 
 __all__ = [
@@ -143,29 +143,29 @@ def training_complexity(
     coefficients = activation_spectrum(activation, dimension, degrees)
     dimension = int(dimension)
     degrees = int(degrees)
-    step_size = checked_step(coefficients, step_size)
+    step_size = resolve_step_size(coefficients, step_size)
     checkpoints = np.unique(np.asarray(steps, int))
 
     # The inputs and the hidden units' weights are uniform on the sphere. The hidden units stay fixed.
-    input_key, unit_key = jax.random.split(check_key(key, "training_complexity"))
+    input_key, unit_key = jax.random.split(as_random_key(key, "training_complexity"))
     inputs = _random_directions(input_key, examples, dimension)
     unit_weights = _random_directions(unit_key, units, dimension)
     features = jnp.asarray(apply_activation(activation, inputs @ unit_weights.T))
 
     # The target is the sum of the Legendre polynomials of the first coordinate, each scaled to a mean square of 1.
-    harmonics = np.stack(zonal(np.asarray(inputs[:, 0], float), dimension, degrees)[1:], 1)
-    harmonics *= np.sqrt(multiplicities(dimension, degrees)[1:])
+    harmonics = np.stack(evaluate_legendre_polynomials(np.asarray(inputs[:, 0], float), dimension, degrees)[1:], 1)
+    harmonics *= np.sqrt(count_harmonics_by_degree(dimension, degrees)[1:])
     target = jnp.asarray(harmonics.sum(1), features.dtype)
 
     # Train from checkpoint to checkpoint, and regress each residual on the harmonics to see how much of each is left.
-    residuals = np.asarray(_descend(features, target, step_size, np.diff(checkpoints, prepend=0)), float)
+    residuals = np.asarray(_descend_in_stages(features, target, step_size, np.diff(checkpoints, prepend=0)), float)
     with np.errstate(invalid="ignore"):
         measured = residuals @ np.linalg.pinv(harmonics).T
     return LearningCurves(
         coefficients=coefficients,
         step_size=step_size,
         steps=checkpoints,
-        predicted=left_after(checkpoints, coefficients, step_size)[:, 1:],
+        predicted=compute_residual_decay(checkpoints, coefficients, step_size)[:, 1:],
         measured=np.where(np.isfinite(measured), measured, np.inf),
     )
 
@@ -179,7 +179,7 @@ def _normalize_rows(rows: Array) -> Array:
 
 
 @jax.jit
-def _descend(features: Array, residual: Array, step_size: float, stage_lengths: Array) -> Array:
+def _descend_in_stages(features: Array, residual: Array, step_size: float, stage_lengths: Array) -> Array:
     """Run gradient descent on the output weights of fixed features, and return the residuals after each stage.
 
     The weights are not needed: a step multiplies the residual by I − step_size ΦΦᵀ / (examples × units).
@@ -214,7 +214,7 @@ class HardFamily:
         """Draw inputs of shape (examples, dimension), and the values of random targets there, one in each column."""
         check_count("examples", examples, 1)
         check_count("targets", targets, 1)
-        input_key, target_key = jax.random.split(check_key(key, "draw"))
+        input_key, target_key = jax.random.split(as_random_key(key, "draw"))
         inputs = jax.random.normal(input_key, (int(examples), self.dimension))
         if self.kind == "harmonics":
             inputs = _normalize_rows(inputs)
@@ -223,7 +223,7 @@ class HardFamily:
     def overlaps(self, targets: int = 200, key: PRNGKeyArray | int = 0) -> tuple[float, float]:
         """Return the mean and the largest absolute correlation among random targets. Small ones make learning hard."""
         check_count("targets", targets, 2)
-        directions = np.asarray(_random_directions(check_key(key, "overlaps"), targets, self.dimension), float)
+        directions = np.asarray(_random_directions(as_random_key(key, "overlaps"), targets, self.dimension), float)
         cosines = (directions @ directions.T)[np.triu_indices(len(directions), 1)]
         correlations = np.abs(self.correlation(cosines))
         return float(np.mean(correlations)), float(np.max(correlations))
@@ -247,7 +247,7 @@ def hard_family(kind: str = "waves", dimension: int = 30, frequency: float = 5) 
     check_count("dimension", dimension, 2)
     check_positive("frequency", frequency)
     if frequency > _MAX_FREQUENCY:
-        raise InputError("frequency", frequency, f"a number of at most {_MAX_FREQUENCY}")
+        raise InputError("frequency", got=frequency, expected=f"a number of at most {_MAX_FREQUENCY}")
     if kind == "harmonics":
         check_count("frequency", frequency, 1)
         return _harmonic_family(int(dimension), int(frequency))
@@ -256,13 +256,13 @@ def hard_family(kind: str = "waves", dimension: int = 30, frequency: float = 5) 
 
 def _harmonic_family(dimension: int, degree: int) -> HardFamily:
     """Build the family of Legendre polynomials of one degree, for inputs on the sphere."""
-    normalization = float(np.sqrt(multiplicities(dimension, degree)[-1]))
+    normalization = float(np.sqrt(count_harmonics_by_degree(dimension, degree)[-1]))
     return HardFamily(
         kind="harmonics",
         dimension=dimension,
         frequency=degree,
-        profile=lambda t: normalization * zonal(t, dimension, degree)[-1],
-        correlation=lambda cosine: zonal(cosine, dimension, degree)[-1],
+        profile=lambda t: normalization * evaluate_legendre_polynomials(t, dimension, degree)[-1],
+        correlation=lambda cosine: evaluate_legendre_polynomials(cosine, dimension, degree)[-1],
     )
 
 
@@ -362,22 +362,26 @@ def gradient_signal(
     check_count("targets", targets, 2)
     check_count("examples", examples, 2)
     if not callable(predict):
-        raise InputError("predict", repr(predict), "a function predict(model, inputs)")
+        raise InputError("predict", got=repr(predict), expected="a function predict(model, inputs)")
     if not isinstance(family, HardFamily):
-        raise InputError("family", type(family).__name__, "a family of hard_family")
-    parameters, rebuild = split(model, name="model")
+        raise InputError("family", got=type(family).__name__, expected="a family of hard_family")
+    parameters, rebuild = split_parameters(model, name="model")
     inputs, values = family.draw(examples, targets, key)
     half = int(examples) // 2
 
     # Trace the model without running it, to check that it predicts one number for each input.
     name = getattr(predict, "__name__", "a function")
-    output = guard("predict", name, lambda: jax.eval_shape(lambda: predict(rebuild(parameters), inputs[:half])))
+    output = call_or_raise_input_error(
+        "predict", name, lambda: jax.eval_shape(lambda: predict(rebuild(parameters), inputs[:half]))
+    )
     if getattr(output, "shape", None) not in ((half,), (half, 1)):
-        raise InputError("predict", f"{name} returning {output}", "one number for each row of inputs")
+        raise InputError("predict", got=f"{name} returning {output}", expected="one number for each row of inputs")
 
     def centered_gradients(rows: slice) -> Float[np.ndarray, "targets parameters"]:
         """Estimate E f(x) ∇h(x) on these examples for each target f, and subtract the mean over the targets."""
-        gradients = np.asarray(_target_gradients(predict, rebuild, parameters, inputs[rows], values[rows].T), float)
+        gradients = np.asarray(
+            _compute_target_gradients(predict, rebuild, parameters, inputs[rows], values[rows].T), float
+        )
         return gradients - gradients.mean(0)
 
     # The two halves have independent noise, so their inner product is an unbiased estimate of the squared signal.
@@ -392,7 +396,7 @@ def gradient_signal(
 
 
 @eqx.filter_jit
-def _target_gradients(
+def _compute_target_gradients(
     predict: Callable[[PyTree, Array], Array],
     rebuild: Callable[[PyTree], PyTree],
     parameters: PyTree,

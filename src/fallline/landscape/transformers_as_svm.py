@@ -23,7 +23,7 @@ Guarantee: gradient descent on W converges to W_mm in direction for the tokens w
 alike or there is one sample; in general for tokens that are locally optimal. So not every selected token is the best
 one. A solution exists for almost all tokens of dimension d ≥ max(T − 1, n).
 
-Departures: the paper solves its problems by general software; the duals in `least_norm` are ours.
+Departures: the paper solves its problems by general software; the duals in `find_min_norm_matrix` are ours.
 
 Use it to see which tokens a trained head has settled on and how far training has come: a `share` near 1 says that only
 the norm of W still grows. Attention of large models often stays on many tokens; then set a `threshold`.
@@ -40,8 +40,8 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_fraction
-from .attention_inputs import Samples, read_samples, read_scores
-from .least_norm import Constraints, least_norm
+from .attention_inputs import AttentionSamples, read_attention_samples, read_score_matrix
+from .least_norm import BilinearConstraints, find_min_norm_matrix
 
 __all__ = ["AttentionMargin", "TokenSVM", "attention_margin", "transformers_as_svm"]
 
@@ -149,54 +149,56 @@ def transformers_as_svm(
     ```
     """
     check_choice("norm", norm, _NORMS)
-    samples = read_samples(tokens, queries, mask)
+    samples = read_attention_samples(tokens, queries, mask)
     return _solve_svm(samples, _read_selection(selected, samples), norm)
 
 
-def _read_selection(selected: ArrayLike, samples: Samples) -> _Selection:
+def _read_selection(selected: ArrayLike, samples: AttentionSamples) -> _Selection:
     """Convert the user's selected tokens, which are one index for each query or a mask, to a mask (samples, tokens).
 
-    `samples.shape` is the shape in which the user arranged the queries. Every query must select at least one token, and
-    only tokens to which it may attend (`samples.allowed`).
+    `samples.query_shape` is the shape in which the user arranged the queries. Every query must select at least one token, and
+    only tokens to which it may attend (`samples.attention_mask`).
     """
     sample_count, length, _ = samples.tokens.shape
     expected = f"a number from 0 to {length - 1} for each query, or a mask over the tokens"
     try:
         array = np.asarray(selected)
     except ValueError:  # the rows have different lengths
-        raise InputError("selected", trees.describe(selected), expected) from None
+        raise InputError("selected", got=trees.describe_array(selected), expected=expected) from None
 
-    is_mask = array.dtype == bool and array.shape == (*samples.shape, length)
-    has_indices = array.dtype.kind in "iu" and array.shape == samples.shape
+    is_mask = array.dtype == bool and array.shape == (*samples.query_shape, length)
+    has_indices = array.dtype.kind in "iu" and array.shape == samples.query_shape
     if is_mask:
         selection = array.reshape(sample_count, length)
     elif has_indices and np.all((array >= 0) & (array < length)):
         selection = array.reshape(sample_count, 1) == np.arange(length)
     else:
-        raise InputError("selected", trees.describe(array), expected)
+        raise InputError("selected", got=trees.describe_array(array), expected=expected)
 
     each_query_selects = np.all(np.any(selection, axis=1))
-    if not each_query_selects or np.any(selection & ~samples.allowed):
-        raise InputError("selected", "a query without a token, or with one that the mask leaves out", expected)
+    if not each_query_selects or np.any(selection & ~samples.attention_mask):
+        raise InputError(
+            "selected", got="a query without a token, or with one that the mask leaves out", expected=expected
+        )
     return selection
 
 
-def _solve_svm(samples: Samples, selection: _Selection, norm: str) -> TokenSVM:
+def _solve_svm(samples: AttentionSamples, selection: _Selection, norm: str) -> TokenSVM:
     """Find the matrix of least norm that scores the selected tokens at least 1 above the others."""
-    constraints = _margin_constraints(samples, selection)
-    if np.all(constraints.exact):  # only equalities
-        raise InputError("selected", "all tokens of each query", "at least one that is not selected")
-    W = least_norm(constraints, norm)
+    constraints = _build_margin_constraints(samples, selection)
+    if np.all(constraints.is_equality):  # only equalities
+        raise InputError("selected", got="all tokens of each query", expected="at least one that is not selected")
+    W = find_min_norm_matrix(constraints, norm)
     if W is None:
-        advice = _advise_on_inseparable(samples, selection)
-        raise InputError("tokens", "selected ones that no matrix separates from the others", advice)
+        advice = _explain_inseparable_tokens(samples, selection)
+        raise InputError("tokens", got="selected ones that no matrix separates from the others", expected=advice)
     return TokenSVM(W, norm)
 
 
-def _advise_on_inseparable(samples: Samples, selection: _Selection) -> str:
+def _explain_inseparable_tokens(samples: AttentionSamples, selection: _Selection) -> str:
     """Say what would make the selected tokens separable. If one has a copy among the others, name it."""
     for query, tokens in enumerate(samples.tokens):
-        is_competitor = samples.allowed[query] & ~selection[query]
+        is_competitor = samples.attention_mask[query] & ~selection[query]
         for token in np.flatnonzero(selection[query]):
             copies = np.flatnonzero(is_competitor & np.all(tokens == tokens[token], axis=1))
             if len(copies) > 0:
@@ -205,7 +207,7 @@ def _advise_on_inseparable(samples: Samples, selection: _Selection) -> str:
     return "fewer tokens or queries, or more dimensions"
 
 
-def _margin_constraints(samples: Samples, selection: _Selection) -> Constraints:
+def _build_margin_constraints(samples: AttentionSamples, selection: _Selection) -> BilinearConstraints:
     """Compare each sample's first selected token with its other tokens.
 
     Its score must equal that of another selected token, and exceed that of any other token by at least 1.
@@ -215,11 +217,11 @@ def _margin_constraints(samples: Samples, selection: _Selection) -> Constraints:
     is_compared = allowed & (np.arange(tokens.shape[1]) != reference[:, None])
     sample, token = np.nonzero(is_compared)
     is_selected = selection[sample, token]
-    return Constraints(
+    return BilinearConstraints(
         rows=tokens[sample, reference[sample]] - tokens[sample, token],
         queries=queries[sample],
         least=np.where(is_selected, 0.0, 1.0),
-        exact=is_selected,
+        is_equality=is_selected,
     )
 
 
@@ -249,20 +251,22 @@ def attention_margin(
     **Raises:** `InputError` for data of another kind, and where a selected token ties with another one.
     """
     # If the layer has a bias of the queries, that is the matrix's last column, and each query gets a 1 appended.
-    matrix, has_bias_column = read_scores(W, head)
+    matrix, has_bias_column = read_score_matrix(W, head)
     check_choice("norm", norm, _NORMS)
     if threshold is not None:
         check_fraction("threshold", threshold)
-    samples = read_samples(tokens, queries, mask)
+    samples = read_attention_samples(tokens, queries, mask)
     if has_bias_column:
         samples = samples._replace(queries=np.column_stack([samples.queries, np.ones(len(samples.queries))]))
     expected_shape = (samples.tokens.shape[2], samples.queries.shape[1])
     if matrix.shape != expected_shape:
-        raise InputError("W", f"a matrix of shape {matrix.shape}", f"{expected_shape}, for these tokens and queries")
+        raise InputError(
+            "W", got=f"a matrix of shape {matrix.shape}", expected=f"{expected_shape}, for these tokens and queries"
+        )
 
     # Compute the softmax of the scores xᵀWz over the tokens to which each query may attend.
     scores = np.einsum("ntd,nd->nt", samples.tokens, samples.queries @ matrix.T)
-    scores = np.where(samples.allowed, scores, -np.inf)
+    scores = np.where(samples.attention_mask, scores, -np.inf)
     attention = np.exp(scores - np.max(scores, axis=1, keepdims=True))
     attention /= np.sum(attention, axis=1, keepdims=True)
 
@@ -270,10 +274,10 @@ def attention_margin(
     top_token = np.argmax(scores, axis=1)
     selection = np.arange(scores.shape[1]) == top_token[:, None]
     if threshold is not None:
-        selection |= (attention >= threshold) & samples.allowed
+        selection |= (attention >= threshold) & samples.attention_mask
 
     # Split the matrix into a bounded part, which tells the selected tokens apart, and a part that grows in training.
-    largest_score = np.max(np.abs(scores[samples.allowed]))
+    largest_score = np.max(np.abs(scores[samples.attention_mask]))
     bounded_part, smallest_gap = _split_off_bounded_part(matrix, samples, selection, norm, threshold, largest_score)
     growing_part = matrix - bounded_part
 
@@ -281,9 +285,9 @@ def attention_margin(
     svm = _solve_svm(samples, selection, norm)
     nearest_limit = bounded_part + np.sum(growing_part * svm.W) / np.sum(svm.W**2) * svm.W
     return AttentionMargin(
-        selected=top_token.reshape(samples.shape),
-        several=selection.reshape(*samples.shape, -1),
-        attention=np.sum(attention * selection, axis=1).reshape(samples.shape),
+        selected=top_token.reshape(samples.query_shape),
+        several=selection.reshape(*samples.query_shape, -1),
+        attention=np.sum(attention * selection, axis=1).reshape(samples.query_shape),
         margin=float(smallest_gap / np.linalg.norm(growing_part, _NORMS[norm])),
         best=svm,
         finite=bounded_part,
@@ -293,7 +297,7 @@ def attention_margin(
 
 def _split_off_bounded_part(
     matrix: Float[np.ndarray, "d e"],
-    samples: Samples,
+    samples: AttentionSamples,
     selection: _Selection,
     norm: str,
     threshold: float | None,
@@ -305,26 +309,28 @@ def _split_off_bounded_part(
     unselected one. Raise an `InputError` if that lead is negligible beside `largest_score`. The user's `threshold`,
     which chose the selected tokens, is needed only for the messages.
     """
-    # Each constraint compares a sample's first selected token with another token. `scores` evaluates these differences
+    # Each constraint compares a sample's first selected token with another token. `evaluate_left_sides` evaluates these differences
     # for a matrix, and `least` holds the values that they must have.
-    constraints = _margin_constraints(samples, selection)
-    is_equality = constraints.exact  # these compare two selected tokens
+    constraints = _build_margin_constraints(samples, selection)
+    is_equality = constraints.is_equality  # these compare two selected tokens
     bounded_part = np.zeros_like(matrix)
     if np.any(is_equality):
         among_selected = constraints.select(is_equality)
-        bounded_part = least_norm(among_selected._replace(least=among_selected.scores(matrix)), norm)
+        bounded_part = find_min_norm_matrix(
+            among_selected._replace(least=among_selected.evaluate_left_sides(matrix)), norm
+        )
         if bounded_part is None:
-            raise InputError("threshold", threshold, "one at which the selected tokens are independent")
+            raise InputError("threshold", got=threshold, expected="one at which the selected tokens are independent")
 
     # The inequalities compare a selected token with an unselected one.
-    leads = constraints.scores(matrix - bounded_part)[~is_equality]
+    leads = constraints.evaluate_left_sides(matrix - bounded_part)[~is_equality]
     if len(leads) == 0:
-        raise InputError("threshold", threshold, "one that some tokens do not reach")
+        raise InputError("threshold", got=threshold, expected="one that some tokens do not reach")
     smallest_lead = np.min(leads)
     if bounded_part.any() and smallest_lead <= _CORRECTED_TIE_TOLERANCE * largest_score:
         expected = "another one: the differences among the selected tokens leave nothing of W that selects them"
-        raise InputError("threshold", threshold, expected)
+        raise InputError("threshold", got=threshold, expected=expected)
     if smallest_lead <= _TIE_TOLERANCE * largest_score:
-        expected = _advise_on_inseparable(samples, selection) if matrix.any() else "a matrix that is not 0"
-        raise InputError("W", "a matrix that scores a selected token and another one alike", expected)
+        expected = _explain_inseparable_tokens(samples, selection) if matrix.any() else "a matrix that is not 0"
+        raise InputError("W", got="a matrix that scores a selected token and another one alike", expected=expected)
     return bounded_part, smallest_lead

@@ -19,14 +19,15 @@ from jaxtyping import Array, Float, PyTree
 from scipy.sparse import csr_array
 from scipy.sparse.csgraph import connected_components
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.compilation.compiling import with_problem
+from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
 
-__all__ = ["inactive_coordinates", "shared_weights", "unit_scalings"]
+__all__ = ["find_rescaling_directions", "find_rotation_directions", "name_unused_slices"]
 
 _LOG_DEVIATION = 0.3  # of the random factors by which the test points differ from the given one
-_EXTRA_POINTS = 8  # beyond the number of unknown exponents, so that no exponents fit by chance
+_NUM_EXTRA_TEST_POINTS = 8  # beyond the number of unknown exponents, so that no exponents fit by chance
 _MAX_SLICES = 1024  # the test takes a gradient for each row and column of the weights
 
 # Tolerances for rounding errors in float64.
@@ -37,7 +38,7 @@ _MIN_COUPLING = 1e-6  # coordinates with a smaller entry in the projector on fla
 _TEST_ANGLES = np.array([-0.02, -0.01, 0.01, 0.02])  # small enough to cross no kink
 
 
-def unit_scalings(problem: Problem, x: PyTree, random: np.random.Generator) -> Float[np.ndarray, "r n"]:
+def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Generator) -> Float[np.ndarray, "r n"]:
     """Find the directions, as rows, in which units of the network at `x` can be rescaled without changing the loss f.
 
     A rescaling x_i → α^(a_i) x_i preserves f if Σ a_i x_i ∂f/∂x_i = 0 everywhere, which is tested at random points in
@@ -50,7 +51,9 @@ def unit_scalings(problem: Problem, x: PyTree, random: np.random.Generator) -> F
         return np.zeros((0, flat_x.size))
 
     # Each random point gives one linear equation for the slices' exponents.
-    factors = np.exp(_LOG_DEVIATION * random.standard_normal((len(slice_indicators) + _EXTRA_POINTS, flat_x.size)))
+    factors = np.exp(
+        _LOG_DEVIATION * rng.standard_normal((len(slice_indicators) + _NUM_EXTRA_TEST_POINTS, flat_x.size))
+    )
     log_gradients = _logarithmic_gradients(problem, x, factors.astype(trees.real_dtype(x)))
     equations = np.asarray(log_gradients, np.float64) @ slice_indicators.T
 
@@ -89,7 +92,7 @@ def _slice_indicators(x: PyTree) -> Float[np.ndarray, "slices n"]:
     return np.stack(indicators)
 
 
-@with_problem
+@jit_with_problem
 def _logarithmic_gradients(problem: Problem, x: PyTree, factors: Array) -> Array:
     """Compute y_i ∂f/∂y_i at each point y that is the elementwise product of `x` with a row of `factors`."""
     flat = trees.flatten(x)
@@ -101,7 +104,7 @@ def _logarithmic_gradients(problem: Problem, x: PyTree, factors: Array) -> Array
     return jax.lax.map(logarithmic_gradient, factors)
 
 
-def inactive_coordinates(x: PyTree, unused: np.ndarray) -> list[str]:
+def name_unused_slices(x: PyTree, unused: np.ndarray) -> list[str]:
     """Name the slices of arrays on which the objective does not depend, such as `w1[:, 3]`, the largest first.
 
     **Arguments:** `unused` says for each flat coordinate whether the objective does not depend on it.
@@ -127,7 +130,7 @@ def inactive_coordinates(x: PyTree, unused: np.ndarray) -> list[str]:
     return [name for _, name in sizes_and_names]
 
 
-def shared_weights(
+def find_rotation_directions(
     flat: Float[np.ndarray, " n"], free: Float[np.ndarray, "r n"], rises: Callable[[np.ndarray], np.ndarray]
 ) -> Float[np.ndarray, "s n"]:
     """Find the directions, as orthonormal rows, in which the point can turn on a circle without changing the objective.
@@ -163,3 +166,6 @@ def shared_weights(
             if not rises(sideways + inward).any():
                 directions.append(tangent[None])
     return np.concatenate(directions)
+
+
+serve_old_names(__name__)

@@ -46,7 +46,7 @@ def compact(model: PyTree, x: Batch) -> PyTree:
     # Read the model as plain dense layers. For each hidden layer, `unit_axes` finds along which axis of each of the
     # model's arrays its units lie.
     layers = dense_layers(as_network(model), x)
-    parameters, rebuild = inputs.split(model, name="model")
+    parameters, rebuild = inputs.split_parameters(model, name="model")
     axes_by_layer = [unit_axes(model, x, layer) for layer in range(len(layers.weights) - 1)]
 
     # The first attempt moves constant outputs into the next biases. It fails if such a layer has none.
@@ -59,7 +59,9 @@ def compact(model: PyTree, x: Batch) -> PyTree:
             smaller = take_units(smaller, layer_axes, jnp.asarray(units))
         with contextlib.suppress(InputError):
             return with_layers(rebuild(smaller), x, smaller_layers)
-    raise InputError("model", "a model that cannot have fewer units", "dense layers without normalization or shifts")
+    raise InputError(
+        "model", got="a model that cannot have fewer units", expected="dense layers without normalization or shifts"
+    )
 
 
 def _remove_idle_units(layers: DenseNetwork, *, move_constants: bool) -> tuple[DenseNetwork, list[np.ndarray]]:

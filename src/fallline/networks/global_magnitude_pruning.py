@@ -65,16 +65,23 @@ from ..core.errors import (
     check_fraction,
     check_positive,
 )
-from ..core.models.tensors import pytorch
-from ..core.running._job import driver
+from ..core.models.tensors import import_torch
+from ..core.running._job import accepts_run_options
 from ..core.running.options import WatchOptions, check_options
-from ..parts._ignored import warn_ignored
+from ..parts._ignored import warn_of_ignored_options
 from ._pruning.calibrated import prune_with_data
-from ._pruning.magnitudes import Scoring, complete_mask, count_kept, mark_largest, prune_by_scores, select_arrays
+from ._pruning.magnitudes import (
+    Scoring,
+    build_full_mask,
+    count_kept_weights,
+    mark_largest,
+    prune_by_scores,
+    select_prunable_arrays,
+)
 from ._pruning.network import Batch, Model, Tensor
 from ._pruning.result import PrunedLayer, PrunedModel
 from ._pruning.speedup import prune_to_speedup
-from ._pruning.wrappers import check_plain_weights, has_adapters, prune_with_adapters, unwrap
+from ._pruning.wrappers import check_plain_weights, has_adapters, prune_with_adapters, strip_module_wrappers
 
 __all__ = ["PrunedLayer", "PrunedModel", "gradual_pruning", "masked", "prune"]
 
@@ -88,7 +95,7 @@ _METHODS = {
 }
 
 
-@driver
+@accepts_run_options
 def prune(
     model: PyTree,
     sparsity: float | None = None,
@@ -159,13 +166,15 @@ def prune(
     check_count("minimum", minimum, 0)
     check_choice("pattern", pattern, ("weights", "2:4", "units"))
     _check_where(where)
-    _check_goal(sparsity, speedup, pattern)
+    _check_sparsity_or_speedup(sparsity, speedup, pattern)
     if distill is None:
         distill = speedup is not None
     _check_requirements(model, data, pattern, speedup, distill)
     if data is not None:
         has_method = method != "global"
-        warn_ignored("with `data`", method=has_method, minimum=minimum > 0, x=x is not None, loss=loss is not None)
+        warn_of_ignored_options(
+            "with `data`", method=has_method, minimum=minimum > 0, x=x is not None, loss=loss is not None
+        )
 
     def prune_plain_model(model: Model, where: Callable[[str], bool] | None) -> PrunedModel:
         """Prune a model that has no adapters, in the way that the arguments ask for."""
@@ -181,32 +190,32 @@ def prune(
     # A PyTorch module must not be quantized or offloaded. With data it runs, and so is taken out of wrappers such as
     # those of `torch.compile`.
     check_plain_weights(model)
-    module = model if data is None else unwrap(model)
-    with pytorch().inference_mode(False):  # the distillation needs tensors that autograd accepts
+    module = model if data is None else strip_module_wrappers(model)
+    with import_torch().inference_mode(False):  # the distillation needs tensors that autograd accepts
         if has_adapters(module):
-            return prune_with_adapters(unwrap(module), where, prune_plain_model)
+            return prune_with_adapters(strip_module_wrappers(module), where, prune_plain_model)
         return prune_plain_model(module, where)
 
 
-def _check_goal(sparsity: float | None, speedup: float | None, pattern: str) -> None:
+def _check_sparsity_or_speedup(sparsity: float | None, speedup: float | None, pattern: str) -> None:
     """Raise `InputError` unless exactly one of `sparsity` and `speedup` is given, with a value that suits `pattern`."""
     # The goal is a sparsity. The pattern "2:4" keeps two of every four weights, which is always half.
     if speedup is None:
         if sparsity is None:
-            raise InputError("sparsity", None, "the fraction to remove, or `speedup=` with `data=`")
+            raise InputError("sparsity", got=None, expected="the fraction to remove, or `speedup=` with `data=`")
         check_fraction("sparsity", sparsity)
         if pattern == "2:4" and sparsity != 0.5:
-            raise InputError("sparsity", sparsity, "0.5 for the pattern '2:4'")
+            raise InputError("sparsity", got=sparsity, expected="0.5 for the pattern '2:4'")
         return
 
     # The goal is a speed-up, which itself decides what is removed.
     check_positive("speedup", speedup)
     if speedup <= 1:
-        raise InputError("speedup", speedup, "a factor above 1, such as 2 for half of the time")
+        raise InputError("speedup", got=speedup, expected="a factor above 1, such as 2 for half of the time")
     if sparsity is not None:
-        raise InputError("sparsity", sparsity, "None, since `speedup` decides how much is removed")
+        raise InputError("sparsity", got=sparsity, expected="None, since `speedup` decides how much is removed")
     if pattern == "2:4":
-        raise InputError("pattern", "'2:4'", "none, since `speedup` removes units, heads and blocks")
+        raise InputError("pattern", got="'2:4'", expected="none, since `speedup` removes units, heads and blocks")
 
 
 def _check_requirements(
@@ -218,11 +227,11 @@ def _check_requirements(
     if speedup is not None or distill:
         option = "`distill`" if speedup is None else "`speedup`"
         if data is None:
-            raise InputError("data", None, f"calibration batches, which {option} needs")
+            raise InputError("data", got=None, expected=f"calibration batches, which {option} needs")
         if not models.is_torch_module(model):
-            raise InputError("model", type(model).__name__, f"a torch.nn.Module, which {option} needs")
+            raise InputError("model", got=type(model).__name__, expected=f"a torch.nn.Module, which {option} needs")
     if data is None and pattern != "weights":
-        raise InputError("data", None, f"calibration batches, which the pattern {pattern!r} needs")
+        raise InputError("data", got=None, expected=f"calibration batches, which the pattern {pattern!r} needs")
 
 
 def masked(mask: PyTree) -> optax.GradientTransformation:
@@ -232,7 +241,7 @@ def masked(mask: PyTree) -> optax.GradientTransformation:
     """
     leaves = jax.tree.leaves(mask)
     if not leaves or any(getattr(leaf, "dtype", None) != np.dtype(bool) for leaf in leaves):
-        raise InputError("mask", trees.describe(mask), "boolean arrays, as in PrunedModel.mask")
+        raise InputError("mask", got=trees.describe_array(mask), expected="boolean arrays, as in PrunedModel.mask")
 
     def update(updates: PyTree, state: optax.OptState, params: PyTree | None = None) -> tuple[PyTree, optax.OptState]:
         """Set the updates of the pruned weights to 0."""
@@ -268,14 +277,14 @@ def gradual_pruning(
 
     def init(params: PyTree) -> _Gradual:
         """Begin with all weights, after checking that the final sparsity leaves each layer its minimum."""
-        count_kept(select_arrays(params, where), sparsity, minimum)
+        count_kept_weights(select_prunable_arrays(params, where), sparsity, minimum)
         return _Gradual(jnp.zeros((), jnp.int32), jax.tree.map(lambda a: jnp.ones(jnp.shape(a), bool), params))
 
     def update(updates: PyTree, state: optax.OptState, params: PyTree | None = None) -> tuple[PyTree, optax.OptState]:
         """Change the updates so that they also set the pruned weights to 0, and choose these anew when that is due."""
         if params is None:
             raise ValueError("gradual_pruning needs the parameters: call update(updates, state, params)")
-        arrays = select_arrays(params, where)
+        arrays = select_prunable_arrays(params, where)
         if not arrays:
             return updates, state
 
@@ -288,17 +297,17 @@ def gradual_pruning(
         def choose_mask(mask: PyTree) -> PyTree:
             """Keep the largest updated weights, as many as the cubic schedule allows after this step.
 
-            `arrays` are the prunable parameters, each with its position `leaf` among all leaves. The surplus over the
+            `arrays` are the prunable parameters, each with its position `leaf_index` among all leaves. The surplus over the
             final number of weights decays cubically to 0.
             """
             total = sum(array.values.size for array in arrays.values())
-            final_count = count_kept(arrays, sparsity, minimum)
+            final_count = count_kept_weights(arrays, sparsity, minimum)
             surplus = (total - final_count) * (1 - jnp.minimum(1, taken / steps)) ** 3
             count = final_count + jnp.round(surplus).astype(jnp.int32)
 
             leaves = jax.tree.leaves(updated)
-            weights = [leaves[array.leaf] for array in arrays.values()]
-            return complete_mask(mask, arrays, mark_largest(weights, count, minimum or None))
+            weights = [leaves[array.leaf_index] for array in arrays.values()]
+            return build_full_mask(mask, arrays, mark_largest(weights, count, minimum or None))
 
         # The mask is chosen anew every `every` steps, and for the last time at step `steps`.
         is_due = ((taken % every == 0) & (taken < steps)) | (taken == steps)
@@ -313,4 +322,4 @@ def gradual_pruning(
 
 def _check_where(where: object) -> None:
     if where is not None and not callable(where):
-        raise InputError("where", repr(where), "a function from an array's path to whether it is pruned")
+        raise InputError("where", got=repr(where), expected="a function from an array's path to whether it is pruned")

@@ -11,11 +11,12 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import inputs
-from ..core.errors import InputError, in_one_line
-from ..core.models.tensors import as_tensor, is_tensor, map_arrays, pytorch
-from ..core.models.torch_state import module_kept, random_state_kept
-from ..core.models.torch_translation import running_layers
+from ..core.errors import InputError, summarize_error
+from ..core.models.tensors import as_tensor, import_torch, is_tensor, map_arrays
+from ..core.models.torch_state import preserving_module, preserving_random_state
+from ..core.models.torch_translation import track_running_layer
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network
 
@@ -23,12 +24,12 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.nn import Module  # pyright: ignore[reportMissingImports]
 
-__all__ = ["uses_in_jax", "uses_in_module"]
+__all__ = ["count_jax_multiplications", "count_torch_multiplications"]
 
 # For each PyTorch function that multiplies by weights, the axis of the weights that indexes its outputs.
-_OUTPUT_AXIS = {"linear": 0, "conv1d": 0, "conv2d": 0, "conv3d": 0, "addmm": -1, "matmul": -1, "mm": -1}
+_OUTPUT_AXIS_BY_OP = {"linear": 0, "conv1d": 0, "conv2d": 0, "conv3d": 0, "addmm": -1, "matmul": -1, "mm": -1}
 # These functions use weights without multiplying by them.
-_NO_PRODUCT = ("embedding", "embedding_bag", "add", "cat", "expand", "__getitem__")
+_NON_MULTIPLYING_OPS = ("embedding", "embedding_bag", "add", "cat", "expand", "__getitem__")
 
 
 def _as_input(x: npt.ArrayLike) -> Array:
@@ -38,7 +39,7 @@ def _as_input(x: npt.ArrayLike) -> Array:
     return jnp.asarray(inputs.as_floats("x", x, "one input"))
 
 
-def uses_in_jax(rebuild: Callable[[PyTree], PyTree], point: PyTree, x: npt.ArrayLike) -> PyTree:
+def count_jax_multiplications(rebuild: Callable[[PyTree], PyTree], point: PyTree, x: npt.ArrayLike) -> PyTree:
     """Count how often the model `rebuild(point)` multiplies each entry of its parameters `point`, for one input `x`.
 
     If the input of every layer is replaced by ones, each product is just a weight. The derivative of the sum of all
@@ -58,7 +59,9 @@ def uses_in_jax(rebuild: Callable[[PyTree], PyTree], point: PyTree, x: npt.Array
             """
             name = operation.name
             if name in ("scan", "while", "cond"):
-                raise InputError("model", f"a network with the operation {name!r}", "no loops or branches, or no `x`")
+                raise InputError(
+                    "model", got=f"a network with the operation {name!r}", expected="no loops or branches, or no `x`"
+                )
             has_weights = None in marks
             if name in ("dot_general", "conv_general_dilated", "mul") and has_weights:
                 ones_and_weights = [
@@ -73,7 +76,7 @@ def uses_in_jax(rebuild: Callable[[PyTree], PyTree], point: PyTree, x: npt.Array
     return jax.jit(jax.grad(sum_products))(point)
 
 
-def uses_in_module(module: Module, x: PyTree, names: Collection[str]) -> dict[str, float]:
+def count_torch_multiplications(module: Module, x: PyTree, names: Collection[str]) -> dict[str, float]:
     """For each named array, count how often `module(x)`, or `module(**x)` for a mapping, multiplies one of its entries.
 
     The zeros around the input of a convolution count.
@@ -87,20 +90,24 @@ def uses_in_module(module: Module, x: PyTree, names: Collection[str]) -> dict[st
     def count_call(function_name: str, args: tuple, kwargs: dict, result: PyTree) -> None:
         """Add the multiplications of one finished call of a PyTorch function to `uses`."""
         returns_tensor = any(map(is_tensor, jax.tree.leaves(result)))
-        if function_name in _NO_PRODUCT or not returns_tensor:
+        if function_name in _NON_MULTIPLYING_OPS or not returns_tensor:
             return
         weights = [argument for argument in jax.tree.leaves((args, kwargs)) if id(argument) in name_by_id]
         for weight in weights:
-            # Only the products in `_OUTPUT_AXIS` can be counted, and only if the weights are not their first operand.
-            if function_name not in _OUTPUT_AXIS or weight is args[0]:
+            # Only the products in `_OUTPUT_AXIS_BY_OP` can be counted, and only if the weights are not their first operand.
+            if function_name not in _OUTPUT_AXIS_BY_OP or weight is args[0]:
                 got = f"the layer {layer_stack[-1]}, whose multiplications cannot be counted"
-                raise InputError("model", got, "linear and convolutional layers, or no `x`")
+                raise InputError("model", got, expected="linear and convolutional layers, or no `x`")
             # A weight is used once for each entry of its own output channel.
-            uses[name_by_id[id(weight)]] += result.numel() / weight.shape[_OUTPUT_AXIS[function_name]]
+            uses[name_by_id[id(weight)]] += result.numel() / weight.shape[_OUTPUT_AXIS_BY_OP[function_name]]
 
     # Run in evaluation mode, and restore the module and the random generators afterward. `layer_stack` has the names of
     # the layers that are running, the innermost last.
-    with module_kept(module, evaluation=True), random_state_kept(), running_layers(module) as layer_stack:
+    with (
+        preserving_module(module, in_eval_mode=True),
+        preserving_random_state(),
+        track_running_layer(module) as layer_stack,
+    ):
         _run_observed(module, x, count_call)
     return uses
 
@@ -120,7 +127,7 @@ def _run_observed(module: Module, x: PyTree, observe: Callable[[str, tuple, dict
 
     A mapping `x` is passed as keyword arguments. A failure of the module is raised as an `InputError` about `x`.
     """
-    torch = pytorch()
+    torch = import_torch()
 
     # While this mode is active, PyTorch routes each of its functions through `__torch_function__`.
     class Observer(torch.overrides.TorchFunctionMode):  # pyright: ignore[reportUntypedBaseClass]
@@ -139,5 +146,8 @@ def _run_observed(module: Module, x: PyTree, observe: Callable[[str, tuple, dict
     except InputError:
         raise
     except Exception as error:
-        got = f"one for which the module fails with {in_one_line(error)}"
-        raise InputError("x", got, "an input as the module takes it, with its batch axis") from error
+        got = f"one for which the module fails with {summarize_error(error)}"
+        raise InputError("x", got, expected="an input as the module takes it, with its batch axis") from error
+
+
+serve_old_names(__name__)

@@ -65,30 +65,32 @@ def best_unit(
     def plain_merits(units: Array) -> Array:
         return merits(_normalize_rows(units))
 
-    plain_unit = _ascend(plain_merits, starts, 1.0, steps)
-    whitened_unit = _ascend(
+    plain_unit = _ascend_on_sphere(plain_merits, starts, 1.0, steps)
+    whitened_unit = _ascend_on_sphere(
         lambda units: plain_merits(units @ whitening), whitened_starts, _WHITENED_STEP_LENGTH, steps
     )
     finalists = _normalize_rows(jnp.stack([plain_unit, whitened_unit @ whitening]))
     return finalists[jnp.argmax(merits(finalists))]
 
 
-def _ascend(merits: Callable[[Array], Array], starts: Array, first_length: float, steps: Count) -> Array:
-    """Maximize `merits` on the unit sphere by normalized gradient ascent from each row of `starts`.
+def _ascend_on_sphere(
+    merit_function: Callable[[Array], Array], starts: Array, first_step_length: float, steps: Count
+) -> Array:
+    """Maximize `merit_function` on the unit sphere by normalized gradient ascent from each row of `starts`.
 
-    `merits` gives one nonnegative number for each row. The step length falls geometrically from `first_length` by the
+    `merit_function` gives one nonnegative number for each row. The step length falls geometrically from `first_step_length` by the
     factor `_STEP_DECAY` in all. Return the single best point that any of the ascents has visited.
     """
 
     def step(t: Array, carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
         units, best_units, best_merits = carry
-        current_merits, pullback = jax.vjp(merits, units)
+        current_merits, pullback = jax.vjp(merit_function, units)
         best_units = jnp.where((current_merits > best_merits)[:, None], units, best_units)
         best_merits = jnp.fmax(current_merits, best_merits)
 
         # The rows are independent, so the gradient of the sum of the merits has each row's own gradient.
         (gradients,) = pullback(jnp.ones_like(current_merits))
-        step_length = first_length * _STEP_DECAY ** (t / steps)
+        step_length = first_step_length * _STEP_DECAY ** (t / steps)
         return _normalize_rows(units + step_length * _normalize_rows(gradients)), best_units, best_merits
 
     units = _normalize_rows(starts)

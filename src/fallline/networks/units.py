@@ -53,13 +53,13 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
     check_count("layer", layer, 0)
     example = inputs.as_floats("x", x, "an input of the model, all real numbers")
     _as_callable(model)  # refuses a list of anything but layers
-    params, rebuild = inputs.split(model, name="model")
+    params, rebuild = inputs.split_parameters(model, name="model")
 
     # The dense layers are a rearrangement of the parameters, so its transpose maps their entries back to these.
     layers, pullback = jax.vjp(lambda params: dense_layers(_as_callable(rebuild(params)), example), params)
     hidden_count = len(layers.weights) - 1
     if layer >= hidden_count:
-        raise InputError("layer", layer, f"the number of one of the {hidden_count} hidden layers")
+        raise InputError("layer", got=layer, expected=f"the number of one of the {hidden_count} hidden layers")
 
     def find_entries(indicator: DenseNetwork) -> list[np.ndarray]:
         """Return for each of the model's arrays a mask of the entries that are 1 in the dense layers `indicator`."""
@@ -80,7 +80,9 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
             doubled_layers = eqx.filter_eval_shape(dense_layers, doubled, example)
             if [len(weights) for weights in doubled_layers.weights] == doubled_widths:
                 return axes
-    raise InputError("model", "a layer with one unit that cannot have more", "layers that are as wide as their arrays")
+    raise InputError(
+        "model", got="a layer with one unit that cannot have more", expected="layers that are as wide as their arrays"
+    )
 
 
 def _as_callable(model: PyTree) -> PyTree:
@@ -99,9 +101,9 @@ def _list_axis_choices(
     width = len(layers.weights[layer])
 
     # Locate the entries of the first and of the last unit. Along the right axis they are the first and last slice.
-    first_masks = find_entries(_mark_unit(layers, layer, 0))
-    last_masks = find_entries(_mark_unit(layers, layer, width - 1))
-    outgoing_masks = find_entries(_mark_unit(layers, layer, 0, only_outgoing=True))
+    first_masks = find_entries(_mark_unit_weights(layers, layer, 0))
+    last_masks = find_entries(_mark_unit_weights(layers, layer, width - 1))
+    outgoing_masks = find_entries(_mark_unit_weights(layers, layer, 0, only_outgoing=True))
 
     choices = []
     for first_mask, last_mask, outgoing_mask in zip(first_masks, last_masks, outgoing_masks, strict=True):
@@ -110,14 +112,16 @@ def _list_axis_choices(
         # An array of more than two axes that the unit uses, but not as a slice of its own, is a convolution's kernel.
         is_shared_kernel = first_mask.ndim > 2 and first_mask.any() and not axes
         if is_shared_kernel:
-            raise InputError("model", f"hidden units that share a kernel of shape {first_mask.shape}", "dense layers")
+            raise InputError(
+                "model", got=f"hidden units that share a kernel of shape {first_mask.shape}", expected="dense layers"
+            )
         if outgoing_mask.any():
             axes = [Outgoing(axis) for axis in axes]
         choices.append(axes or [-1])
     return choices
 
 
-def _mark_unit(layers: DenseNetwork, layer: int, unit: int, *, only_outgoing: bool = False) -> DenseNetwork:
+def _mark_unit_weights(layers: DenseNetwork, layer: int, unit: int, *, only_outgoing: bool = False) -> DenseNetwork:
     """Return layers of zeros, with ones for the outgoing weights of one unit, and by default for its incoming ones."""
     weights = list(jax.tree.map(jnp.zeros_like, layers.weights))
     biases = list(jax.tree.map(jnp.zeros_like, layers.biases))
@@ -145,7 +149,9 @@ def check_axes(axes: PyTree) -> None:
 
     leaves = jax.tree.leaves(axes)
     if not leaves or not all(map(is_axis, leaves)):
-        raise InputError("units", repr(axes), "a whole number for each array: an axis, or -1; see unit_axes")
+        raise InputError(
+            "units", got=repr(axes), expected="a whole number for each array: an axis, or -1; see unit_axes"
+        )
 
 
 def axes_like(tree: PyTree, axes: PyTree) -> PyTree:
@@ -157,7 +163,7 @@ def axes_like(tree: PyTree, axes: PyTree) -> PyTree:
     array_names = _leaf_names(tree)
     if axis_names != array_names:
         expected = f"an axis, or -1, for each of {', '.join(array_names)}"
-        raise InputError("units", f"axes for {', '.join(axis_names)}", expected)
+        raise InputError("units", got=f"axes for {', '.join(axis_names)}", expected=expected)
     return jax.tree.unflatten(jax.tree.structure(tree), jax.tree.leaves(axes))
 
 
@@ -175,7 +181,7 @@ def count_units(tree: PyTree, axes: PyTree) -> int:
         if axis >= 0:
             lengths.add(np.shape(array)[axis] if axis < np.ndim(array) else 0)
     if len(lengths) != 1 or 0 in lengths:
-        raise InputError("units", f"axes of {sorted(lengths)} units", "axes of one common length")
+        raise InputError("units", got=f"axes of {sorted(lengths)} units", expected="axes of one common length")
     return lengths.pop()
 
 
@@ -206,5 +212,5 @@ def _pair_with_axes(tree: PyTree, axes: PyTree) -> list[tuple[Array, int]]:
     tree_structure = jax.tree.structure(tree)
     axes_structure = jax.tree.structure(axes)
     if tree_structure != axes_structure:
-        raise InputError("units", str(axes_structure), f"an axis, or -1, for each array: {tree_structure}")
+        raise InputError("units", got=str(axes_structure), expected=f"an axis, or -1, for each array: {tree_structure}")
     return list(zip(jax.tree.leaves(tree), jax.tree.leaves(axes), strict=True))

@@ -19,10 +19,10 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree, Scalar
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import QuickProgram
+from ..core.compilation.compiling import QuickCompileJit
 from ..core.objectives.problem import EmpiricalRisk, Problem
 from ..parts.mirror import Euclidean
-from .learner import Set
+from .learner import FeasibleSet
 
 __all__ = ["Regret", "measure_regret"]
 
@@ -32,7 +32,7 @@ _CURVATURE_DECAY = 0.9  # after an accepted step, so that the step size can grow
 # The Frank–Wolfe gap, relative to the smaller of the regret and the loss, at which the search stops; and up to which
 # its result is reported as exact.
 _TARGET_GAP = 1e-3
-_EXACT_GAP = 0.01
+_MAX_GAP_REPORTED_EXACT = 0.01
 
 _MAX_NEWTON_STEPS = 10
 _MAX_HESSIAN_SIZE = 500  # coordinates, since each Newton step diagonalizes a dense Hessian
@@ -49,8 +49,10 @@ class Regret(NamedTuple):
     initial_losses: Float[np.ndarray, " rounds"]
 
 
-def measure_regret(problem: EmpiricalRisk, within: Set, points: PyTree, losses: Float[Array, " rounds"]) -> Regret:
-    """Compare a learner's `losses` with those of the best fixed point in the set `within`, and of its first point.
+def measure_regret(
+    problem: EmpiricalRisk, feasible_set: FeasibleSet, points: PyTree, losses: Float[Array, " rounds"]
+) -> Regret:
+    """Compare a learner's `losses` with those of the best fixed point in the set `feasible_set`, and of its first point.
 
     `points` are the points that the learner played, stacked along a leading axis.
     """
@@ -58,13 +60,13 @@ def measure_regret(problem: EmpiricalRisk, within: Set, points: PyTree, losses: 
     mean_point = jax.tree.map(_mean_over_rounds, points)
 
     # Search for the best fixed point by projected gradients, from the mean of the played points.
-    hindsight = _search_from(problem, within, mean_point, first_point, losses)
+    hindsight = _search_best_fixed_point(problem, feasible_set, mean_point, first_point, losses)
 
     # If that has not converged, Newton steps give the search a better start.
     is_stationary = False
     if not hindsight.has_converged and trees.flat_size(first_point) <= _MAX_HESSIAN_SIZE:
-        refined_point, is_stationary = _refine_by_newton(problem, within, hindsight.best_point)
-        hindsight = _search_from(problem, within, refined_point, first_point, losses)
+        refined_point, is_stationary = _refine_by_newton(problem, feasible_set, hindsight.best_point)
+        hindsight = _search_best_fixed_point(problem, feasible_set, refined_point, first_point, losses)
 
     learner_losses = np.asarray(losses, np.float64)
     best_losses = np.asarray(hindsight.best_losses, np.float64)
@@ -76,8 +78,10 @@ def measure_regret(problem: EmpiricalRisk, within: Set, points: PyTree, losses: 
     # stationary or that gap is small, and if the learner's first point does not beat it.
     gap = float(hindsight.gap)
     best_total = abs(float(np.sum(best_losses[is_finite])))
-    has_small_gap = gap <= _EXACT_GAP * min(abs(regret), best_total)
-    loses_to_first_point = np.sum(best_losses[is_finite] - initial_losses[is_finite]) > _EXACT_GAP * best_total
+    has_small_gap = gap <= _MAX_GAP_REPORTED_EXACT * min(abs(regret), best_total)
+    loses_to_first_point = (
+        np.sum(best_losses[is_finite] - initial_losses[is_finite]) > _MAX_GAP_REPORTED_EXACT * best_total
+    )
     return Regret(
         value=regret,
         upper_bound=regret + gap if is_finite.all() else math.inf,
@@ -92,38 +96,38 @@ def _mean_over_rounds(stacked: Array) -> np.ndarray:
     return np.mean(np.asarray(stacked), axis=0, dtype=np.float64).astype(stacked.dtype)
 
 
-class _Hindsight(NamedTuple):
-    """The outcome of a search. `gap` bounds how far the sum of `best_losses` is above its minimum."""
+class _BestFixedPoint(NamedTuple):
+    """The outcome of a search. `optimality_gap` bounds how far the sum of `best_losses` is above its minimum."""
 
     best_point: PyTree
-    gap: Array
+    optimality_gap: Array
     has_converged: Array
     best_losses: Array
     initial_losses: Array
 
 
-@functools.partial(QuickProgram, static=())
-def _search_from(
-    problem: EmpiricalRisk, within: Set, x: PyTree, first_point: PyTree, losses: Float[Array, " rounds"]
-) -> _Hindsight:
+@functools.partial(QuickCompileJit, static=())
+def _search_best_fixed_point(
+    problem: EmpiricalRisk, feasible_set: FeasibleSet, x: PyTree, first_point: PyTree, losses: Float[Array, " rounds"]
+) -> _BestFixedPoint:
     """Search from `x` for the best fixed point, and evaluate it and the learner's first point in each round."""
-    search = _minimize_mean_loss(problem, within, x, jnp.mean(losses))
-    return _Hindsight(
+    search = _minimize_mean_loss(problem, feasible_set, x, jnp.mean(losses))
+    return _BestFixedPoint(
         best_point=search.x,
-        gap=len(losses) * jnp.maximum(search.gap, 0),
+        optimality_gap=len(losses) * jnp.maximum(search.frank_wolfe_gap, 0),
         has_converged=search.has_converged,
         best_losses=problem.losses(search.x, problem.data),
         initial_losses=problem.losses(first_point, problem.data),
     )
 
 
-def _refine_by_newton(problem: Problem, within: Set, x: PyTree) -> tuple[PyTree, bool]:
+def _refine_by_newton(problem: Problem, feasible_set: FeasibleSet, x: PyTree) -> tuple[PyTree, bool]:
     """Take projected Newton steps while they lower the loss. Return the last point, and whether it is stationary.
 
-    The steps start from the projection of `x` onto the set `within`. A point counts as stationary if Newton's method
+    The steps start from the projection of `x` onto the set `feasible_set`. A point counts as stationary if Newton's method
     predicts a negligible decrease there.
     """
-    x, value, gradient, hessian = _project_and_expand(problem, within, x, np.asarray(trees.flatten(x)))
+    x, value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, np.asarray(trees.flatten(x)))
     eps = float(jnp.finfo(value.dtype).eps)
     relative_rounding = 10 * eps  # the relative error of a sum of a few terms
 
@@ -148,7 +152,7 @@ def _refine_by_newton(problem: Problem, within: Set, x: PyTree) -> tuple[PyTree,
             return x, True
 
         trial = (flat_x + step).astype(value.dtype)
-        trial_x, trial_value, gradient, hessian = _project_and_expand(problem, within, x, trial)
+        trial_x, trial_value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, trial)
 
         # After a step that does not lower the loss, the point is stationary if only a small gain was predicted.
         if not trial_value < value:
@@ -174,11 +178,11 @@ def _newton_step(
 
 
 @eqx.filter_jit
-def _project_and_expand(
-    problem: Problem, within: Set, like: PyTree, flat: np.ndarray
+def _project_and_differentiate(
+    problem: Problem, feasible_set: FeasibleSet, like: PyTree, flat: np.ndarray
 ) -> tuple[PyTree, Array, Array, Array]:
     """Project a flat vector onto the set. Return that point, its mean loss, and the flat gradient and Hessian."""
-    x = trees.cast_like(within(trees.unflatten(flat, like), 1.0), like)
+    x = trees.cast_like(feasible_set(trees.unflatten(flat, like), 1.0), like)
 
     def loss(flat: Array) -> Array:
         return problem.value(trees.unflatten(flat, like))
@@ -187,49 +191,55 @@ def _project_and_expand(
     return x, value, gradient, jax.hessian(loss)(trees.flatten(x))
 
 
-class _Search(NamedTuple):
-    """The state of accelerated projected gradients. The step size is 1 / `curvature`; `gap` is Frank–Wolfe's at `x`."""
+class _AcceleratedSearchState(NamedTuple):
+    """The state of accelerated projected gradients. The step size is 1 / `curvature`; `frank_wolfe_gap` is Frank–Wolfe's at `x`."""
 
     x: PyTree
     extrapolated: PyTree
     momentum: Array
     curvature: Array
-    gap: Array
+    frank_wolfe_gap: Array
     has_converged: Array
     steps: Array
 
 
-def _minimize_mean_loss(problem: Problem, within: Set, x: PyTree, learner_loss: Scalar) -> _Search:
-    """Minimize the mean loss over the set `within` by accelerated projected gradients, starting from `x`.
+def _minimize_mean_loss(
+    problem: Problem, feasible_set: FeasibleSet, x: PyTree, learner_loss: Scalar
+) -> _AcceleratedSearchState:
+    """Minimize the mean loss over the set `feasible_set` by accelerated projected gradients, starting from `x`.
 
     The search stops when its error is small beside both the minimum and the regret of a learner whose mean loss is
     `learner_loss`.
     """
     # The Frank–Wolfe gap bounds how far a convex loss is above its minimum over the set.
     _, gradient = jax.value_and_grad(problem.value)(x)
-    gap = _frank_wolfe_gap(within, x, gradient)
+    gap = _frank_wolfe_gap(feasible_set, x, gradient)
 
     # The step size is 1 / curvature. Begin with the curvature of a parabola that has this gradient and falls by about
     # the gap.
     curvature = trees.norm(gradient) ** 2 / jnp.where(gap > 0, gap, 1)
-    initial = _Search(
+    initial = _AcceleratedSearchState(
         x=x,
         extrapolated=x,
         momentum=jnp.ones_like(learner_loss),
         curvature=curvature,
-        gap=gap,
+        frank_wolfe_gap=gap,
         has_converged=gap <= 0,
         steps=jnp.int32(0),
     )
 
-    def should_continue(search: _Search) -> Array:
+    def should_continue(search: _AcceleratedSearchState) -> Array:
         return ~search.has_converged & (search.steps < _MAX_GRADIENT_STEPS)
 
-    return jax.lax.while_loop(should_continue, functools.partial(_try_step, problem, within, learner_loss), initial)
+    return jax.lax.while_loop(
+        should_continue, functools.partial(_try_accelerated_step, problem, feasible_set, learner_loss), initial
+    )
 
 
-def _try_step(problem: Problem, within: Set, learner_loss: Scalar, search: _Search) -> _Search:
-    """Try a step of Nesterov's projected gradient method on the mean loss, within the set `within`.
+def _try_accelerated_step(
+    problem: Problem, feasible_set: FeasibleSet, learner_loss: Scalar, search: _AcceleratedSearchState
+) -> _AcceleratedSearchState:
+    """Try a step of Nesterov's projected gradient method on the mean loss, within the set `feasible_set`.
 
     The step goes from the extrapolated point, with the step size 1 / `search.curvature`. If it is too long, the search
     stays and doubles the curvature; otherwise it lowers the curvature a little. The search has converged when its
@@ -237,7 +247,7 @@ def _try_step(problem: Problem, within: Set, learner_loss: Scalar, search: _Sear
     """
     value_and_gradient = jax.value_and_grad(problem.value)
     _, extrapolated_gradient = value_and_gradient(search.extrapolated)
-    x = Euclidean().step(search.extrapolated, extrapolated_gradient, 1 / search.curvature, within)
+    x = Euclidean().step(search.extrapolated, extrapolated_gradient, 1 / search.curvature, feasible_set)
     value, gradient = value_and_gradient(x)
 
     # Accept the step if the curvature along it is at most half the assumed one. For convex losses this implies the
@@ -254,14 +264,14 @@ def _try_step(problem: Problem, within: Set, learner_loss: Scalar, search: _Sear
     beta = jnp.where(restarts, 0, (search.momentum - 1) / momentum)
     extrapolated = jax.tree.map(lambda new, old: (new + beta * (new - old)).astype(new.dtype), x, search.x)
 
-    gap = _frank_wolfe_gap(within, x, gradient)
+    gap = _frank_wolfe_gap(feasible_set, x, gradient)
     mean_regret = learner_loss - value
-    accepted = _Search(
+    accepted = _AcceleratedSearchState(
         x=x,
         extrapolated=extrapolated,
         momentum=momentum,
         curvature=_CURVATURE_DECAY * search.curvature,
-        gap=gap,
+        frank_wolfe_gap=gap,
         has_converged=gap <= _TARGET_GAP * jnp.minimum(jnp.abs(mean_regret), jnp.abs(value)),
         steps=search.steps + 1,
     )
@@ -269,9 +279,9 @@ def _try_step(problem: Problem, within: Set, learner_loss: Scalar, search: _Sear
     return jax.tree.map(functools.partial(jnp.where, is_accepted), accepted, rejected)
 
 
-def _frank_wolfe_gap(within: Set, x: PyTree, gradient: PyTree) -> Array:
+def _frank_wolfe_gap(feasible_set: FeasibleSet, x: PyTree, gradient: PyTree) -> Array:
     """Compute max ⟨gradient, x − s⟩ over the points s of the set, which bounds the excess of a convex loss at x."""
-    return _dot(gradient, _subtract(x, within.lmo(gradient)))
+    return _dot(gradient, _subtract(x, feasible_set.lmo(gradient)))
 
 
 def _subtract(a: PyTree, b: PyTree) -> PyTree:

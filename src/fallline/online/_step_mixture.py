@@ -21,15 +21,15 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree, Scalar
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import EmpiricalRisk
-from .learner import Learner, observe_loss, row_loss
+from .learner import Learner, compute_row_loss_and_gradient, row_loss
 from .optimistic_omd import OptimisticOMDState
 
-__all__ = ["Mixture", "begin_mixture", "mix_points", "play_mixture"]
+__all__ = ["Mixture", "average_expert_points", "init_mixture", "play_mixture_round"]
 
-_EXPERTS = 14  # enough for a set that is a thousand times too wide
-_MEMORY_ROUNDS = 1000  # of the experts that forget; so many tell the size of the gradients to a few percent
+_NUM_EXPERTS = 14  # enough for a set that is a thousand times too wide
+_FORGETTING_WINDOW_ROUNDS = 1000  # of the experts that forget; so many tell the size of the gradients to a few percent
 
 
 class Mixture(NamedTuple):
@@ -47,29 +47,29 @@ class Mixture(NamedTuple):
     skipped: Int[Array, ""]
 
 
-@one_off
-def begin_mixture(learner: Learner, x: PyTree) -> Mixture:
+@jit_run_once
+def init_mixture(learner: Learner, x: PyTree) -> Mixture:
     """Build the state before the first round. Expert k assumes a set 2ᵏ times smaller, which shortens its steps."""
     initial_state = learner.init(x)
 
     def make_expert(diameter: Array) -> OptimisticOMDState:
         return eqx.tree_at(lambda state: state.rounds.diameter, initial_state, diameter)
 
-    diameters = initial_state.rounds.diameter / 2 ** jnp.arange(_EXPERTS)
+    diameters = initial_state.rounds.diameter / 2 ** jnp.arange(_NUM_EXPERTS)
     tiny_gap = jnp.asarray(jnp.finfo(diameters.dtype).tiny ** 0.5, diameters.dtype)  # it is a divisor, so not 0
     return Mixture(jax.vmap(make_expert)(diameters), jnp.zeros_like(diameters), tiny_gap, jnp.int32(0))
 
 
-def _log_weights(mixture: Mixture) -> Float[Array, " experts"]:
+def _compute_expert_log_weights(mixture: Mixture) -> Float[Array, " experts"]:
     """Compute the logarithms of the experts' weights, from the prior 4ᵏ and their cumulative losses."""
-    log_prior = math.log(4) * jnp.arange(_EXPERTS, dtype=mixture.gap.dtype)
+    log_prior = math.log(4) * jnp.arange(_NUM_EXPERTS, dtype=mixture.gap.dtype)
     return jax.nn.log_softmax(log_prior - mixture.losses / mixture.gap)
 
 
-def mix_points(learner: Learner, mixture: Mixture) -> tuple[PyTree, PyTree]:
+def average_expert_points(learner: Learner, mixture: Mixture) -> tuple[PyTree, PyTree]:
     """Return the weighted mean of the experts' points, and those points, stacked."""
     points = jax.vmap(learner.play)(mixture.experts)
-    weights = jnp.exp(_log_weights(mixture))
+    weights = jnp.exp(_compute_expert_log_weights(mixture))
 
     def average(stacked: Array) -> Array:
         # Averaging the differences from one expert is exact wherever all experts agree.
@@ -79,7 +79,9 @@ def mix_points(learner: Learner, mixture: Mixture) -> tuple[PyTree, PyTree]:
     return jax.tree.map(average, points), points
 
 
-def play_mixture(problem: EmpiricalRisk, learner: Learner, mixture: Mixture, row: PyTree) -> tuple[Mixture, PyTree]:
+def play_mixture_round(
+    problem: EmpiricalRisk, learner: Learner, mixture: Mixture, row: PyTree
+) -> tuple[Mixture, PyTree]:
     """Play the experts' weighted mean point on one row of data, and update each expert and its weight.
 
     The experts are copies of `learner` with different step sizes, stacked in `mixture.experts`. Their weights are those
@@ -89,18 +91,18 @@ def play_mixture(problem: EmpiricalRisk, learner: Learner, mixture: Mixture, row
 
     def update_expert(state: OptimisticOMDState, x: PyTree, is_optimistic: Array) -> tuple[OptimisticOMDState, Array]:
         """Update one expert from the gradient at its own point `x`. Return its new state and its loss."""
-        loss, gradient = observe_loss(problem, x, row)
+        loss, gradient = compute_row_loss_and_gradient(problem, x, row)
         hint = jax.tree.map(lambda leaf: is_optimistic * leaf, gradient)
         return learner.update(state, gradient, hint), loss
 
     # Only expert 0 is optimistic, which means that it expects the next gradient to equal this one.
-    indices = jnp.arange(_EXPERTS)
-    x, expert_points = mix_points(learner, mixture)
+    indices = jnp.arange(_NUM_EXPERTS)
+    x, expert_points = average_expert_points(learner, mixture)
     experts, losses = jax.vmap(update_expert)(mixture.experts, expert_points, indices == 0)
 
     # An expert's step size shrinks with its `variation`, the sum of its hints' squared errors. The odd experts let that
     # sum decay, so that their steps stop shrinking and can follow a drift.
-    decay = jnp.where(indices % 2 == 1, 1 - 1 / _MEMORY_ROUNDS, 1)
+    decay = jnp.where(indices % 2 == 1, 1 - 1 / _FORGETTING_WINDOW_ROUNDS, 1)
     experts = eqx.tree_at(lambda state: state.rounds.variation, experts, decay * experts.rounds.variation)
 
     # An expert whose loss or gradient is not finite has skipped the round, and counts as the worst of the others.
@@ -121,7 +123,7 @@ def play_mixture(problem: EmpiricalRisk, learner: Learner, mixture: Mixture, row
 
 def _mixability_gap(mixture: Mixture, losses: Float[Array, " experts"]) -> Scalar:
     """Compute AdaHedge's increment of the temperature: the mean loss minus its soft minimum, over log(experts)."""
-    log_weights = _log_weights(mixture)
+    log_weights = _compute_expert_log_weights(mixture)
     mean_loss = jnp.exp(log_weights) @ losses
     negative_soft_minimum = mixture.gap * jax.nn.logsumexp(log_weights - losses / mixture.gap)
-    return jnp.fmax((mean_loss + negative_soft_minimum) / math.log(_EXPERTS), 0)
+    return jnp.fmax((mean_loss + negative_soft_minimum) / math.log(_NUM_EXPERTS), 0)

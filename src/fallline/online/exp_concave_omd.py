@@ -23,7 +23,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
-from .learner import Learner, Rounds, Set
+from .learner import FeasibleSet, Learner, Rounds
 
 __all__ = ["ExpConcaveOMD"]
 
@@ -45,7 +45,7 @@ class ExpConcaveState(eqx.Module):
 class ExpConcaveOMD(Learner):
     """Optimistic mirror descent for exp-concave losses. `optimistic_omd(exp_concavity=...)` builds it."""
 
-    within: Set
+    within: FeasibleSet
     exp_concavity: float | Array
     gradient_bound: float | Array = 0.0
 
@@ -55,18 +55,18 @@ class ExpConcaveOMD(Learner):
         return ExpConcaveState(x, jnp.zeros_like(flat), jnp.eye(flat.size, dtype=flat.dtype), rounds)
 
     def play(self, state: ExpConcaveState) -> PyTree:
-        return self._step(state, state.rounds.hint, state.rounds)
+        return self._take_projected_step(state, state.rounds.hint, state.rounds)
 
     def learn(self, state: ExpConcaveState, gradient: PyTree, hint: PyTree) -> ExpConcaveState:
         """Step along this round's gradient g, and add ggᵀ to the matrix that defines the norm."""
-        center = self._step(state, gradient, state.rounds.hearing(gradient))
+        center = self._take_projected_step(state, gradient, state.rounds.hearing(gradient))
 
         g = trees.flatten(gradient)
         outer_products = (state.vectors * state.values) @ state.vectors.T + jnp.outer(g, g)
         values, vectors = jnp.linalg.eigh(outer_products)
         return ExpConcaveState(center, jnp.maximum(values, 0), vectors, state.rounds.after(gradient, hint))
 
-    def _step(self, state: ExpConcaveState, gradient: PyTree, rounds: Rounds) -> PyTree:
+    def _take_projected_step(self, state: ExpConcaveState, gradient: PyTree, rounds: Rounds) -> PyTree:
         """Step from the state's center along −H⁻¹ gradient, and project onto the set in the norm of H.
 
         H = (1 + βG²/2) I + (β/2) Σ ggᵀ over the earlier gradients g, whose largest norm is G (`rounds.largest`). With
@@ -84,11 +84,11 @@ class ExpConcaveOMD(Learner):
             """Project a flat vector onto the set in the Euclidean norm. The projection ignores its step size 1."""
             return trees.flatten(self.within(trees.unflatten(x, gradient), 1.0))
 
-        projected = project_in_norm(project_flat, unprojected, eigenvalues, state.vectors)
+        projected = project_in_matrix_norm(project_flat, unprojected, eigenvalues, state.vectors)
         return trees.unflatten(projected, gradient)
 
 
-def project_in_norm(
+def project_in_matrix_norm(
     project: Callable[[Array], Array],
     y: Float[Array, " d"],
     eigenvalues: Float[Array, " d"],

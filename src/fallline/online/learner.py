@@ -17,14 +17,15 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree, Scalar
 
+from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.objectives.problem import EmpiricalRisk
 from ..parts.prox import Ball, Box, Simplex
 
-__all__ = ["Learner", "Rounds", "Set", "as_set"]
+__all__ = ["FeasibleSet", "Learner", "Rounds", "as_bounded_set"]
 
-Set = Ball | Box | Simplex
+FeasibleSet = Ball | Box | Simplex
 """The sets whose diameter is known."""
 
 
@@ -47,7 +48,7 @@ class Rounds(eqx.Module):
     skipped: Int[Array, ""]
 
     @classmethod
-    def begin(cls, x: PyTree, within: Set, gradient_bound: float | Array) -> Rounds:
+    def begin(cls, x: PyTree, within: FeasibleSet, gradient_bound: float | Array) -> Rounds:
         """Build the statistics before the first round. A `gradient_bound` of 0 means that none is known."""
         dtype = trees.real_dtype(x)
         return cls(
@@ -80,7 +81,7 @@ class Rounds(eqx.Module):
 class Learner(eqx.Module):
     """An online learner on the set `within`. Subclasses define `begin`, `play` and `learn`; states have `rounds`."""
 
-    within: eqx.AbstractVar[Set]
+    within: eqx.AbstractVar[FeasibleSet]
 
     def init(self, x0: PyTree) -> PyTree:
         """Check the first point, and build the state before the first round.
@@ -89,9 +90,9 @@ class Learner(eqx.Module):
 
         **Raises:** `InputError` where `x0` cannot be used, or does not fit the set.
         """
-        x, _ = inputs.split(x0)
+        x, _ = inputs.split_parameters(x0)
         if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(x)):
-            raise InputError("x0", "complex entries", "real ones")
+            raise InputError("x0", got="complex entries", expected="real ones")
 
         try:
             # A set projects when it is called as a proximal operator, and ignores the step size.
@@ -99,11 +100,13 @@ class Learner(eqx.Module):
         except InputError:
             raise
         except (ValueError, TypeError):
-            shapes = ", ".join(trees.describe(leaf) for leaf in jax.tree.leaves(x))
-            raise InputError("x0", shapes, f"a point of the shape of the set, {type(self.within).__name__}") from None
+            shapes = ", ".join(trees.describe_array(leaf) for leaf in jax.tree.leaves(x))
+            raise InputError(
+                "x0", got=shapes, expected=f"a point of the shape of the set, {type(self.within).__name__}"
+            ) from None
 
         # Weak types would change within a compiled loop, so they are removed.
-        return trees.strongly_typed(self.begin(projected))
+        return trees.drop_weak_types(self.begin(projected))
 
     def begin(self, x: PyTree) -> PyTree:
         """Build the initial state at a point of the set."""
@@ -129,8 +132,8 @@ class Learner(eqx.Module):
         **Raises:** `InputError` for another structure or other shapes.
         """
         template = state.rounds.hint
-        gradient = _convert_like("gradient", gradient, template)
-        hint = gradient if hint is None else _convert_like("hint", hint, template)
+        gradient = _convert_to_match_point("gradient", gradient, template)
+        hint = gradient if hint is None else _convert_to_match_point("hint", hint, template)
         is_usable = _is_finite((gradient, hint))
 
         learned_state = trees.cast_like(self.learn(state, gradient, hint), state)
@@ -144,60 +147,65 @@ def row_loss(problem: EmpiricalRisk, x: PyTree, row: PyTree) -> Scalar:
     return problem.losses(x, batch)[0]
 
 
-def observe_loss(problem: EmpiricalRisk, x: PyTree, row: PyTree) -> tuple[Scalar, PyTree]:
+def compute_row_loss_and_gradient(problem: EmpiricalRisk, x: PyTree, row: PyTree) -> tuple[Scalar, PyTree]:
     """Compute one row's loss and its gradient. The gradient is NaN if the loss is not finite, so learners skip it."""
     loss, gradient = jax.value_and_grad(lambda x: row_loss(problem, x, row))(x)
     return loss, jax.tree.map(lambda leaf: jnp.where(jnp.isfinite(loss), leaf, jnp.nan), gradient)
 
 
-def as_set(within: Set | float, argument: str = "within") -> Set:
+def as_bounded_set(within: FeasibleSet | float, argument: str = "within") -> FeasibleSet:
     """Check that the user's set is bounded, and return it. A number D stands for the ball of diameter D around 0.
 
     **Raises:** `InputError` for anything else. The message names it as `argument`.
     """
-    if not isinstance(within, Set):
+    if not isinstance(within, FeasibleSet):
         try:
             check_positive(argument, within)
         except InputError:
             description = type(within).__name__ if callable(within) else repr(within)
             expected = "a Ball, Box or Simplex of fallline.parts.prox, or the diameter of a ball, a number above 0"
-            raise InputError(argument, description, expected) from None
+            raise InputError(argument, got=description, expected=expected) from None
         return Ball(within / 2)
 
     if isinstance(within, Box) and not is_traced(within):
         for name, bound in (("lower", within.lower), ("upper", within.upper)):
             is_finite = all(np.isfinite(np.asarray(leaf)).all() for leaf in jax.tree.leaves(bound))
             if not is_finite:
-                raise InputError(f"{argument}.{name}", bound, "finite numbers: the set must be bounded")
+                raise InputError(f"{argument}.{name}", got=bound, expected="finite numbers: the set must be bounded")
     return within
 
 
-def _diameter(within: Set, x: PyTree) -> float | Array:
+def _diameter(feasible_set: FeasibleSet, x: PyTree) -> float | Array:
     """Compute the largest distance between two points of the set, whose points have the shapes of `x`."""
-    if isinstance(within, Ball):
-        return 2 * within.radius
-    if isinstance(within, Box):
+    if isinstance(feasible_set, Ball):
+        return 2 * feasible_set.radius
+    if isinstance(feasible_set, Box):
         # `lmo` minimizes a linear function over the set.
         ones = jax.tree.map(jnp.ones_like, x)
-        upper_corner = within.lmo(jax.tree.map(jnp.negative, ones))
-        lower_corner = within.lmo(ones)
+        upper_corner = feasible_set.lmo(jax.tree.map(jnp.negative, ones))
+        lower_corner = feasible_set.lmo(ones)
         return trees.norm(jax.tree.map(jnp.subtract, upper_corner, lower_corner))
     return math.sqrt(2)  # the distance between two vertices of a simplex
 
 
-def _convert_like(argument: str, value: PyTree, point: PyTree) -> PyTree:
+def _convert_to_match_point(argument: str, value: PyTree, point: PyTree) -> PyTree:
     """Check that `value` has the structure and the shapes of `point`, and cast it to its dtypes."""
     structure = jax.tree.structure(value)
     expected_structure = jax.tree.structure(point)
     if structure != expected_structure:
-        raise InputError(argument, f"the structure {structure}", f"{expected_structure}, as the point")
+        raise InputError(argument, got=f"the structure {structure}", expected=f"{expected_structure}, as the point")
 
     for leaf, point_leaf in zip(jax.tree.leaves(value), jax.tree.leaves(point), strict=True):
         has_same_shape = jnp.shape(leaf) == jnp.shape(point_leaf)
         if not has_same_shape or not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
-            raise InputError(argument, trees.describe(leaf), f"{trees.describe(point_leaf)}, as the point")
+            raise InputError(
+                argument, got=trees.describe_array(leaf), expected=f"{trees.describe_array(point_leaf)}, as the point"
+            )
     return jax.tree.map(lambda leaf, point_leaf: jnp.asarray(leaf, point_leaf.dtype), value, point)
 
 
 def _is_finite(tree: PyTree) -> Bool[Array, ""]:
     return jnp.stack([jnp.all(jnp.isfinite(leaf)) for leaf in jax.tree.leaves(tree)]).all()
+
+
+serve_old_names(__name__)

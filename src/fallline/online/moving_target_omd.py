@@ -25,11 +25,11 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
 from ..parts.mirror import Euclidean
-from .learner import Learner, Rounds, Set
+from .learner import FeasibleSet, Learner, Rounds
 
 __all__ = ["MovingTargetOMD"]
 
-_EXPERTS = 10  # for up to 30,000 rounds, the longest of these steps crosses the whole set
+_NUM_EXPERTS = 10  # for up to 30,000 rounds, the longest of these steps crosses the whole set
 
 
 class MovingTargetState(eqx.Module):
@@ -53,7 +53,7 @@ class MovingTargetState(eqx.Module):
 class MovingTargetOMD(Learner):
     """A mixture of optimistic gradient methods with different step sizes. `optimistic_omd(moving=True)` builds it."""
 
-    within: Set
+    within: FeasibleSet
     gradient_bound: float | Array = 0.0
     smoothness: float | Array = 0.0
     horizon: int | Array = 64
@@ -71,7 +71,7 @@ class MovingTargetOMD(Learner):
             centers=points,
             points=points,
             last=points,
-            losses=jnp.zeros(_EXPERTS, horizon.dtype),
+            losses=jnp.zeros(_NUM_EXPERTS, horizon.dtype),
             horizon=horizon,
             left=horizon,
             rounds=rounds,
@@ -82,7 +82,7 @@ class MovingTargetOMD(Learner):
         rounds = state.rounds
         loss_scale = jnp.sqrt(rounds.variation + 4 * rounds.largest**2) * rounds.diameter
         max_rate = 1 / (8 * rounds.diameter**2 * self.smoothness)  # infinite if no smoothness is known
-        rate = jnp.minimum(max_rate, math.sqrt(math.log(_EXPERTS)) / jnp.where(loss_scale > 0, loss_scale, 1))
+        rate = jnp.minimum(max_rate, math.sqrt(math.log(_NUM_EXPERTS)) / jnp.where(loss_scale > 0, loss_scale, 1))
 
         anticipated_losses = state.losses + self._expert_losses(state, rounds.hint)
         weights = jax.nn.softmax(-rate * anticipated_losses)
@@ -102,7 +102,9 @@ class MovingTargetOMD(Learner):
 
         # Step from each expert's center. `hearing` takes this gradient's norm as the bound if there is none yet.
         restart_points = _copy_for_experts(self.play(state))
-        stepped_centers = self._step(state.centers, gradient, state.horizon, state.rounds.hearing(gradient))
+        stepped_centers = self._take_expert_steps(
+            state.centers, gradient, state.horizon, state.rounds.hearing(gradient)
+        )
         centers = select(restart_points, stepped_centers)
         previous_points = select(restart_points, state.points)
         losses = select(jnp.zeros_like(state.losses), state.losses + self._expert_losses(state, gradient))
@@ -113,7 +115,7 @@ class MovingTargetOMD(Learner):
         horizon = select(2 * state.horizon, state.horizon)
         return MovingTargetState(
             centers=centers,
-            points=self._step(centers, hint, horizon, rounds),
+            points=self._take_expert_steps(centers, hint, horizon, rounds),
             last=previous_points,
             losses=losses,
             horizon=horizon,
@@ -121,12 +123,12 @@ class MovingTargetOMD(Learner):
             rounds=rounds,
         )
 
-    def _step(self, centers: PyTree, gradient: PyTree, horizon: Array, rounds: Rounds) -> PyTree:
+    def _take_expert_steps(self, centers: PyTree, gradient: PyTree, horizon: Array, rounds: Rounds) -> PyTree:
         """Take a projected gradient step from each expert's center. The step size doubles from one to the next."""
         gradient_bound = jnp.where(rounds.largest > 0, rounds.largest, 1)
         shortest = rounds.diameter / (gradient_bound * jnp.sqrt(8 * horizon))
         longest = 1 / (8 * jnp.asarray(self.smoothness, shortest.dtype))  # infinite if no smoothness is known
-        step_sizes = jnp.minimum(longest, shortest * 2.0 ** jnp.arange(_EXPERTS))
+        step_sizes = jnp.minimum(longest, shortest * 2.0 ** jnp.arange(_NUM_EXPERTS))
 
         def step_expert(center: PyTree, step_size: Array) -> PyTree:
             return Euclidean().step(center, gradient, step_size, self.within)
@@ -144,4 +146,4 @@ class MovingTargetOMD(Learner):
 
 
 def _copy_for_experts(x: PyTree) -> PyTree:
-    return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (_EXPERTS, *leaf.shape)), x)
+    return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (_NUM_EXPERTS, *leaf.shape)), x)

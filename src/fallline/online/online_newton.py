@@ -18,19 +18,20 @@ import numpy as np
 from jax.scipy.linalg import solve_triangular
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.objectives.problem import EmpiricalRisk
 from ..parts.ellipsoids import nearest_in_ball
 from ..parts.prox import Ball
 from .learner import row_loss
 
-__all__ = ["play_by_newton"]
+__all__ = ["play_newton_round"]
 
 NewtonState = tuple[Array, Array, Array, Array]
 """The flat point, the triangular factor of the quadratic models, their number, and the number of skipped rounds."""
 
 
-def begin_newton(x: PyTree) -> NewtonState:
+def init_newton_state(x: PyTree) -> NewtonState:
     """Build the state before the first round, at a point of the ball."""
     flat_point = np.concatenate([np.ravel(np.asarray(leaf)) for leaf in jax.tree.leaves(x)])
     size = len(flat_point)
@@ -39,17 +40,17 @@ def begin_newton(x: PyTree) -> NewtonState:
     return jax.device_put((flat_point, factor, model_count, np.int32(0)))
 
 
-def play_by_newton(
-    problem: EmpiricalRisk, ball: Ball, x: PyTree, now: NewtonState, row: PyTree
+def play_newton_round(
+    problem: EmpiricalRisk, ball: Ball, x: PyTree, state: NewtonState, row: PyTree
 ) -> tuple[NewtonState, tuple[PyTree, Array]]:
-    """Play one round on a `row` of data, from the state `now`. Return the next state, and the played point and loss.
+    """Play one round on a `row` of data, from the state `state`. Return the next state, and the played point and loss.
 
     A loss f ≥ 0 with the gradient g at the played point p is modeled as (2f + ⟨g, y − p⟩)² / 4f. The next point y
     minimizes the sum of all models so far within the `ball`. That is a least-squares problem in y − x, for the first
     point `x`. The state holds the flat point, the problem's triangular QR factor, the number of models, and the number
     of skipped rounds.
     """
-    point, factor, model_count, skipped = now
+    point, factor, model_count, skipped = state
     first_point = trees.flatten(x)
     loss, gradient = jax.value_and_grad(lambda flat: row_loss(problem, trees.unflatten(flat, x), row))(point)
 
@@ -58,7 +59,7 @@ def play_by_newton(
     right_side = gradient @ (point - first_point) - residual**2
     model_row = jnp.append(gradient, right_side) / residual
     new_factor = _triangularize(jnp.vstack([factor, model_row]))
-    new_point = _minimize_models(new_factor, model_count + 1, ball, x)
+    new_point = _minimize_quadratic_models(new_factor, model_count + 1, ball, x)
 
     # A loss of 0 gives no model and leaves the state as it is. A round counts as skipped only if its loss or its
     # gradient is not finite.
@@ -78,17 +79,19 @@ def _triangularize(system: Float[Array, "rows d+1"]) -> Float[Array, "d d+1"]:
     return jnp.linalg.qr(system, mode="r")[:-1]
 
 
-def _minimize_models(factor: Float[Array, "d d+1"], model_count: Array, ball: Ball, x: PyTree) -> Float[Array, " d"]:
+def _minimize_quadratic_models(
+    factor: Float[Array, "d d+1"], num_models: Array, ball: Ball, x: PyTree
+) -> Float[Array, " d"]:
     """Find the flat point y of the ball that minimizes ‖R (y − x) − b‖², plus a damping toward the first point `x`.
 
-    `factor` is [R, b], the triangular form of `model_count` quadratic models.
+    `factor` is [R, b], the triangular form of `num_models` quadratic models.
     """
     first_point = trees.flatten(x)
     size = len(first_point)
 
     # The damping is relative to each column's root mean square, and halves whenever `size` more models have come.
     column_norms = jnp.linalg.norm(factor[:, :-1], axis=0)
-    relative_damping = 0.5 ** (model_count / size) / jnp.sqrt(model_count)
+    relative_damping = 0.5 ** (num_models / size) / jnp.sqrt(num_models)
     relative_damping = jnp.maximum(relative_damping, jnp.finfo(first_point.dtype).eps)
     # A coordinate on which no loss has depended gets a strong damping, and stays where it is.
     damping = jnp.where(column_norms > 0, relative_damping * column_norms, jnp.max(column_norms))
@@ -108,22 +111,29 @@ def _minimize_models(factor: Float[Array, "d d+1"], model_count: Array, ball: Ba
     )
 
 
-def _flat_center(ball: Ball, like: PyTree) -> Float[Array, " d"]:
+def _flat_center(ball: Ball, template: PyTree) -> Float[Array, " d"]:
     """Compute the center of a ball as a flat vector, as the midpoint of two opposite points of its boundary."""
-    flat = trees.flatten(like)
-    directions = [trees.unflatten(jnp.full_like(flat, sign), like) for sign in (1, -1)]
+    flat = trees.flatten(template)
+    directions = [trees.unflatten(jnp.full_like(flat, sign), template) for sign in (1, -1)]
     first, second = (trees.flatten(ball.lmo(direction)) for direction in directions)
     return (first + second) / 2
 
 
 def _project_in_norm(
-    y: Float[Array, " d"], triangle: Float[Array, "d d"], ball: Ball, center: Float[Array, " d"], like: PyTree
+    y: Float[Array, " d"],
+    triangular_factor: Float[Array, "d d"],
+    ball: Ball,
+    center: Float[Array, " d"],
+    template: PyTree,
 ) -> Float[Array, " d"]:
-    """Find the flat point z of the ball that minimizes ‖triangle (z − y)‖. `like` has the structure of a point."""
-    _, singular_values, axes = jnp.linalg.svd(triangle)
+    """Find the flat point z of the ball that minimizes ‖triangle (z − y)‖. `template` has the structure of a point."""
+    _, singular_values, axes = jnp.linalg.svd(triangular_factor)
     coordinates = axes @ (y - center)
     curvatures = (singular_values / singular_values[0]) ** 2
     y += (nearest_in_ball(coordinates, curvatures, ball.radius) - coordinates) @ axes
 
     # A Euclidean projection removes what rounding has left outside.
-    return trees.flatten(ball(trees.unflatten(y, like), 1.0))
+    return trees.flatten(ball(trees.unflatten(y, template), 1.0))
+
+
+serve_old_names(__name__)

@@ -46,10 +46,10 @@ import jax.numpy as jnp
 from jaxtyping import Array, PyTree, Scalar
 
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.mirror import Euclidean
 from .exp_concave_omd import ExpConcaveOMD
-from .learner import Learner, Rounds, Set, as_set
+from .learner import FeasibleSet, Learner, Rounds, as_bounded_set
 from .moving_target_omd import MovingTargetOMD
 
 __all__ = ["OptimisticOMD", "optimistic_omd"]
@@ -67,7 +67,7 @@ class OptimisticOMDState(eqx.Module):
 class OptimisticOMD(Learner):
     """Optimistic projected gradient descent for convex or strongly convex losses. `optimistic_omd` builds it."""
 
-    within: Set
+    within: FeasibleSet
     gradient_bound: float | Array = 0.0
     smoothness: float | Array = 0.0
     strong_convexity: float | Array | None = None
@@ -76,13 +76,13 @@ class OptimisticOMD(Learner):
         return OptimisticOMDState(x, Rounds.begin(x, self.within, self.gradient_bound))
 
     def play(self, state: OptimisticOMDState) -> PyTree:
-        return self._step(state.center, state.rounds.hint, state.rounds)
+        return self._take_projected_step(state.center, state.rounds.hint, state.rounds)
 
     def learn(self, state: OptimisticOMDState, gradient: PyTree, hint: PyTree) -> OptimisticOMDState:
-        center = self._step(state.center, gradient, state.rounds.hearing(gradient))
+        center = self._take_projected_step(state.center, gradient, state.rounds.hearing(gradient))
         return OptimisticOMDState(center, state.rounds.after(gradient, hint))
 
-    def _step(self, center: PyTree, gradient: PyTree, rounds: Rounds) -> PyTree:
+    def _take_projected_step(self, center: PyTree, gradient: PyTree, rounds: Rounds) -> PyTree:
         """Take a projected gradient step from `center`, with the step size that the guarantee requires."""
         if self.strong_convexity is None:
             step_size = _convex_step_size(rounds, self.smoothness)
@@ -102,7 +102,7 @@ def _convex_step_size(rounds: Rounds, smoothness: float | Array) -> Scalar:
 
 
 def optimistic_omd(
-    within: Set | float,
+    within: FeasibleSet | float,
     *,
     gradient_bound: float | None = None,
     smoothness: float = 0.0,
@@ -146,7 +146,7 @@ def optimistic_omd(
     online 0.12, best fixed weights 0.09
     ```
     """
-    within = as_set(within)
+    within = as_bounded_set(within)
     if gradient_bound is None:
         gradient_bound = 0.0  # the learner then measures it
     else:
@@ -160,9 +160,13 @@ def optimistic_omd(
     selected = [name for name, value in selectors.items() if value is not None]
     if len(selected) > 1:
         first, second = selected[:2]
-        raise InputError(second, selectors[second], f"nothing beside {first}: these are different methods")
-    warn_ignored("unless moving=True", horizon=not moving and differs(horizon, _DEFAULT_HORIZON))
-    warn_ignored("with `exp_concavity`", smoothness=exp_concavity is not None and differs(smoothness, 0.0))
+        raise InputError(second, got=selectors[second], expected=f"nothing beside {first}: these are different methods")
+    warn_of_ignored_options(
+        "unless moving=True", horizon=not moving and differs_from_default(horizon, _DEFAULT_HORIZON)
+    )
+    warn_of_ignored_options(
+        "with `exp_concavity`", smoothness=exp_concavity is not None and differs_from_default(smoothness, 0.0)
+    )
 
     if moving:
         return MovingTargetOMD(within, gradient_bound, smoothness, horizon)

@@ -19,26 +19,26 @@ from jax.tree_util import Partial
 from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import inputs, trees
-from ..core.compilation.compiling import QuickProgram, SizedProgram, one_off
-from ..core.objectives.binding import bind
+from ..core.compilation.compiling import AdaptiveEffortJit, QuickCompileJit, jit_run_once
+from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import EmpiricalRisk, FiniteSum
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, must_stop, stopped_by
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, current_stop_reason, is_stop_requested
 from ..core.running.options import WatchOptions, check_options
 from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
 from ..parts.prox import Ball
 from ._hindsight import measure_regret
-from ._step_mixture import Mixture, begin_mixture, mix_points, play_mixture
-from .learner import Learner, Set, as_set, observe_loss
-from .online_newton import begin_newton, play_by_newton
+from ._step_mixture import Mixture, average_expert_points, init_mixture, play_mixture_round
+from .learner import FeasibleSet, Learner, as_bounded_set, compute_row_loss_and_gradient
+from .online_newton import init_newton_state, play_newton_round
 from .optimistic_omd import optimistic_omd
 
 __all__ = ["Played", "play_stream"]
 
-_SHORT_STREAM = 5000  # so few rounds take less time than compiling them to fast code
+_SHORT_STREAM_ROUNDS = 5000  # so few rounds take less time than compiling them to fast code
 _MAX_CHUNKS = 20  # each chunk copies all earlier points
 _MAX_NEWTON_SIZE = 100  # coordinates; an online Newton step factorizes a matrix of this size in each round
 
@@ -156,12 +156,12 @@ class Played(Result):
         return self.summary(*lines)
 
 
-@driver
+@accepts_run_options
 def play_stream(
     loss: Callable[[PyTree, PyTree], Array],
     x0: PyTree,
     data: PyTree,
-    learner: Learner | Set | float,
+    learner: Learner | FeasibleSet | float,
     **options: Unpack[WatchOptions],
 ) -> Played:
     """Run an online learner over the rows of the data in their order, one row a round, and measure its regret.
@@ -185,9 +185,9 @@ def play_stream(
     # A bare set gets the default learner, for which `optimistic_omd` supplies the basic steps.
     is_bare_set = not isinstance(learner, Learner)
     if not isinstance(learner, Learner):
-        learner = optimistic_omd(as_set(learner, "learner"))
-    x, rebuild = inputs.split(x0)
-    problem = _bind_losses(loss, data, x, rebuild)
+        learner = optimistic_omd(as_bounded_set(learner, "learner"))
+    x, rebuild = inputs.split_parameters(x0)
+    problem = _trace_row_losses(loss, data, x, rebuild)
 
     @functools.cache
     def inspect_columns() -> Causes:
@@ -203,7 +203,7 @@ def play_stream(
     # If the run was stopped early, its regret is that of the rounds that it played.
     if len(losses) < problem.size:
         played_rows = jax.tree.map(lambda column: column[: len(losses)], problem.data)
-        problem = _bind_losses(loss, played_rows, x, rebuild)
+        problem = _trace_row_losses(loss, played_rows, x, rebuild)
     regret = measure_regret(problem, learner.within, points, losses)
 
     result = Played(
@@ -217,7 +217,7 @@ def play_stream(
         skipped=int(state.rounds.skipped),
         state=state,
         is_exact=regret.is_exact,
-        ending=stopped_by() or Ending.STEP_LIMIT,
+        ending=current_stop_reason() or Ending.STEP_LIMIT,
     )
 
     # After a failure or an inexact best point, list properties of the data's columns that may be the cause.
@@ -227,11 +227,13 @@ def play_stream(
     return dataclasses.replace(result, causes=(*causes.lasting, *causes.of_units))
 
 
-def _bind_losses(
+def _trace_row_losses(
     loss: Callable[[PyTree, PyTree], Array], data: PyTree, x: PyTree, rebuild: Callable[[PyTree], PyTree]
 ) -> EmpiricalRisk:
     """Trace the user's loss of single rows as a function of the arrays `x`, from which `rebuild` makes a point."""
-    return cast(EmpiricalRisk, bind(FiniteSum(loss, data), x, rebuild, needs=frozenset({"per_example"})))
+    return cast(
+        EmpiricalRisk, trace_problem(FiniteSum(loss, data), x, rebuild, required_oracles=frozenset({"per_example"}))
+    )
 
 
 def _play_default_learner(
@@ -244,8 +246,8 @@ def _play_default_learner(
         if outcome is not None:
             return outcome
 
-    play_round = Partial(play_mixture, problem, learner)
-    mixture, points, losses = _play_in_chunks(problem, play_round, begin_mixture(learner, x), x)
+    play_round = Partial(play_mixture_round, problem, learner)
+    mixture, points, losses = _play_in_chunks(problem, play_round, init_mixture(learner, x), x)
     return _state_after_mixture(learner, mixture), points, losses
 
 
@@ -255,9 +257,11 @@ def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> P
     The returned state is an initial state of `learner` at the last point, from which the user can go on.
     """
     first_point = learner.play(learner.init(x))
-    play_round = Partial(play_by_newton, problem, learner.within, first_point)
-    newton_state, points, losses = _play_in_chunks(problem, play_round, begin_newton(first_point), x, is_costly=True)
-    if np.any(np.asarray(losses) < 0) and not must_stop():
+    play_round = Partial(play_newton_round, problem, learner.within, first_point)
+    newton_state, points, losses = _play_in_chunks(
+        problem, play_round, init_newton_state(first_point), x, is_costly=True
+    )
+    if np.any(np.asarray(losses) < 0) and not is_stop_requested():
         return None
 
     flat_point, _, _, skipped = newton_state
@@ -266,12 +270,12 @@ def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> P
     return state, points, losses
 
 
-@one_off
+@jit_run_once
 def _state_after_mixture(learner: Learner, mixture: Mixture) -> PyTree:
     """Build a state of `learner` that goes on from a mixture's point, with the step size of its best expert."""
     best_index = jnp.argmin(mixture.losses)
     best_expert = jax.tree.map(lambda stacked: stacked[best_index], mixture.experts)
-    mixed_point, _ = mix_points(learner, mixture)
+    mixed_point, _ = average_expert_points(learner, mixture)
     zero_hint = jax.tree.map(jnp.zeros_like, best_expert.center)
     return eqx.tree_at(
         lambda state: (state.center, state.rounds.hint, state.rounds.skipped),
@@ -283,7 +287,7 @@ def _state_after_mixture(learner: Learner, mixture: Mixture) -> PyTree:
 def _play_round(problem: EmpiricalRisk, learner: Learner, state: PyTree, row: PyTree) -> tuple[PyTree, PyTree]:
     """Play a point, observe its loss on one row, and learn. Return the next state, and the point with its loss."""
     x = learner.play(state)
-    loss, gradient = observe_loss(problem, x, row)
+    loss, gradient = compute_row_loss_and_gradient(problem, x, row)
     return learner.update(state, gradient), (x, loss)
 
 
@@ -297,9 +301,11 @@ def _play_in_chunks(
     are few.
     """
     rounds = problem.size
-    chunk_count = min(math.ceil(rounds / _SHORT_STREAM), _MAX_CHUNKS)
+    chunk_count = min(math.ceil(rounds / _SHORT_STREAM_ROUNDS), _MAX_CHUNKS)
     chunk_length = math.ceil(rounds / chunk_count)
-    play_chunk = _play_few if rounds <= _SHORT_STREAM and not is_costly else _play_many
+    play_chunk = (
+        _play_chunk_quick_compile if rounds <= _SHORT_STREAM_ROUNDS and not is_costly else _play_chunk_optimized
+    )
     data, play_round = jax.device_put((problem.data, play_round))
 
     def advance(progress: PyTree, end: int) -> PyTree:
@@ -327,7 +333,9 @@ def _play_in_chunks(
     no_points = jax.tree.map(lambda _: np.empty(0), x)
     no_losses = np.empty(0)
     progress = (state, (no_points, no_losses))
-    loop = iterate("play_stream", progress, advance, rounds, chunk=chunk_length, measures=measure, point=last_point)
+    loop = run_host_loop(
+        "play_stream", progress, advance, rounds, chunk=chunk_length, compute_metrics=measure, get_point=last_point
+    )
 
     state, history = loop.state
     points, losses = jax.device_put(history)
@@ -350,6 +358,6 @@ def _last_row(stacked: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: leaf[-1], stacked)
 
 
-_initial_state = QuickProgram(lambda learner, x: learner.init(x), static=())
-_play_few = QuickProgram(_play_chunk, static=())  # compiles quickly
-_play_many = SizedProgram(_play_chunk)  # runs quickly
+_initial_state = QuickCompileJit(lambda learner, x: learner.init(x), static=())
+_play_chunk_quick_compile = QuickCompileJit(_play_chunk, static=())  # compiles quickly
+_play_chunk_optimized = AdaptiveEffortJit(_play_chunk)  # runs quickly

@@ -11,7 +11,7 @@ from jaxtyping import Array, Float
 
 __all__ = ["Memory"]
 
-_MEMORY = 20  # steps that the curvature is estimated from; the upper end of the usual range, 3 to 20
+_NUM_STORED_PAIRS = 20  # steps that the curvature is estimated from; the upper end of the usual range, 3 to 20
 
 
 class Memory(NamedTuple):
@@ -25,12 +25,12 @@ class Memory(NamedTuple):
     weights: Float[Array, " memory"]
 
     @staticmethod
-    def empty(like: Float[Array, " n"]) -> Memory:
-        """Make a memory without any steps, for vectors of the length and dtype of `like`."""
-        zeros = jnp.zeros((_MEMORY, len(like)), like.dtype)
+    def empty(template: Float[Array, " n"]) -> Memory:
+        """Make a memory without any steps, for vectors of the length and dtype of `template`."""
+        zeros = jnp.zeros((_NUM_STORED_PAIRS, len(template)), template.dtype)
         return Memory(steps=zeros, changes=zeros, weights=zeros[:, 0])
 
-    def add(self, step: Float[Array, " n"], change: Float[Array, " n"]) -> Memory:
+    def add_pair(self, step: Float[Array, " n"], change: Float[Array, " n"]) -> Memory:
         """Append a pair and drop the oldest one. A pair without positive curvature gets the weight 0."""
         curvature = jnp.vdot(step, change)
         weight = jnp.where(curvature > 0, 1 / jnp.where(curvature > 0, curvature, 1), 0)
@@ -40,10 +40,12 @@ class Memory(NamedTuple):
             weights=jnp.append(self.weights[1:], weight[None], axis=0),
         )
 
-    def times(self, g: Float[Array, " n"], inverse: Callable[[Array], Array] | None = None) -> Float[Array, " n"]:
+    def apply_inverse_hessian(
+        self, g: Float[Array, " n"], initial_inverse: Callable[[Array], Array] | None = None
+    ) -> Float[Array, " n"]:
         """Multiply the vector `g` by the estimated inverse Hessian, with the two-loop recursion of L-BFGS.
 
-        `inverse` multiplies by the initial estimate. By default that is the multiple sᵀy / yᵀy of the identity, where s
+        `initial_inverse` multiplies by the initial estimate. By default that is the multiple sᵀy / yᵀy of the identity, where s
         is the newest step and y its change of the gradient.
         """
 
@@ -59,7 +61,7 @@ class Memory(NamedTuple):
         # Scanning over the memory yields one pair at a time: its `steps` is s, `changes` is y, and `weights` is 1 /
         # sᵀy. The first loop runs from the newest pair to the oldest, and the second one back.
         vector, alphas = jax.lax.scan(first_loop, g, self, reverse=True)
-        vector = self._initial_scale(g) * vector if inverse is None else inverse(vector)
+        vector = self._initial_scale(g) * vector if initial_inverse is None else initial_inverse(vector)
         vector, _ = jax.lax.scan(second_loop, vector, (self, alphas))
         return vector
 

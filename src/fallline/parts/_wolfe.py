@@ -15,12 +15,12 @@ from jaxtyping import Array, PyTree
 
 from .backends import backend_of
 
-__all__ = ["Scalar", "Search", "search_wolfe", "start_search", "try_length"]
+__all__ = ["Scalar", "Search", "init_wolfe_search", "try_step_length", "wolfe_line_search"]
 
 Scalar = float | np.floating | Array
 
-_ARMIJO = 1e-4  # c₁, the usual one
-_CURVATURE = 0.9  # c₂, the usual one for quasi-Newton methods
+_ARMIJO_CONSTANT = 1e-4  # c₁, the usual one
+_CURVATURE_CONSTANT = 0.9  # c₂, the usual one for quasi-Newton methods
 
 # The usual safeguards on the factor by which interpolation shortens a step, and the factor where it fails.
 _MIN_SHRINK_FACTOR = 0.1
@@ -44,15 +44,15 @@ class Search(NamedTuple):
     is_found: bool | Array
 
 
-def search_wolfe(
+def wolfe_line_search(
     start: PyTree,
     value: Scalar,
     evaluate: Callable[[Scalar], tuple[PyTree, Scalar, Scalar]],
     differentiate: Callable[[PyTree], tuple[PyTree, Scalar]],
     *,
-    trials: int,
-    curvature: float = _CURVATURE,
-    rounding: float = 0.0,
+    max_trials: int,
+    curvature: float = _CURVATURE_CONSTANT,
+    value_rounding_error: float = 0.0,
     is_smooth: bool = False,
 ) -> tuple[PyTree, bool | Array]:
     """Search along a path from `start` for a point that meets the weak Wolfe conditions. Return it, and the success.
@@ -60,49 +60,49 @@ def search_wolfe(
     Below, s is the step to a trial point, g the gradient at the start, and g₊ the gradient at the trial point.
 
     **Arguments:**
-    - `value`: the objective at `start`; `trials`: the maximum number of trial points.
+    - `value`: the objective at `start`; `max_trials`: the maximum number of trial points.
     - `evaluate(length)`: returns a trial point, its value, and gᵀs. If gᵀs is NaN, the search ends.
     - `differentiate(trial)`: returns the point with its gradient, and g₊ᵀs. It is called only after a sufficient
       decrease.
-    - `curvature`: the c₂ of the condition g₊ᵀs ≥ c₂ gᵀs; `rounding`: a rise of the value that does not count.
+    - `curvature`: the c₂ of the condition g₊ᵀs ≥ c₂ gᵀs; `value_rounding_error`: a rise of the value that does not count.
     - `is_smooth`: whether to interpolate, and to accept Armijo's condition alone once a step was too long. Otherwise
       the length is doubled and bisected (Lewis and Overton 2013).
     """
     xp, _, _, while_loop = backend_of(value)
 
     def should_continue(search: Search) -> bool | Array:
-        return xp.logical_not(search.is_found) & (search.trials < trials)
+        return xp.logical_not(search.is_found) & (search.trials < max_trials)
 
     try_next_length = functools.partial(
-        try_length,
+        try_step_length,
         value=value,
         evaluate=evaluate,
         differentiate=differentiate,
-        trials=trials,
+        max_trials=max_trials,
         curvature=curvature,
-        rounding=rounding,
+        value_rounding_error=value_rounding_error,
         is_smooth=is_smooth,
     )
-    search = while_loop(should_continue, try_next_length, start_search(start, value))
+    search = while_loop(should_continue, try_next_length, init_wolfe_search(start, value))
     has_succeeded = search.low > 0 if is_smooth else search.is_found
     return search.point, has_succeeded
 
 
-def start_search(start: PyTree, value: Scalar) -> Search:
+def init_wolfe_search(start: PyTree, value: Scalar) -> Search:
     """Return the state of a line search before its first trial, which has the length 1."""
     zero = backend_of(value).xp.zeros_like(value)
     return Search(point=start, value=value, low=zero, high=zero + np.inf, length=zero + 1, trials=0, is_found=False)
 
 
-def try_length(
+def try_step_length(
     search: Search,
     value: Scalar,
     evaluate: Callable[[Scalar], tuple[PyTree, Scalar, Scalar]],
     differentiate: Callable[[PyTree], tuple[PyTree, Scalar]],
     *,
-    trials: int,
-    curvature: float = _CURVATURE,
-    rounding: float = 0.0,
+    max_trials: int,
+    curvature: float = _CURVATURE_CONSTANT,
+    value_rounding_error: float = 0.0,
     is_smooth: bool = False,
 ) -> Search:
     """Try the step `search.length`, narrow the bracket [low, high] of a Wolfe line search, and choose the next length.
@@ -111,7 +111,7 @@ def try_length(
     gᵀs with the gradient g at the start. `differentiate(trial)` returns the point with its gradient g₊, and g₊ᵀs. The
     search is over if the value falls enough (Armijo) and g₊ᵀs ≥ `curvature` · gᵀs.
 
-    `trials` is the limit on trial points, and a rise by `rounding` does not count. With `is_smooth`, lengths are
+    `max_trials` is the limit on trial points, and a rise by `value_rounding_error` does not count. With `is_smooth`, lengths are
     interpolated instead of bisected, and Armijo's condition suffices once a step was too long.
     """
     xp, select, cond, _ = backend_of(value)  # NumPy's or JAX's
@@ -119,8 +119,8 @@ def try_length(
     trial_point, trial_value, start_derivative = evaluate(search.length)
 
     value_to_beat = search.value if is_smooth else value
-    is_lower = trial_value < value_to_beat + rounding
-    meets_armijo = is_lower & (trial_value <= value + _ARMIJO * start_derivative + rounding)
+    is_lower = trial_value < value_to_beat + value_rounding_error
+    meets_armijo = is_lower & (trial_value <= value + _ARMIJO_CONSTANT * start_derivative + value_rounding_error)
 
     # A step that fails gets the derivative NaN, and so counts as too long like one whose gradient is not finite.
     point, end_derivative = cond(
@@ -144,7 +144,7 @@ def try_length(
     # Extend the step while the bracket has no upper end, and shorten it afterward.
     return search._replace(
         length=select(search.high < np.inf, shorter, longer),
-        trials=select(xp.isfinite(start_derivative), search.trials + 1, trials),  # NaN uses up all trials
+        trials=select(xp.isfinite(start_derivative), search.trials + 1, max_trials),  # NaN uses up all trials
         is_found=is_found,
     )
 

@@ -30,10 +30,10 @@ from .._deprecated import accepts_box
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.compilation.compiling import sized
+from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced
-from ..core.models.tensors import pytorch
-from ..core.running.setup import check_key
+from ..core.models.tensors import import_torch
+from ..core.running.setup import as_random_key
 from .generators import generator
 from .sampling import uniform_ball
 
@@ -47,7 +47,7 @@ __all__ = ["box_of", "worst_inputs"]
 _DECAY_EXPONENT = 0.75
 
 
-class _Worst(NamedTuple):
+class _WorstInputs(NamedTuple):
     """For each row, the input with the highest loss so far, and that loss."""
 
     inputs: Array
@@ -90,14 +90,14 @@ def worst_inputs(
     **Raises:** `InputError` for numbers out of range, for x outside of the bounds, and for a loss of another shape.
     """
     if not callable(loss):
-        raise InputError("loss", repr(loss), "a function from inputs to one number for each row")
+        raise InputError("loss", got=repr(loss), expected="a function from inputs to one number for each row")
     if not isinstance(p, int | float) or p not in (2, math.inf):
-        raise InputError("p", repr(p), "2 or infinity: the attack has no projection for others")
+        raise InputError("p", got=repr(p), expected="2 or infinity: the attack has no projection for others")
     check_count("steps", steps, 1)
     check_count("starts", starts, 1)
     x = jnp.asarray(as_floats("x", x, "real numbers, an input in each row"))
     if x.ndim == 0:
-        raise InputError("x", trees.describe(x), "an input in each row")
+        raise InputError("x", got=trees.describe_array(x), expected="an input in each row")
 
     # Both lengths get shapes that broadcast with x.
     radius = _as_length_per_row("radius", radius, x)
@@ -106,8 +106,8 @@ def worst_inputs(
     has_bounds = lower is not None or upper is not None
     box = _as_box_around(x, lower, upper) if has_bounds else None
     if key is not None or starts != 1:  # several starts are random, and need a key
-        key = check_key(key, "a start at a random point")
-    return _attack(loss, x, radius, step_size, box, key, jnp.asarray(steps), jnp.asarray(starts), p)
+        key = as_random_key(key, "a start at a random point")
+    return _run_pgd_attack(loss, x, radius, step_size, box, key, jnp.asarray(steps), jnp.asarray(starts), p)
 
 
 def _as_length_per_row(argument: str, value: ArrayLike, x: Array) -> Array:
@@ -120,7 +120,7 @@ def _as_length_per_row(argument: str, value: ArrayLike, x: Array) -> Array:
     expected = f"a number of at least 0, or one for each of the {len(x)} rows"
     lengths = as_floats(argument, value, expected, ndim=1)
     if len(lengths) != len(x) or (not is_traced(lengths) and np.min(lengths) < 0):
-        raise InputError(argument, trees.describe(lengths), expected)
+        raise InputError(argument, got=trees.describe_array(lengths), expected=expected)
     return _expand_to_rows(jnp.asarray(lengths, x.dtype), x)
 
 
@@ -131,8 +131,8 @@ def _expand_to_rows(values: PyTree, x: PyTree) -> PyTree:
 
 def box_of(lower: ArrayLike | None, upper: ArrayLike | None) -> tuple[Array, Array]:
     """Convert bounds to floats, with infinity for a missing one. Raise `InputError` if no number lies between them."""
-    low = as_floats("lower", -math.inf if lower is None else lower, "a number or an array", finite=False)
-    high = as_floats("upper", math.inf if upper is None else upper, "a number or an array", finite=False)
+    low = as_floats("lower", -math.inf if lower is None else lower, "a number or an array", requires_finite=False)
+    high = as_floats("upper", math.inf if upper is None else upper, "a number or an array", requires_finite=False)
     if is_traced((low, high)):
         return low, high
 
@@ -140,11 +140,13 @@ def box_of(lower: ArrayLike | None, upper: ArrayLike | None) -> tuple[Array, Arr
     maximum = np.max(high)
     contains_a_number = minimum <= maximum and minimum < math.inf and maximum > -math.inf
     if not contains_a_number:
-        raise InputError("lower", trees.describe(low) if np.ndim(low) else low, "bounds of at most `upper`")
+        raise InputError(
+            "lower", got=trees.describe_array(low) if np.ndim(low) else low, expected="bounds of at most `upper`"
+        )
     return low, high
 
 
-def step_length(radius: Array | float, t: Array | int) -> Array | float:
+def default_step_length(radius: Array | float, t: Array | int) -> Array | float:
     """Return the default length of step t, counted from 0."""
     return radius / (t + 1.0) ** _DECAY_EXPONENT
 
@@ -155,7 +157,7 @@ def check_bound_shape(name: str, bound: Array | np.ndarray, shape: tuple[int, ..
     broadcasts = bound.ndim <= len(shape) and all(length in (1, target) for length, target in trailing_axes)
     if not broadcasts:
         expected = f"a number, or an array that broadcasts to the shape {shape} of the inputs"
-        raise InputError(name, trees.describe(bound), expected)
+        raise InputError(name, got=trees.describe_array(bound), expected=expected)
 
 
 def _as_box_around(x: Array, lower: ArrayLike | None, upper: ArrayLike | None) -> tuple[Array, Array]:
@@ -164,12 +166,14 @@ def _as_box_around(x: Array, lower: ArrayLike | None, upper: ArrayLike | None) -
     check_bound_shape("lower", low, x.shape)
     check_bound_shape("upper", high, x.shape)
     if not is_traced((low, high, x)) and not bool(jnp.all((low <= x) & (x <= high))):
-        raise InputError("x", f"values from {jnp.min(x):g} to {jnp.max(x):g}", "values between `lower` and `upper`")
+        raise InputError(
+            "x", got=f"values from {jnp.min(x):g} to {jnp.max(x):g}", expected="values between `lower` and `upper`"
+        )
     return low, high
 
 
-@sized
-def _attack(
+@jit_adaptive_effort
+def _run_pgd_attack(
     loss: Callable[[Array], Array],
     x: Array,
     radius: Array,
@@ -195,9 +199,9 @@ def _attack(
 
     output = jax.eval_shape(converted_loss, x, *captured)
     if getattr(output, "shape", None) != x.shape[:1]:
-        raise InputError("loss", trees.describe(output), f"one number for each of the {len(x)} rows")
+        raise InputError("loss", got=trees.describe_array(output), expected=f"one number for each of the {len(x)} rows")
 
-    def ascend(t: Array, carry: tuple[Array, _Worst]) -> tuple[Array, _Worst]:
+    def ascend(t: Array, carry: tuple[Array, _WorstInputs]) -> tuple[Array, _WorstInputs]:
         z, worst = carry
 
         # Each row's loss depends on that row alone, so one pullback of ones gives the gradients of all rows.
@@ -206,7 +210,7 @@ def _attack(
         next_z = _project(z + _ascent_step(gradient, t, radius, step_size, p), x, radius, box, p)
         return next_z, _update_worst(worst, z, losses)
 
-    def run_from_start(index: Array, worst: _Worst) -> _Worst:
+    def run_from_start(index: Array, worst: _WorstInputs) -> _WorstInputs:
         z = x
         if key is not None:
             z = _project(x + radius * _draw_unit_ball(jax.random.fold_in(key, index), x, p), x, radius, box, p)
@@ -215,7 +219,7 @@ def _attack(
 
     # Without a key, the first step evaluates x itself. Until then its losses are NaN, which any number replaces.
     initial_losses = jnp.full(output.shape, jnp.nan, output.dtype) if key is None else row_losses(x)
-    worst = jax.lax.fori_loop(0, starts, run_from_start, _Worst(x, initial_losses))
+    worst = jax.lax.fori_loop(0, starts, run_from_start, _WorstInputs(x, initial_losses))
     return worst.inputs, worst.losses
 
 
@@ -226,7 +230,7 @@ def _draw_unit_ball(key: Array, x: Array, p: float) -> Array:
     return jax.vmap(lambda key, row: uniform_ball(key, row, 1))(jax.random.split(key, len(x)), x)
 
 
-def _update_worst(worst: _Worst, z: Array, losses: Array) -> _Worst:
+def _update_worst(worst: _WorstInputs, z: Array, losses: Array) -> _WorstInputs:
     """Take over the rows of z whose loss is higher than the worst so far. Any number counts as higher than NaN."""
     is_worse = ~(losses <= worst.losses) & ~jnp.isnan(losses)
     inputs = jax.lax.cond(
@@ -234,10 +238,10 @@ def _update_worst(worst: _Worst, z: Array, losses: Array) -> _Worst:
         lambda: jnp.where(_expand_to_rows(is_worse, z), z, worst.inputs),
         lambda: worst.inputs,
     )
-    return _Worst(inputs, jnp.where(is_worse, losses, worst.losses))
+    return _WorstInputs(inputs, jnp.where(is_worse, losses, worst.losses))
 
 
-def worst_tensors(
+def pgd_attack_torch(
     loss: Callable[[Tensor], Tensor],
     x: Tensor,
     radius: float,
@@ -256,7 +260,7 @@ def worst_tensors(
 
     If the loss is a mean over the rows, the worst batch is kept. All tensors stay on the device of x.
     """
-    torch = pytorch()
+    torch = import_torch()
     x = x.detach()
     low = x - radius
     high = x + radius
@@ -298,7 +302,7 @@ def draw_in_ball(x: Tensor, p: float, key: Array | int | None = None) -> Tensor:
     torch_generator = None
     if key is not None:
         seed = int(generator(key, "a random start").integers(2**62))
-        torch_generator = pytorch().Generator(x.device).manual_seed(seed)
+        torch_generator = import_torch().Generator(x.device).manual_seed(seed)
     if p == math.inf:
         return x.new_empty(x.shape).uniform_(-1, 1, generator=torch_generator)
 
@@ -309,7 +313,7 @@ def draw_in_ball(x: Tensor, p: float, key: Array | int | None = None) -> Tensor:
 
 def _project(z: PyTree, x: PyTree, radius: Array | float, box: PyTree, p: float) -> PyTree:
     """Project each row of z on the ball around that row of x, and then clip it to the box, if there is one."""
-    xp = arrays.namespace(x)
+    xp = arrays.array_namespace(x)
     if p == math.inf:
         z = xp.clip(z, x - radius, x + radius)
     else:
@@ -323,9 +327,9 @@ def _ascent_step(
     gradient: PyTree, t: Array | int, radius: Array | float, step_size: Array | float | None, p: float
 ) -> PyTree:
     """Return step t of the ascent: its length times the direction of steepest ascent in the p-norm."""
-    length = step_length(radius, t) if step_size is None else step_size
+    length = default_step_length(radius, t) if step_size is None else step_size
     if p == math.inf:
-        return length * arrays.namespace(gradient).sign(gradient)
+        return length * arrays.array_namespace(gradient).sign(gradient)
     return length * _normalize_rows(gradient)
 
 
@@ -337,13 +341,13 @@ def _reduce_rows(reduce: Callable[..., Array], rows: Array) -> Array:
 
 
 def _row_norms(rows: Array) -> Array:
-    xp = arrays.namespace(rows)
+    xp = arrays.array_namespace(rows)
     return xp.sqrt(_reduce_rows(xp.sum, rows**2))
 
 
 def _normalize_rows(rows: PyTree) -> PyTree:
     """Scale each row to norm 1. Rows of zeros stay as they are."""
-    xp = arrays.namespace(rows)
+    xp = arrays.array_namespace(rows)
     # Divide by the largest entry first, since the squares of small gradients would underflow.
     largest = _reduce_rows(xp.amax, abs(rows))
     rows = rows / xp.where(largest > 0, largest, 1)

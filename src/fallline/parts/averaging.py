@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core.algorithms.solver import Solver, State, begin
+from ..core.algorithms.solver import Solver, State, init_solver_state
 from ..core.arrays import trees
 from ..core.errors import InputError, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
@@ -52,7 +52,9 @@ class Averaged(Solver):
 
     def __init__(self, solver: Solver, power: float = 2.0, shift: float = 1.0):
         if not isinstance(solver, Solver):
-            raise InputError("solver", type(solver).__name__, "a fallline solver; wrap Optax ones in optimizer(...)")
+            raise InputError(
+                "solver", got=type(solver).__name__, expected="a fallline solver; wrap Optax ones in optimizer(...)"
+            )
         check_nonnegative("power", power)
         check_positive("shift", shift)
         self.solver = solver
@@ -88,7 +90,7 @@ class Averaged(Solver):
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> AveragedState:
         """Start the wrapped solver, with the initial point as the average."""
-        inner = begin(self.solver, problem, x, key)
+        inner = init_solver_state(self.solver, problem, x, key)
         return _make_state(x, inner, steps=jnp.int32(0), weight=jnp.ones((), trees.real_dtype(x)))
 
     def step(self, problem: Problem, state: AveragedState, *, key: Array | None) -> AveragedState:

@@ -17,7 +17,7 @@ __all__ = ["bounded_quadratic"]
 _MAX_STEPS = 200  # a safeguard: the active bounds settle within a few steps
 _MAX_HALVINGS = 80  # with a singular K a first step may be 1e13 times too long
 _RIDGE = 1e-13  # added to K, relative to its largest diagonal entry, so that a singular K has a Cholesky factor
-_ARMIJO = 1e-4  # a step must lower the value by this fraction of what the gradient predicts
+_ARMIJO_CONSTANT = 1e-4  # a step must lower the value by this fraction of what the gradient predicts
 _GRADIENT_TOLERANCE = 1e-14  # relative to c; some fifty rounding errors
 
 
@@ -82,7 +82,7 @@ def _backtrack(
         step = np.clip(u + length * direction, lower, upper) - u
         gradient_change = matrix @ step
         linear_change = gradient @ step
-        if linear_change + 0.5 * step @ gradient_change <= _ARMIJO * linear_change:
+        if linear_change + 0.5 * step @ gradient_change <= _ARMIJO_CONSTANT * linear_change:
             return step, gradient_change
         length /= 2
     return None

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
-from ..core.arrays.memory import check_allocation
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from .linalg import lanczos_basis
 
@@ -34,7 +34,7 @@ __all__ = [
 
 Product = Callable[[PyTree], PyTree]
 
-LAWS = ("rademacher", "normal", "sphere")
+PROBE_DISTRIBUTIONS = ("rademacher", "normal", "sphere")
 
 
 class Estimate(NamedTuple):
@@ -102,7 +102,7 @@ def probe(key: Array, like: PyTree, law: str = "rademacher") -> PyTree:
 
     **Arguments:** `law` — `"rademacher"` (entries ±1), `"normal"`, or `"sphere"` (uniform, of norm √n for n entries).
     """
-    check_choice("law", law, LAWS)
+    check_choice("law", law, PROBE_DISTRIBUTIONS)
     if law == "normal":
         return trees.normal_like(key, like)
     if law == "sphere":
@@ -210,9 +210,9 @@ def lanczos_quadrature(
     check_count("probes", probes, 1)
     steps = int(steps)
     if steps > n:
-        raise InputError("steps", steps, f"at most the number of parameters, {n}")
+        raise InputError("steps", got=steps, expected=f"at most the number of parameters, {n}")
     dtype = trees.real_dtype(like)
-    check_allocation("steps", steps, steps * n * dtype.itemsize, "fewer steps")
+    check_fits_in_memory("steps", steps, steps * n * dtype.itemsize, "fewer steps")
 
     # Lanczos vectors are orthogonalized again if their inner products exceed this. That keeps the tridiagonal matrix
     # exact (Simon 1984).

@@ -13,7 +13,7 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats, check_finite, is_nnx_module, split
+from ..core.arrays.inputs import as_floats, check_finite, is_nnx_module, split_parameters
 from ..core.errors import InputError
 from ..core.models import is_torch_module
 from ..core.models import split as split_model
@@ -71,9 +71,9 @@ def dense_network(layers: Sequence[tuple[object, ...]]) -> DenseNetwork:
     """
     expected = "a list of at least one layer (weights, bias, activation)"
     if not isinstance(layers, list | tuple):
-        raise InputError("layers", trees.describe(layers), expected)
+        raise InputError("layers", got=trees.describe_array(layers), expected=expected)
     if not layers:
-        raise InputError("layers", "none", expected)
+        raise InputError("layers", got="none", expected=expected)
 
     all_weights: list[Array] = []
     biases: list[Array | None] = []
@@ -81,7 +81,7 @@ def dense_network(layers: Sequence[tuple[object, ...]]) -> DenseNetwork:
     for index, layer in enumerate(layers):
         argument = f"layers[{index}]"
         if not isinstance(layer, tuple | list) or len(layer) not in (2, 3):
-            raise InputError(argument, type(layer).__name__, "a tuple (weights, bias, activation)")
+            raise InputError(argument, got=type(layer).__name__, expected="a tuple (weights, bias, activation)")
 
         # A layer of two entries gets a ReLU, unless it is the last.
         default_activation = "identity" if index == len(layers) - 1 else "relu"
@@ -100,7 +100,7 @@ def _as_weights(argument: str, value: object, inputs: int | None) -> Array:
     """Convert a layer's weights to a real matrix, which must have `inputs` columns unless that is None."""
     weights = as_floats(argument, value, "a real floating array of 2 axes", ndim=2)
     if inputs is not None and np.shape(weights)[1] != inputs:
-        raise InputError(argument, trees.describe(weights), f"{inputs} columns, as the layer before")
+        raise InputError(argument, got=trees.describe_array(weights), expected=f"{inputs} columns, as the layer before")
     return jnp.asarray(weights)
 
 
@@ -110,7 +110,7 @@ def _as_bias(argument: str, value: object, outputs: int) -> Array | None:
         return None
     bias = as_floats(argument, value, "a real floating array of 1 axis", ndim=1)
     if np.shape(bias) != (outputs,):
-        raise InputError(argument, trees.describe(bias), f"shape ({outputs},), or None")
+        raise InputError(argument, got=trees.describe_array(bias), expected=f"shape ({outputs},), or None")
     return jnp.asarray(bias)
 
 
@@ -119,13 +119,13 @@ def _name_activation(argument: str, activation: object) -> str:
     expected = f"a nondecreasing one: {', '.join(ACTIVATIONS)}, or JAX's function of that name"
     if isinstance(activation, str):
         if activation not in ACTIVATIONS:
-            raise InputError(argument, repr(activation), expected)
+            raise InputError(argument, got=repr(activation), expected=expected)
         return activation
 
     for function, name in _ACTIVATION_NAMES:
         if function is activation:
             return name
-    raise InputError(argument, getattr(activation, "__name__", repr(activation)), expected)
+    raise InputError(argument, got=getattr(activation, "__name__", repr(activation)), expected=expected)
 
 
 def as_network(model: PyTree) -> PyTree:
@@ -142,10 +142,14 @@ def as_network(model: PyTree) -> PyTree:
         split_model(model)  # refuses weights that are not finite
         return TranslatedModule(model)
     if not callable(model):
-        raise InputError("model", trees.describe(model), "a model that can be called, or a list of (weights, bias)")
+        raise InputError(
+            "model",
+            got=trees.describe_array(model),
+            expected="a model that can be called, or a list of (weights, bias)",
+        )
     check_finite("model", model)
     if is_nnx_module(model):
-        split(model, name="model")  # refuses one in training mode
+        split_parameters(model, name="model")  # refuses one in training mode
     return model
 
 

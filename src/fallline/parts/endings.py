@@ -10,7 +10,7 @@ from jaxtyping import Array, ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.errors import is_traced
-from ..core.results.status import OWN_TEST, Ending, Status
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
 
 __all__ = ["converged_if", "ended", "flag"]
 
@@ -18,7 +18,11 @@ __all__ = ["converged_if", "ended", "flag"]
 def ended(solver: str, ending: Ending, steps: ArrayLike, cause: str = "") -> Status:
     """Build the status of a run of `solver` that terminated with `ending` after this many steps."""
     return Status(
-        code=np.int32(ending), step=np.int32(cast(int, steps)), test=np.int32(OWN_TEST), solver=solver, cause=cause
+        code=np.int32(ending),
+        step=np.int32(cast(int, steps)),
+        test=np.int32(SOLVER_TEST_INDEX),
+        solver=solver,
+        cause=cause,
     )
 
 
@@ -32,7 +36,9 @@ def converged_if(solver: str, is_met: ArrayLike, steps: ArrayLike, otherwise: En
         return ended(solver, Ending.CONVERGED if is_met else otherwise, steps)
 
     code = jnp.where(is_met, int(Ending.CONVERGED), int(otherwise)).astype(jnp.int32)
-    return Status(code=code, step=jnp.asarray(steps, jnp.int32), test=jnp.full_like(code, OWN_TEST), solver=solver)
+    return Status(
+        code=code, step=jnp.asarray(steps, jnp.int32), test=jnp.full_like(code, SOLVER_TEST_INDEX), solver=solver
+    )
 
 
 def flag(value: ArrayLike) -> bool | Array:

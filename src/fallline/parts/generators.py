@@ -6,7 +6,7 @@ import jax
 import numpy as np
 from jaxtyping import ArrayLike
 
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 
 __all__ = ["generator"]
 
@@ -16,5 +16,5 @@ def generator(key: ArrayLike | None, who: str) -> np.random.Generator:
 
     **Raises:** `InputError` where it is neither; the message says that `who` is random.
     """
-    key_data = jax.random.key_data(check_key(key, who))
+    key_data = jax.random.key_data(as_random_key(key, who))
     return np.random.default_rng(np.asarray(key_data).tolist())

@@ -29,17 +29,17 @@ from jaxtyping import Array, Bool, Float, Int
 from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
-from ..core.algorithms.solver import GRADIENT, Solver, State
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.compilation.compiling import SizedProgram
+from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import InputError, check_count
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..core.running.stopping import StoppingRule
 
-__all__ = ["KMeans", "Pass", "assign", "k_means_plus_plus", "lloyd", "evaluate_centers"]
+__all__ = ["KMeans", "Pass", "assign", "evaluate_centers", "k_means_plus_plus", "lloyd"]
 
 
 class KMeans(Problem):
@@ -136,14 +136,16 @@ class Lloyd(Solver):
     def init(self, problem: Problem, x: Float[Array, "k d"], *, key: Array | None) -> LloydState:
         """Assign the points to the initial centers."""
         evaluation = evaluate_centers(cast(KMeans, problem), x)
-        return _make_state(x, evaluation, GRADIENT, done=jnp.bool_(False))
+        return _make_state(x, evaluation, ONE_GRADIENT_CALL, done=jnp.bool_(False))
 
     def step(self, problem: Problem, state: LloydState, *, key: Array | None) -> LloydState:
         """Move each center to the mean of its points, and assign the points again."""
         problem = cast(KMeans, problem)
         centers = _move_to_means(problem.data, state.labels, state.x)
         evaluation = evaluate_centers(problem, centers)
-        return _make_state(centers, evaluation, state.calls + GRADIENT, done=jnp.all(evaluation.labels == state.labels))
+        return _make_state(
+            centers, evaluation, state.calls + ONE_GRADIENT_CALL, done=jnp.all(evaluation.labels == state.labels)
+        )
 
 
 def _make_state(centers: Float[Array, "k d"], evaluation: Pass, calls: Calls, done: Bool[Array, ""]) -> LloydState:
@@ -176,11 +178,11 @@ def k_means_plus_plus(key: Array | int, data: ArrayLike, k: int) -> Float[Array,
     points = _as_points("data", data)
     check_count("k", k, 1)
     if k > len(points):
-        raise InputError("k", k, f"at most the number of points, {len(points)}")
-    return _draw_seeds(check_key(key, "k-means++"), jnp.asarray(points), k=int(k))
+        raise InputError("k", got=k, expected=f"at most the number of points, {len(points)}")
+    return _draw_seeds(as_random_key(key, "k-means++"), jnp.asarray(points), k=int(k))
 
 
-@functools.partial(SizedProgram, static=("k",), runs_once=True)
+@functools.partial(AdaptiveEffortJit, static=("k",), runs_once=True)
 def _draw_seeds(key: Array, data: Float[Array, "n d"], *, k: int) -> Float[Array, "k d"]:
     """Draw k rows: the first uniformly, each other in proportion to its squared distance from the nearest so far."""
 
@@ -209,7 +211,9 @@ def assign(centers: ArrayLike, data: ArrayLike) -> Int[Array, " n"]:
     data = _as_points("data", data)
     centers = _as_points("centers", centers)
     if centers.shape[1] != data.shape[1]:
-        raise InputError("centers", trees.describe(centers), f"rows of length {data.shape[1]}, as the data have")
+        raise InputError(
+            "centers", got=trees.describe_array(centers), expected=f"rows of length {data.shape[1]}, as the data have"
+        )
     return _find_nearest(jnp.asarray(centers), jnp.asarray(data))
 
 
@@ -233,7 +237,7 @@ def _check_centers(name: str, centers: Array, data: Float[Array, "n d"]) -> None
     is_real_matrix = hasattr(centers, "dtype") and jnp.issubdtype(centers.dtype, jnp.floating) and centers.ndim == 2
     if not is_real_matrix or centers.shape[1] != d or not 1 <= centers.shape[0] <= n:
         expected = f"centers: a real floating array of shape (k, {d}), k from 1 to {n}"
-        raise InputError(name, trees.describe(centers), expected)
+        raise InputError(name, got=trees.describe_array(centers), expected=expected)
 
 
 serve_old_names(__name__)

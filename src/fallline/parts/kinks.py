@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import with_problem
+from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
 from ..core.tracing.pieces import Pieces
 from ._gap_layout import GapLayout, describe_gaps
@@ -25,8 +25,8 @@ __all__ = ["Kinks", "nearest_kinks"]
 
 _KINK_TOLERANCE = 1e-11  # a kink at this distance, relative to the point's size, counts as being at the point
 _MAX_TYPICAL_SIZE = 100.0  # a norm beyond this may be only the distance to the origin, and counts for rounding alone
-_PROBES = 8  # random directions along which the gradients of the gaps are estimated
-_UNCERTAINTY = 5.0  # so many probes underestimate a gradient's norm by this factor with probability 2e-5
+_NUM_PROBES = 8  # random directions along which the gradients of the gaps are estimated
+_NORM_SAFETY_FACTOR = 5.0  # so many probes underestimate a gradient's norm by this factor with probability 2e-5
 
 
 class Kinks(NamedTuple):
@@ -45,7 +45,7 @@ class Kinks(NamedTuple):
     @property
     def clearance(self) -> float:
         """A distance within which there is no other kink, despite the error of the random estimate `radius`."""
-        return self.radius / _UNCERTAINTY
+        return self.radius / _NORM_SAFETY_FACTOR
 
 
 def nearest_kinks(
@@ -101,7 +101,7 @@ def _count_by_operation(layout: GapLayout, is_on_kink: np.ndarray) -> tuple[dict
     counts = Counter[str]()
     can_select_pieces = True
     start = 0
-    for name, size, has_sides in zip(layout.names, layout.sizes, layout.has_sides, strict=True):
+    for name, size, has_sides in zip(layout.operation_names, layout.sizes, layout.has_sides, strict=True):
         count = int(np.sum(is_on_kink[start : start + size]))
         counts[name] += count
         if count > 0 and not has_sides:
@@ -110,7 +110,7 @@ def _count_by_operation(layout: GapLayout, is_on_kink: np.ndarray) -> tuple[dict
     return {name: count for name, count in counts.items() if count > 0}, can_select_pieces
 
 
-@with_problem
+@jit_with_problem
 def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array) -> tuple[Array, Array]:
     """Estimate the distance from x to each kink as |g| / ‖∇g‖, where the gap g is a number that is zero exactly there.
 
@@ -134,9 +134,9 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
         return (gaps_at_x, squared_changes + (gaps - gaps_at_x) ** 2), None
 
     zeros = jnp.zeros(jax.eval_shape(compute_gaps, flat_x).shape, flat_x.dtype)
-    (gaps, squared_changes), _ = jax.lax.scan(add_probe, (zeros, zeros), jnp.arange(_PROBES + 1))
+    (gaps, squared_changes), _ = jax.lax.scan(add_probe, (zeros, zeros), jnp.arange(_NUM_PROBES + 1))
 
     # For a random unit vector u in n dimensions, the mean of (∇g · u)² is ‖∇g‖² / n.
-    gradient_norms = jnp.sqrt(squared_changes * flat_x.size / _PROBES) / length
+    gradient_norms = jnp.sqrt(squared_changes * flat_x.size / _NUM_PROBES) / length
     distances = jnp.where((gradient_norms > 0) & (gaps != 0), jnp.abs(gaps) / gradient_norms, jnp.inf)
     return distances, (gaps == 0) & (gradient_norms > 0)

@@ -14,12 +14,12 @@ from .linalg import BREAKDOWN_EPSILONS, Lanczos
 
 __all__ = ["add_multiple", "combination", "follow_in_place", "inner", "start_in_place"]
 
-_BLOCK = 2**16  # entries, which fit into the cache
-_TENSOR_BLOCK = 16 * _BLOCK  # longer, since each block of a tensor waits for its device
+_BLOCK_ENTRIES = 2**16  # entries, which fit into the cache
+_TENSOR_BLOCK_ENTRIES = 16 * _BLOCK_ENTRIES  # longer, since each block of a tensor waits for its device
 
 
 def _split_into_blocks(vector: np.ndarray) -> list[slice]:
-    length = _BLOCK if isinstance(vector, np.ndarray) else _TENSOR_BLOCK
+    length = _BLOCK_ENTRIES if isinstance(vector, np.ndarray) else _TENSOR_BLOCK_ENTRIES
     return [slice(start, start + length) for start in range(0, len(vector), length)]
 
 

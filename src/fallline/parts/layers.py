@@ -124,7 +124,7 @@ def _check_affine(primitive: str, depends_on_input: list[bool]) -> None:
     else:
         is_affine = primitive in _LINEAR_PRIMITIVES
     if not is_affine:
-        raise InputError("model", f"a network with the operation {primitive!r}", _EXPECTED_NETWORK)
+        raise InputError("model", got=f"a network with the operation {primitive!r}", expected=_EXPECTED_NETWORK)
 
 
 @eqx.filter_jit
@@ -143,14 +143,14 @@ def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> De
     # Layer k may depend only on source k: the output of the k-th activation, or for k = 0 the network's input.
     is_sequential = all(sources == frozenset({index}) for index, sources in enumerate(forward_pass.sources))
     if not is_sequential:
-        raise InputError("model", "a network whose layers are not one after the other", _EXPECTED_NETWORK)
+        raise InputError("model", got="a network whose layers are not one after the other", expected=_EXPECTED_NETWORK)
 
     zero_inputs = [jnp.zeros_like(array) for array in (x, *forward_pass.before)]
     input_sizes = [array.size for array in zero_inputs]
     largest_layer = max(m * n for m, n in itertools.pairwise([*input_sizes, forward_pass.result.size]))
     if largest_layer > _MAX_WEIGHTS:
         got = f"a layer that is a matrix with {largest_layer:,} entries"
-        raise InputError("model", got, f"at most {_MAX_WEIGHTS:,}")
+        raise InputError("model", got, expected=f"at most {_MAX_WEIGHTS:,}")
 
     def apply_all_layers(layer_inputs: list[Array]) -> tuple[Array, ...]:
         """Return each layer's pre-activations, given the input of each layer."""
@@ -173,7 +173,7 @@ def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> De
 
 def has_biases(model: PyTree, x: Array | np.ndarray) -> tuple[bool, ...]:
     """Tell for each layer of `dense_layers(model, x)` whether the model has a parameter for its bias."""
-    parameters, rebuild = inputs.split(model, name="model")
+    parameters, rebuild = inputs.split_parameters(model, name="model")
 
     def read_biases(parameters: PyTree) -> PyTree:
         return dense_layers(rebuild(parameters), x).biases
@@ -187,13 +187,13 @@ def with_layers(model: PyTree, x: Array | np.ndarray, layers: DenseNetwork) -> P
 
     **Raises:** `InputError` where the model cannot have these weights: it has no bias there, or uses an array twice.
     """
-    parameters, rebuild = inputs.split(model, name="model")
+    parameters, rebuild = inputs.split_parameters(model, name="model")
     new_parameters, new_layers = _write_weights(parameters, rebuild, x, layers)
     for actual, target in zip(jax.tree.leaves(new_layers), jax.tree.leaves(layers), strict=True):
         largest = float(jnp.max(jnp.abs(target)))
         if not np.allclose(actual, target, rtol=_WRITE_TOLERANCE, atol=_WRITE_TOLERANCE * largest):
             expected = "one array for each layer's weights and one for its bias, without normalization or shifts"
-            raise InputError("model", "a model whose arrays are not its weights", expected)
+            raise InputError("model", got="a model whose arrays are not its weights", expected=expected)
     return rebuild(new_parameters)
 
 

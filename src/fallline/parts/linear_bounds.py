@@ -63,7 +63,7 @@ def linear_bounds(
     other_activations = set(forward_pass.names) - {"relu"}
     if other_activations:
         got = f"a network with {', '.join(sorted(other_activations))}"
-        raise InputError("model", got, "ReLUs between its layers")
+        raise InputError("model", got, expected="ReLUs between its layers")
 
     # Each layer is an affine function of the input and of the ReLUs' outputs. Linearizing it at these zeros gives its
     # offset and its transpose.
@@ -150,4 +150,4 @@ def dual_norm(v: Array, p: float) -> Float[Array, ""]:
         squared_norm = jnp.sum(v**2)
         # The inner `where` keeps the derivative finite at 0.
         return jnp.where(squared_norm > 0, jnp.sqrt(jnp.where(squared_norm > 0, squared_norm, 1)), 0)
-    raise InputError("p", repr(p), "1, 2 or infinity")
+    raise InputError("p", got=repr(p), expected="1, 2 or infinity")

@@ -69,7 +69,7 @@ def check_moment(argument: str, value: object) -> None:
     """Raise `InputError` unless the order of a moment is a number above 1 and at most 2. A traced value passes."""
     check_nonnegative(argument, value)
     if not is_traced(value) and not 1 < float(cast(float, value)) <= 2:
-        raise InputError(argument, value, "a number above 1, at most 2")
+        raise InputError(argument, got=value, expected="a number above 1, at most 2")
 
 
 class Mirror(eqx.Module):
@@ -87,16 +87,16 @@ class Mirror(eqx.Module):
         allowed = ", ".join(kind.__name__ for kind in self.closed)
         if not isinstance(prox, Prox):
             got = f"the class {prox.__name__}" if isinstance(prox, type) else type(prox).__name__
-            raise InputError("prox", got, f"an instance of {allowed}, from fallline.parts.prox")
+            raise InputError("prox", got, expected=f"an instance of {allowed}, from fallline.parts.prox")
         if not isinstance(prox, self.closed):
             expected = f"{allowed}: the other steps of {type(self).__name__} have no closed form"
-            raise InputError("prox", type(prox).__name__, expected)
+            raise InputError("prox", got=type(prox).__name__, expected=expected)
 
     def check_start(self, x: PyTree) -> None:
         """Raise `InputError` for an initial point at which ψ has no gradient."""
         for leaf in jax.tree.leaves(x):
             if not trees.is_floating(leaf):
-                raise InputError("params", trees.describe(leaf), "floating arrays")
+                raise InputError("params", got=trees.describe_array(leaf), expected="floating arrays")
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         """Return ψ(x)."""
@@ -147,13 +147,13 @@ class PositiveEntropy(Mirror):
         super().check_start(x)
         leaves = jax.tree.leaves(x)
         if any(jnp.iscomplexobj(leaf) for leaf in leaves):
-            raise InputError("params", "complex entries", "real ones above 0")
+            raise InputError("params", got="complex entries", expected="real ones above 0")
         if not leaves or not _is_readable_on_host(x):
             return
         minimum = min(float(np.min(np.asarray(leaf))) for leaf in leaves)
         if not minimum > 0:
             expected = "entries above 0, since the steps never change a zero"
-            raise InputError("params", f"entries down to {minimum}", expected)
+            raise InputError("params", got=f"entries down to {minimum}", expected=expected)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         x = _promote_to_32_bits(x)
@@ -185,7 +185,9 @@ class Entropy(PositiveEntropy):
         total = sum(float(np.sum(np.asarray(leaf, np.float64))) for leaf in leaves)
         tolerance = max(float(jnp.finfo(leaf.dtype).eps) for leaf in leaves) ** 0.5
         if not abs(total - 1) <= tolerance:
-            raise InputError("params", f"entries that sum to {total:.6g}", "a point of the simplex, of sum 1")
+            raise InputError(
+                "params", got=f"entries that sum to {total:.6g}", expected="a point of the simplex, of sum 1"
+            )
 
     def inverse(self, y: PyTree) -> PyTree:
         return super().inverse(_log_softmax(y))
@@ -236,7 +238,7 @@ class UniformlyConvex(Mirror):
         super().check(prox)
         if isinstance(prox, Ball) and prox.center is not None:
             expected = "Ball(radius): the step has a closed form only for a ball around 0"
-            raise InputError("prox", "a Ball with a center", expected)
+            raise InputError("prox", got="a Ball with a center", expected=expected)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         q = self.p / (self.p - 1)
@@ -299,7 +301,7 @@ class Power(Mirror):
     def __init__(self, p: float):
         check_positive("p", p)
         if not is_traced(p) and not float(p) > 1:
-            raise InputError("p", p, "a number above 1")
+            raise InputError("p", got=p, expected="a number above 1")
         self.p = p
 
     def value(self, x: PyTree) -> Float[Array, ""]:

@@ -179,7 +179,7 @@ class Box(_Projection):
 
     def project(self, v: PyTree) -> PyTree:
         if _has_complex_leaf(v):
-            raise InputError("v", "complex entries", "real ones, which have an order")
+            raise InputError("v", got="complex entries", expected="real ones, which have an order")
         lower = _broadcast_to_leaves("lower", self.lower, v)
         upper = _broadcast_to_leaves("upper", self.upper, v)
         return jax.tree.map(lambda leaf, low, high: jnp.clip(leaf, low, high).astype(leaf.dtype), v, lower, upper)
@@ -195,8 +195,8 @@ def _check_real_bound(name: str, bound: PyTree) -> None:
     """Raise `InputError` unless all leaves of a bound are real numbers other than NaN."""
     dtypes = [np.asarray(leaf).dtype for leaf in jax.tree.leaves(bound) if not is_traced(leaf)]
     if not all(jnp.issubdtype(dtype, jnp.floating) or jnp.issubdtype(dtype, jnp.integer) for dtype in dtypes):
-        raise InputError(name, repr(bound), "real numbers")
-    inputs.check_numbers(name, bound)
+        raise InputError(name, got=repr(bound), expected="real numbers")
+    inputs.check_numeric_leaves(name, bound)
 
 
 def _check_ordered(lower: PyTree, upper: PyTree) -> None:
@@ -206,7 +206,7 @@ def _check_ordered(lower: PyTree, upper: PyTree) -> None:
     upper_leaves = jax.tree.leaves(_broadcast_to_leaves("upper", upper, like))
     for low, high in zip(lower_leaves, upper_leaves, strict=True):
         if np.any(np.asarray(low) > np.asarray(high)):
-            raise InputError("lower", lower, f"at most upper, {upper}, in each entry")
+            raise InputError("lower", got=lower, expected=f"at most upper, {upper}, in each entry")
 
 
 class Ball(_Projection):
@@ -223,7 +223,7 @@ class Ball(_Projection):
 
     def __init__(self, radius: float, center: PyTree = None):
         check_positive("radius", radius)
-        inputs.check_numbers("center", center)
+        inputs.check_numeric_leaves("center", center)
         self.radius = radius
         self.center = center
 
@@ -258,7 +258,7 @@ class Simplex(_Projection):
 
     def project(self, v: PyTree) -> PyTree:
         if _has_complex_leaf(v):
-            raise InputError("v", "complex entries", "real ones")
+            raise InputError("v", got="complex entries", expected="real ones")
         if not jax.tree.leaves(v):
             return v
         return optax.projections.projection_simplex(v)
@@ -277,7 +277,7 @@ class RowSimplex(_Projection):
 
     def project(self, v: PyTree) -> PyTree:
         if _has_complex_leaf(v):
-            raise InputError("v", "complex entries", "real ones")
+            raise InputError("v", got="complex entries", expected="real ones")
         return jax.tree.map(_project_rows, v)
 
     def lmo(self, g: PyTree) -> PyTree:
@@ -338,5 +338,5 @@ def _broadcast_to_leaves(name: str, value: PyTree, like: PyTree) -> PyTree:
         return jax.tree.map(lambda _: value, like)
     if jax.tree.structure(value) != jax.tree.structure(like):
         got = f"the structure {jax.tree.structure(value)}"
-        raise InputError(name, got, f"one array, or {jax.tree.structure(like)} as the point")
+        raise InputError(name, got, expected=f"one array, or {jax.tree.structure(like)} as the point")
     return value

@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 
 from ..core.checkpoints.checkpoint import Checkpoint
-from ..core.checkpoints.saved_run import STAGED
+from ..core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ..core.running._job import current_job
 
 __all__ = ["first_format", "stored_step_size"]
@@ -26,16 +26,16 @@ def stored_step_size(checkpoint: Checkpoint | str | Path | None) -> float | None
     return None
 
 
-def began_in_release(checkpoint: Checkpoint | str | Path | None) -> bool:
+def is_legacy_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:
     """Tell whether the run began in a release up to 0.3.0, whose drivers made one attempt in the user's variables."""
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
-    return saved is not None and STAGED not in saved.about
+    return saved is not None and STAGED_HEADER_FIELD not in saved.about
 
 
-def resumes_release() -> bool:
-    """Apply `began_in_release` to the checkpoint of the current call, for code that does not see the call's options."""
+def is_resuming_legacy_run() -> bool:
+    """Apply `is_legacy_checkpoint` to the checkpoint of the current call, for code that does not see the call's options."""
     with current_job() as job:
-        return began_in_release(job.options.get("checkpoint"))
+        return is_legacy_checkpoint(job.options.get("checkpoint"))
 
 
 def resumed_solver_name() -> str | None:

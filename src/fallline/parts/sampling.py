@@ -9,7 +9,7 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, ArrayLike, PyTree
 
 from ..core.arrays import trees
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 
 __all__ = ["key_of", "uniform_ball", "unit_vector"]
 
@@ -22,7 +22,7 @@ def key_of(seed: ArrayLike | None, who: str) -> Array:
     is_array = isinstance(seed, np.ndarray | np.generic | jax.Array)
     if is_array and jnp.issubdtype(seed.dtype, jnp.integer) and seed.ndim == 0:
         return jax.random.key(seed)
-    return check_key(seed, who)
+    return as_random_key(seed, who)
 
 
 def unit_vector(key: Array, n: int, dtype: DTypeLike) -> Array:

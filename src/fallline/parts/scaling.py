@@ -9,7 +9,7 @@ from typing import cast
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ..core.errors import first_names, warn
+from ..core.errors import join_first_names, warn_user
 
 __all__ = ["UNEVEN_RANGES", "ColumnScales", "column_names", "column_scales", "unscaled", "warn_if_unscaled"]
 
@@ -83,7 +83,7 @@ def warn_if_unscaled(argument: str, table: ArrayLike, *, origin_matters: bool = 
     causes = unscaled(table, origin_matters=origin_matters)
     messages = tuple(f"{argument}: {cause}, which decides the answer; pass standardize=True" for cause in causes)
     for message in messages:
-        warn(message)
+        warn_user(message)
     return messages
 
 
@@ -126,4 +126,4 @@ def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ..
 def _list_names(names: Sequence[str], mask: np.ndarray) -> str:
     """Join the first few of the names that the mask selects."""
     selected = [name for name, is_selected in zip(names, mask, strict=True) if is_selected]
-    return first_names(selected, _MAX_NAMED_COLUMNS)
+    return join_first_names(selected, _MAX_NAMED_COLUMNS)

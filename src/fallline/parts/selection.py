@@ -15,7 +15,7 @@ __all__ = ["largest_of_all", "threshold_of_largest"]
 _Carry = TypeVar("_Carry")
 
 _INTEGER_BY_ITEMSIZE = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
-_BLOCK = 2**16  # entries that are processed together; what is computed from them stays in the cache
+_BLOCK_ENTRIES = 2**16  # entries that are processed together; what is computed from them stays in the cache
 
 
 def threshold_of_largest(a: Array, k: Array | int, axis: int) -> Array:
@@ -113,12 +113,12 @@ def _fold_blocks(
     array would take a copy of it.
     """
     for array in arrays:
-        full_blocks, remainder = divmod(array.size, _BLOCK)
+        full_blocks, remainder = divmod(array.size, _BLOCK_ENTRIES)
 
         # The default binds this iteration's array.
-        def visit_block(index: Array | int, carry: _Carry, array: Array = array, size: int = _BLOCK) -> _Carry:
-            block = jax.lax.dynamic_slice(array.ravel(), (index * _BLOCK,), (size,))
-            return step(carry, _magnitude_bits(block), index * _BLOCK)
+        def visit_block(index: Array | int, carry: _Carry, array: Array = array, size: int = _BLOCK_ENTRIES) -> _Carry:
+            block = jax.lax.dynamic_slice(array.ravel(), (index * _BLOCK_ENTRIES,), (size,))
+            return step(carry, _magnitude_bits(block), index * _BLOCK_ENTRIES)
 
         # The full blocks share one loop. The last, shorter one has another shape.
         if full_blocks:

@@ -8,9 +8,9 @@ from typing import ClassVar
 from jaxtyping import Array
 
 from ..core.checkpoints.checkpoint import Checkpoint
-from ..core.running.stopping import Seen, StoppingRule
+from ..core.running.stopping import RunObservation, StoppingRule
 
-__all__ = ["solved_rule"]
+__all__ = ["make_reward_threshold_rule"]
 
 
 class _Solved(StoppingRule):
@@ -20,7 +20,7 @@ class _Solved(StoppingRule):
 
     threshold: float
 
-    def __call__(self, seen: Seen, memory: tuple[()]) -> tuple[Array, tuple[()]]:
+    def __call__(self, seen: RunObservation, memory: tuple[()]) -> tuple[Array, tuple[()]]:
         lower_bound = seen.measures["total_reward"] - 2 * seen.measures["uncertainty"]
         return lower_bound >= self.threshold, memory
 
@@ -28,7 +28,7 @@ class _Solved(StoppingRule):
         return f"reward_threshold({float(self.threshold):g})"
 
 
-def solved_rule(environment: object, checkpoint: Checkpoint | str | Path | None) -> StoppingRule | None:
+def make_reward_threshold_rule(environment: object, checkpoint: Checkpoint | str | Path | None) -> StoppingRule | None:
     """Build the rule that stops at the environment's reward threshold.
 
     Return None if it declares no threshold, or if the run in `checkpoint` began without this rule.

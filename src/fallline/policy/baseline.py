@@ -12,43 +12,50 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
+from .._deprecated import serve_old_names
 from .rollout import Episodes, PolicyProblem
 
-__all__ = ["advantages", "feature_count", "frame_of", "normal_equations", "weights_of"]
+__all__ = [
+    "build_normal_equations",
+    "compute_action_weights",
+    "compute_gae_advantages",
+    "compute_observation_statistics",
+    "count_baseline_features",
+]
 
 _MAX_OBSERVATION_SIZE = 64  # larger observations are not used, since each step costs the cube of this
-_TIME_POWERS = 4  # the regression has a cubic polynomial of the time
+_NUM_TIME_POWERS = 4  # the regression has a cubic polynomial of the time
 _RIDGE = 1e-4  # relative to the number of episodes; it keeps the normal equations solvable in float32
 
-_FOURIER_FEATURES = 48
+_NUM_FOURIER_FEATURES = 48
 _MEAN_SQUARED_FREQUENCY = 3.0  # so that a wave changes by about two radians over a standard deviation
 
 
-def advantages(
-    rewards: Array, values: Array, discount: float | Array, decay: float | Array
+def compute_gae_advantages(
+    rewards: Array, values: Array, discount: float | Array, gae_lambda: float | Array
 ) -> Float[Array, "horizon episodes"]:
     """Compute generalized advantage estimates: the sums of future temporal-difference errors, weighted by (γλ)ᵏ.
 
-    γ is `discount` and λ is `decay`. The rewards and the values must be 0 after an episode's end.
+    γ is `discount` and λ is `gae_lambda`. The rewards and the values must be 0 after an episode's end.
     """
     discount = jnp.asarray(discount, rewards.dtype)
     td_errors = (rewards - values).at[:-1].add(discount * values[1:])
 
     def accumulate(next_advantage: Array, td_error: Array) -> tuple[Array, Array]:
-        advantage = td_error + discount * decay * next_advantage
+        advantage = td_error + discount * gae_lambda * next_advantage
         return advantage, advantage
 
     _, estimates = jax.lax.scan(accumulate, jnp.zeros_like(td_errors[0]), td_errors, reverse=True)
     return estimates
 
 
-def feature_count(problem: PolicyProblem, is_rich: bool) -> int:
-    """Count the features of the regression. With `is_rich` they include the random Fourier features."""
-    fourier_features = _FOURIER_FEATURES if is_rich else 0
-    return _TIME_POWERS + 2 * _used_observation_size(problem) + fourier_features
+def count_baseline_features(problem: PolicyProblem, with_fourier_features: bool) -> int:
+    """Count the features of the regression. With `with_fourier_features` they include the random Fourier features."""
+    fourier_features = _NUM_FOURIER_FEATURES if with_fourier_features else 0
+    return _NUM_TIME_POWERS + 2 * _used_observation_size(problem) + fourier_features
 
 
-def frame_of(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "2 observed"]:
+def compute_observation_statistics(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "2 observed"]:
     """Compute the mean and the standard deviation of the observations, which scale the random Fourier features.
 
     Advantages that trust the regression need these features: powers of single numbers fit a value function too poorly.
@@ -60,33 +67,41 @@ def frame_of(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "2 obse
     return jnp.stack([mean, jnp.where(deviation > 0, deviation, 1)])
 
 
-def normal_equations(problem: PolicyProblem, episodes: Episodes, frame: Array | None = None) -> Array:
+def build_normal_equations(
+    problem: PolicyProblem, episodes: Episodes, observation_statistics: Array | None = None
+) -> Array:
     """Compute the Gram matrix of the regression on these episodes, with the right-hand side as a last column."""
-    features = _features(problem, episodes, frame)
+    features = _compute_baseline_features(problem, episodes, observation_statistics)
     features_and_returns = jnp.dstack([features, _rewards_to_go(problem, episodes)])
     return jnp.einsum("hei,hej->ij", features, features_and_returns)
 
 
-def weights_of(
-    problem: PolicyProblem, episodes: Episodes, moments: Array | None, frame: Array | None, gae_lambda: float | None
+def compute_action_weights(
+    problem: PolicyProblem,
+    episodes: Episodes,
+    baseline_equations: Array | None,
+    observation_statistics: Array | None,
+    gae_lambda: float | None,
 ) -> Float[Array, "horizon episodes"]:
     """Compute the weight of each action's log-probability in the policy gradient.
 
     It is the return from that step on, minus the value that the baseline, a ridge regression, predicts. With
-    `gae_lambda` it is the generalized advantage estimate instead. `moments` is the regression's Gram matrix with its
-    right-hand side as a last column, or None for no baseline. `frame` is the mean and the standard deviation of the
+    `gae_lambda` it is the generalized advantage estimate instead. `baseline_equations` is the regression's Gram matrix with its
+    right-hand side as a last column, or None for no baseline. `observation_statistics` is the mean and the standard deviation of the
     observations, or None for no Fourier features.
     """
-    if moments is None:
+    if baseline_equations is None:
         return _rewards_to_go(problem, episodes)
 
-    gram = moments[:, :-1]
-    right_side = moments[:, -1]
+    gram = baseline_equations[:, :-1]
+    right_side = baseline_equations[:, -1]
 
     # The ridge grows with the amount of data, which the entry of the first, constant feature measures.
-    data_weight = jnp.maximum(moments[0, 0], 1)
-    ridge = _RIDGE * data_weight * jnp.eye(len(moments), dtype=moments.dtype)
-    values = _features(problem, episodes, frame) @ jnp.linalg.solve(gram + ridge, right_side)
+    data_weight = jnp.maximum(baseline_equations[0, 0], 1)
+    ridge = _RIDGE * data_weight * jnp.eye(len(baseline_equations), dtype=baseline_equations.dtype)
+    values = _compute_baseline_features(problem, episodes, observation_statistics) @ jnp.linalg.solve(
+        gram + ridge, right_side
+    )
     if gae_lambda is None:
         return _rewards_to_go(problem, episodes) - values
 
@@ -94,7 +109,7 @@ def weights_of(
     # back. All terms are discounted from the episode's start already, so the discount below is 1.
     discounts = problem.discounts(values.dtype)
     values += discounts * problem.baseline(episodes)
-    return advantages(discounts * episodes.rewards, values, 1.0, jnp.asarray(gae_lambda, values.dtype))
+    return compute_gae_advantages(discounts * episodes.rewards, values, 1.0, jnp.asarray(gae_lambda, values.dtype))
 
 
 def _rewards_to_go(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes"]:
@@ -114,12 +129,12 @@ def _used_observations(problem: PolicyProblem, episodes: Episodes) -> Float[Arra
     return observations.reshape(*episodes.rewards.shape, -1)[..., : _used_observation_size(problem)]
 
 
-def _features(
-    problem: PolicyProblem, episodes: Episodes, frame: Array | None
+def _compute_baseline_features(
+    problem: PolicyProblem, episodes: Episodes, observation_statistics: Array | None
 ) -> Float[Array, "horizon episodes features"]:
     """Compute the baseline's regressors for each step: powers of the time and of the observation, times the discount.
 
-    `frame` is the mean and the standard deviation of the observations. With it, random Fourier features are added. The
+    `observation_statistics` is the mean and the standard deviation of the observations. With it, random Fourier features are added. The
     regressors are 0 after an episode's end.
     """
     horizon, episode_count = episodes.rewards.shape
@@ -128,18 +143,21 @@ def _features(
 
     squashed = jnp.tanh(observations)  # so that the baseline is bounded
     time = jnp.broadcast_to(jnp.linspace(0, 1, horizon, dtype=dtype)[:, None], (horizon, episode_count))
-    features = [time**power for power in range(_TIME_POWERS)]
+    features = [time**power for power in range(_NUM_TIME_POWERS)]
     features += [squashed, squashed**2]
 
-    if frame is not None:
+    if observation_statistics is not None:
         rng = np.random.default_rng(0)  # every call must draw the same features
         observation_size = _used_observation_size(problem)
         frequency_scale = math.sqrt(_MEAN_SQUARED_FREQUENCY / max(observation_size, 1))
-        frequencies = jnp.asarray(rng.normal(0, frequency_scale, (observation_size, _FOURIER_FEATURES)), dtype)
-        phases = jnp.asarray(rng.uniform(0, 2 * np.pi, _FOURIER_FEATURES), dtype)
-        mean, deviation = frame
+        frequencies = jnp.asarray(rng.normal(0, frequency_scale, (observation_size, _NUM_FOURIER_FEATURES)), dtype)
+        phases = jnp.asarray(rng.uniform(0, 2 * np.pi, _NUM_FOURIER_FEATURES), dtype)
+        mean, deviation = observation_statistics
         features.append(jnp.cos((observations - mean) / deviation @ frequencies + phases))
 
     # The returns to be predicted are discounted from the episode's start, so the regressors are too.
     step_weights = problem.discounts(dtype) * episodes.alive
     return step_weights[..., None] * jnp.dstack(features)
+
+
+serve_old_names(__name__)

@@ -53,14 +53,14 @@ from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
 from ..core.running.options import StopOptions
-from ..parts._ignored import differs, warn_ignored
-from .baseline import advantages
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
+from .baseline import compute_gae_advantages
 from .environment import EnvironmentLike
 from .learnt_graph import LearntGraph
-from .networks import Network, network
+from .networks import Network, build_tanh_network
 from .rollout import Episodes, EpisodeSolver
 from .team import TeamPolicy, TeamProblem
-from .training import Training, train
+from .training import Training, train_policy
 
 __all__ = ["bayesian_network_actor_critic", "team_ppo"]
 
@@ -88,7 +88,7 @@ class TeamState(State):
     steps: Array
 
 
-class _Samples(NamedTuple):
+class _PPOSamples(NamedTuple):
     """The training data of PPO. The advantages and the critic's targets are standardized."""
 
     episodes: Episodes
@@ -112,9 +112,11 @@ class TeamPPO(EpisodeSolver):
     def check(self, problem: Problem, x: PyTree) -> None:
         super().check(problem, x)
         if self.anneal is not None and not isinstance(x.graph, LearntGraph):
-            raise InputError("anneal", self.anneal, "None with a fixed graph: only a learned one can be annealed")
+            raise InputError(
+                "anneal", got=self.anneal, expected="None with a fixed graph: only a learned one can be annealed"
+            )
 
-    def _optimizer(self) -> optax.GradientTransformation:
+    def _make_optimizer(self) -> optax.GradientTransformation:
         adam = optax.adam(self.step_size, eps=_ADAM_EPSILON)
         return optax.flatten(optax.chain(optax.clip_by_global_norm(_MAX_GRADIENT_NORM), adam))
 
@@ -122,18 +124,18 @@ class TeamPPO(EpisodeSolver):
         """Build a random critic, and one optimizer state for it and the policy `x`.
 
         The state stores Adam's state as `inner`, and the running mean and standard deviation of the returns as `units`.
-        `begun` supplies the fields that all solvers of episodes share.
+        `make_initial_state_fields` supplies the fields that all solvers of episodes share.
         """
         assert isinstance(problem, TeamProblem) and key is not None
         dtype = trees.real_dtype(x)
         input_size = math.prod(problem.environment.observation_shape) + 1  # all observations, and the time
-        critic = network(key, (input_size, _CRITIC_WIDTH, _CRITIC_WIDTH, 1), dtype=dtype)
+        critic = build_tanh_network(key, (input_size, _CRITIC_WIDTH, _CRITIC_WIDTH, 1), dtype=dtype)
 
         models: PyTree = (x, critic)
         return TeamState(
-            **self.begun(x),
+            **self.make_initial_state_fields(x),
             critic=critic,
-            inner=self._optimizer().init(models),
+            inner=self._make_optimizer().init(models),
             units=jnp.zeros(2, dtype),
             steps=jnp.zeros((), jnp.int32),
         )
@@ -142,7 +144,7 @@ class TeamPPO(EpisodeSolver):
         """Play a batch of episodes, and update the policy and the critic on random minibatches of their steps.
 
         `self.episodes` is the number of episodes. The state holds Adam's state as `inner`, and the running mean and
-        standard deviation of the returns as `units`. `moved` supplies the fields that all solvers of episodes share.
+        standard deviation of the returns as `units`. `make_next_state_fields` supplies the fields that all solvers of episodes share.
         """
         assert isinstance(problem, TeamProblem) and key is not None
         episode_key, batch_key = jax.random.split(key)
@@ -156,7 +158,7 @@ class TeamPPO(EpisodeSolver):
             episode_indices = flat_indices % self.episodes
             batch = jax.tree.map(lambda leaf: leaf[times, episode_indices], samples)
             gradient = jax.grad(self.loss)(models, *batch, state.steps)
-            updates, optimizer_state = self._optimizer().update(gradient, optimizer_state)
+            updates, optimizer_state = self._make_optimizer().update(gradient, optimizer_state)
             return (optax.apply_updates(models, updates), optimizer_state), None
 
         # Draw uniformly, with replacement, from the steps before each episode's end.
@@ -168,7 +170,7 @@ class TeamPPO(EpisodeSolver):
 
         policy, critic = models
         return TeamState(
-            **self.moved(problem, state, policy, episodes),
+            **self.make_next_state_fields(problem, state, policy, episodes),
             critic=critic,
             inner=optimizer_state,
             units=return_statistics,
@@ -218,20 +220,23 @@ class TeamPPO(EpisodeSolver):
         return loss + self.sparsity * jnp.mean(cross_entropy)
 
 
-def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes) -> tuple[_Samples, Array]:
+def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes) -> tuple[_PPOSamples, Array]:
     """Estimate the advantages and the critic's targets of new episodes, by generalized advantage estimation.
 
     Also return the updated running mean and standard deviation of the returns (`state.units`). The critic predicts
     returns that are standardized by these.
     """
     alive = episodes.alive
-    critic_inputs = _critic_inputs(episodes, state.x)
+    critic_inputs = _build_critic_inputs(episodes, state.x)
 
     # The return of the constant part of the rewards is known, so the critic need not learn it.
     constant_return = problem.baseline(episodes)
 
     # With values of 0 and λ = 1, the advantages are the plain discounted returns.
-    returns = advantages(episodes.rewards, jnp.zeros_like(episodes.rewards), problem.discount, 1.0) - constant_return
+    returns = (
+        compute_gae_advantages(episodes.rewards, jnp.zeros_like(episodes.rewards), problem.discount, 1.0)
+        - constant_return
+    )
 
     # Update the statistics by a plain mean at first, and later by an exponential one.
     window = jnp.minimum(state.steps + 1, _RETURN_WINDOW)
@@ -239,8 +244,10 @@ def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes)
 
     mean, deviation = return_statistics
     values = alive * (mean + deviation * state.critic(critic_inputs)[..., 0])
-    advantage_estimates = advantages(episodes.rewards, constant_return + values, problem.discount, _GAE_LAMBDA)
-    samples = _Samples(
+    advantage_estimates = compute_gae_advantages(
+        episodes.rewards, constant_return + values, problem.discount, _GAE_LAMBDA
+    )
+    samples = _PPOSamples(
         episodes=episodes,
         critic_inputs=critic_inputs,
         advantages=_standardize(advantage_estimates, _mean_and_deviation(advantage_estimates, alive)),
@@ -249,7 +256,7 @@ def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes)
     return samples, return_statistics
 
 
-def _critic_inputs(episodes: Episodes, policy: TeamPolicy) -> Float[Array, "horizon episodes inputs"]:
+def _build_critic_inputs(episodes: Episodes, policy: TeamPolicy) -> Float[Array, "horizon episodes inputs"]:
     """Join the standardized observations of all agents, and the time scaled to [−1, 1]."""
     horizon, count = episodes.alive.shape
     observations = policy.standardized(episodes.observations).reshape(horizon, count, -1)
@@ -298,7 +305,9 @@ def team_ppo(
     check_nonnegative("sparsity", sparsity)
     if anneal is not None:
         check_count("anneal", anneal, 1)
-    warn_ignored("without `anneal`", sparsity=anneal is None and differs(sparsity, _DEFAULT_SPARSITY))
+    warn_of_ignored_options(
+        "without `anneal`", sparsity=anneal is None and differs_from_default(sparsity, _DEFAULT_SPARSITY)
+    )
 
     # Unlike `float`, a product with 1.0 also accepts the traced numbers of a sweep.
     return TeamPPO(
@@ -360,4 +369,4 @@ def bayesian_network_actor_critic(
         policy = TeamPolicy(problem.environment, graph, key=key, standardize=uses_current_defaults)
         return policy, team_ppo() if solver is None else solver
 
-    return train(problem, setup, steps=steps, every=every, key=key, **options)
+    return train_policy(problem, setup, steps=steps, every=every, key=key, **options)

@@ -14,7 +14,7 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
-from ..core.errors import InputError, check_choice, check_count, in_one_line
+from ..core.errors import InputError, check_choice, check_count, summarize_error
 
 if TYPE_CHECKING:
     from gymnasium import Env
@@ -72,7 +72,9 @@ class Environment(eqx.Module):
         if agents is not None:
             check_count("agents", agents, 2)
         elif allowed is not None:
-            raise InputError("allowed", repr(allowed), "None unless the environment is that of a team of `agents`")
+            raise InputError(
+                "allowed", got=repr(allowed), expected="None unless the environment is that of a team of `agents`"
+            )
 
         # Only a single agent can have continuous actions, whose shape is a tuple.
         if isinstance(actions, tuple) and agents is None:
@@ -87,7 +89,7 @@ class Environment(eqx.Module):
         self.actions = tuple(map(int, actions)) if isinstance(actions, tuple) else int(actions)
         self.horizon = int(horizon)
         self.agents = None if agents is None else int(agents)
-        self.observation_shape = _check_functions(self)
+        self.observation_shape = _check_environment_functions(self)
 
     @property
     def is_discrete(self) -> bool:
@@ -127,7 +129,7 @@ class _JaxEnvironment(ForeignEnvironment, Protocol):
     step_env: Callable[..., PyTree]
 
 
-def _check_functions(environment: Environment) -> tuple[int, ...]:
+def _check_environment_functions(environment: Environment) -> tuple[int, ...]:
     """Trace an environment's `reset`, `step` and `allowed`, and check their outputs. Return the observation's shape."""
     agents = environment.agents
     key = jax.eval_shape(lambda: jax.random.key(0))
@@ -135,24 +137,26 @@ def _check_functions(environment: Environment) -> tuple[int, ...]:
     reset_outputs = trace_outputs("reset", _RESET_SIGNATURE, environment.reset, key)
     is_pair = isinstance(reset_outputs, tuple) and len(reset_outputs) == 2
     if not is_pair or not hasattr(reset_outputs[0], "shape"):
-        raise InputError("reset", describe_outputs(reset_outputs), _RESET_SIGNATURE)
+        raise InputError("reset", got=describe_outputs(reset_outputs), expected=_RESET_SIGNATURE)
     observation, state = reset_outputs
     if agents is not None and observation.shape[:-1] != (agents,):
-        raise InputError("reset", describe_outputs(reset_outputs), f"an observation of shape ({agents}, features)")
+        raise InputError(
+            "reset", got=describe_outputs(reset_outputs), expected=f"an observation of shape ({agents}, features)"
+        )
 
     # A step must return an observation and a state of the shapes that `reset` gives, a scalar reward and a scalar flag.
     step_outputs = trace_outputs("step", _STEP_SIGNATURE, environment.step, key, state, environment.action_like(float))
     expected_shapes = (observation.shape, _shapes(state), (), ())
     if _shapes(step_outputs) != expected_shapes:
         expected = f"{_STEP_SIGNATURE}: the shapes of `reset`, and two scalars"
-        raise InputError("step", describe_outputs(step_outputs), expected)
+        raise InputError("step", got=describe_outputs(step_outputs), expected=expected)
 
     if environment.allowed is not None:
         mask_shape = (agents, environment.actions)
         expected = f"a JAX function state -> booleans of shape {mask_shape}"
         mask = trace_outputs("allowed", expected, environment.allowed, state)
         if getattr(mask, "shape", None) != mask_shape:
-            raise InputError("allowed", describe_outputs(mask), expected)
+            raise InputError("allowed", got=describe_outputs(mask), expected=expected)
     return observation.shape
 
 
@@ -165,13 +169,13 @@ def trace_outputs(argument: str, expected: str, function: Callable[..., PyTree],
     try:
         return jax.eval_shape(lambda *args: function(*args), *args)
     except Exception as error:
-        failure = f"{type(function).__name__}, which fails with {in_one_line(error)}"
-        raise InputError(argument, failure, expected) from error
+        failure = f"{type(function).__name__}, which fails with {summarize_error(error)}"
+        raise InputError(argument, got=failure, expected=expected) from error
 
 
 def describe_outputs(outputs: PyTree) -> str:
     """Describe a function by the shapes of its outputs, for an error message."""
-    return f"a function that returns {jax.tree.map(trees.describe, outputs)}"
+    return f"a function that returns {jax.tree.map(trees.describe_array, outputs)}"
 
 
 def as_environment(environment: EnvironmentLike, horizon: int | None = None) -> Environment:
@@ -208,7 +212,7 @@ def as_environment(environment: EnvironmentLike, horizon: int | None = None) -> 
     is_gymnax = hasattr(env, "reset_env")
     if not is_gymnax:
         expected = "an Environment(reset, step, actions, horizon), one of Gymnasium, gymnax or JaxMARL, or a name"
-        raise InputError("environment", type(environment).__name__, expected)
+        raise InputError("environment", got=type(environment).__name__, expected=expected)
     return _from_gymnax(cast(_JaxEnvironment, env), params, horizon)
 
 
@@ -218,7 +222,9 @@ def _make_gymnax(name: str) -> tuple[ForeignEnvironment, PyTree]:
     try:
         import gymnax
     except ImportError:
-        raise InputError("environment", f"{name!r} without gymnax", "pip install 'fallline[gymnax]'") from None
+        raise InputError(
+            "environment", got=f"{name!r} without gymnax", expected="pip install 'fallline[gymnax]'"
+        ) from None
     check_choice("environment", name, gymnax.registered_envs)
     return gymnax.make(name)
 
@@ -230,7 +236,9 @@ def _from_gymnasium(env: Env, horizon: int | None) -> Environment:
     if horizon is None and env.has_wrapper_attr(_TIME_LIMIT_ATTRIBUTE):
         horizon = env.get_wrapper_attr(_TIME_LIMIT_ATTRIBUTE)
     if horizon is None:
-        raise InputError("environment", f"{env} without a time limit", "`as_environment(environment, horizon=...)`")
+        raise InputError(
+            "environment", got=f"{env} without a time limit", expected="`as_environment(environment, horizon=...)`"
+        )
     check_count("horizon", horizon, 1)
     episodes = GymnasiumEpisodes(env, int(horizon))
     return Environment(episodes.reset, episodes.step, episodes.actions, horizon)
@@ -242,7 +250,7 @@ def _wrapper_chain(env: object) -> list[object]:
     return [env] if inner is None else [env, *_wrapper_chain(inner)]
 
 
-def _defines_method(env: object, name: str) -> bool:
+def _has_own_method(env: object, name: str) -> bool:
     """Say whether an object defines a method itself, without the library's base class or a wrapped environment."""
     classes = [cls for cls in type(env).__mro__ if cls.__module__ not in _BASE_CLASS_MODULES]
     return any(name in getattr(owner, "__dict__", {}) for owner in [env, *classes])
@@ -250,7 +258,7 @@ def _defines_method(env: object, name: str) -> bool:
 
 def _is_overridden(env: object, name: str) -> bool:
     """Say whether an environment or one of its wrappers replaces a method of the library's base class."""
-    return any(_defines_method(layer, name) for layer in _wrapper_chain(env))
+    return any(_has_own_method(layer, name) for layer in _wrapper_chain(env))
 
 
 def _from_gymnax(env: _JaxEnvironment, params: PyTree, horizon: int | None) -> Environment:
@@ -267,7 +275,9 @@ def _from_gymnax(env: _JaxEnvironment, params: PyTree, horizon: int | None) -> E
         actions = tuple(space.shape)
         bounds = (space.low, space.high)
     else:
-        raise InputError("environment", f"actions in a {type(space).__name__}", "a Discrete or a Box of actions")
+        raise InputError(
+            "environment", got=f"actions in a {type(space).__name__}", expected="a Discrete or a Box of actions"
+        )
 
     time_limit = params.max_steps_in_episode if horizon is None else horizon
     check_count("horizon", time_limit, 1)
@@ -327,13 +337,17 @@ def _from_jaxmarl(env: _JaxEnvironment, horizon: int | None) -> Environment:
     """Adapt a JaxMARL environment as that of a team, whose agents must have the same number of discrete actions."""
     # A wrapper with `batch_step` plays batches itself, and cannot be used for single episodes.
     for layer in _wrapper_chain(env):
-        if _defines_method(layer, "batch_step"):
-            raise InputError("environment", type(layer).__name__, "the environment inside it: it plays its own batches")
+        if _has_own_method(layer, "batch_step"):
+            raise InputError(
+                "environment", got=type(layer).__name__, expected="the environment inside it: it plays its own batches"
+            )
 
     # A continuous space has no attribute `n`, and counts as 0.
     action_counts = {int(getattr(env.action_space(agent), "n", 0)) for agent in env.agents}
     if len(action_counts) > 1 or 0 in action_counts:
-        raise InputError("environment", type(env).__name__, "agents with the same number of discrete actions")
+        raise InputError(
+            "environment", got=type(env).__name__, expected="agents with the same number of discrete actions"
+        )
 
     if horizon is None and hasattr(env, "max_steps"):
         horizon = env.max_steps + 1  # SMAX and MPE test their limit before they count the step
@@ -375,7 +389,7 @@ def _jaxmarl_allowed(env: _JaxEnvironment, state: PyTree) -> Array:
     # A wrapper forwards the call but does not unwrap its state. So go through the wrappers from the outside in, and
     # unwrap the state until one of them defines the method itself.
     for wrapper in _wrapper_chain(env)[:-1]:
-        if _defines_method(wrapper, method):
+        if _has_own_method(wrapper, method):
             break
         state = getattr(state, "env_state", state)
 

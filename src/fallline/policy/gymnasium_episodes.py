@@ -20,18 +20,18 @@ from jax.experimental.buffer_callback import buffer_callback
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from ..core.errors import InputError, in_one_line
-from ..core.objectives.host_calls import reported
+from ..core.errors import InputError, summarize_error
+from ..core.objectives.host_calls import recording_callback_error
 
 __all__ = ["GymnasiumEpisodes"]
 
 _PROBE_STEPS = 5  # a few steps expose a wrapper that carries statistics from one episode to the next
 
 # The host returns a step as one float32 vector: the flat observation, then the reward, then 1 if the episode is done.
-Record = Float[np.ndarray, " observation+2"]
-_OBSERVATION = slice(None, -2)
-_REWARD = -2
-_DONE = -1
+StepRecord = Float[np.ndarray, " observation+2"]
+_OBSERVATION_SLICE = slice(None, -2)
+_REWARD_INDEX = -2
+_DONE_INDEX = -1
 
 
 class _Episode(NamedTuple):
@@ -54,13 +54,15 @@ class GymnasiumEpisodes:
         """Copy the environment, and check that an episode is determined by its seed and its actions."""
         space = env.action_space
         if not isinstance(space, spaces.Discrete | spaces.Box):
-            raise InputError("environment", f"actions in a {type(space).__name__}", "a Discrete or a Box")
+            raise InputError("environment", got=f"actions in a {type(space).__name__}", expected="a Discrete or a Box")
         try:
             self._template = copy.deepcopy(env)
             self._record_size = spaces.flatdim(env.observation_space) + 2  # with the reward and the flag `done`
         except Exception as error:
             expected = "one that `copy.deepcopy` can copy, with observations of a fixed size"
-            raise InputError("environment", f"{env}, which fails with {in_one_line(error)}", expected) from error
+            raise InputError(
+                "environment", got=f"{env}, which fails with {summarize_error(error)}", expected=expected
+            ) from error
 
         self.actions = int(space.n) if isinstance(space, spaces.Discrete) else space.shape
         self._action_space = space
@@ -75,10 +77,12 @@ class GymnasiumEpisodes:
         self._lock = threading.Lock()
 
         # Play the same short episode twice on one copy, which exposes state that survives a reset.
-        probe = self._play_probe()
-        if not np.array_equal(probe, self._play_probe(), equal_nan=True):
+        probe = self._play_determinism_probe()
+        if not np.array_equal(probe, self._play_determinism_probe(), equal_nan=True):
             expected = "one whose episodes follow from seed and actions; `Policy` standardizes observations itself"
-            raise InputError("environment", f"{env}, in which the same episode differs when repeated", expected)
+            raise InputError(
+                "environment", got=f"{env}, in which the same episode differs when repeated", expected=expected
+            )
 
         # Checkpoints identify the environment by this attribute.
         self.__wrapped__ = str(env), horizon, probe
@@ -112,7 +116,7 @@ class GymnasiumEpisodes:
             record = buffer_callback(self, record_type, vmap_method="broadcast_all")(*episode)
         else:
             record = jax.pure_callback(self._play_batch, record_type, *episode, vmap_method="broadcast_all")
-        return record[_OBSERVATION], record[_REWARD], record[_DONE] > 0
+        return record[_OBSERVATION_SLICE], record[_REWARD_INDEX], record[_DONE_INDEX] > 0
 
     def __call__(self, context: object, out: ArrayLike, *arrays: ArrayLike) -> None:
         """Serve as the callback of `buffer_callback`, which expects the result in `out`."""
@@ -127,10 +131,10 @@ class GymnasiumEpisodes:
         """
         seeds, steps, actions, has_ended = map(np.asarray, episode_fields)
         records = np.zeros((*seeds.shape, self._record_size), np.float32)
-        records[..., _DONE] = 1  # this remains for the episodes that have ended
+        records[..., _DONE_INDEX] = 1  # this remains for the episodes that have ended
         records_by_history = {}  # identical episodes in the batch are played once
 
-        with self._lock, reported():
+        with self._lock, recording_callback_error():
             for index in itertools.product(*map(range, seeds.shape)):
                 if has_ended[index]:
                     continue
@@ -149,7 +153,7 @@ class GymnasiumEpisodes:
                 self._idle_copies.append(self._paused_copies.pop(oldest))
         return records
 
-    def _play_last_action(self, seed: int, actions: np.ndarray) -> Record:
+    def _play_last_action(self, seed: int, actions: np.ndarray) -> StepRecord:
         """Return the record (observation, reward, done) after the last of an episode's `actions`.
 
         Paused copies of the environment are filed under their seed and their actions so far. If one is paused before
@@ -163,26 +167,26 @@ class GymnasiumEpisodes:
             record = self._take_action(env, actions[-1])
         else:
             env = self._idle_copies.pop() if self._idle_copies else copy.deepcopy(self._template)
-            record = self._replay(env, seed, actions)[-1]
+            record = self._replay_episode(env, seed, actions)[-1]
 
         # Free the copy if its episode is over, and else pause it under its new history.
-        if record[_DONE] or len(actions) == self._horizon:
+        if record[_DONE_INDEX] or len(actions) == self._horizon:
             self._idle_copies.append(env)
         else:
             self._paused_copies[seed, actions.tobytes()] = env
         return record
 
-    def _replay(self, env: Env, seed: int, actions: np.ndarray) -> list[Record]:
+    def _replay_episode(self, env: Env, seed: int, actions: np.ndarray) -> list[StepRecord]:
         """Reset `env` with the seed, and take the actions until the episode ends. Return all records."""
         observation, _ = env.reset(seed=seed)
-        records = [self._pack(env, observation, reward=0.0, done=False)]
+        records = [self._pack_step_record(env, observation, reward=0.0, done=False)]
         for action in actions:
-            if records[-1][_DONE]:
+            if records[-1][_DONE_INDEX]:
                 break
             records.append(self._take_action(env, action))
         return records
 
-    def _take_action(self, env: Env, flat_action: np.ndarray) -> Record:
+    def _take_action(self, env: Env, flat_action: np.ndarray) -> StepRecord:
         """Convert an action to the environment's space, clipped to its bounds, and take it."""
         space = self._action_space
         if isinstance(space, spaces.Discrete):
@@ -190,22 +194,22 @@ class GymnasiumEpisodes:
         else:
             action = np.clip(flat_action.reshape(space.shape), space.low, space.high).astype(space.dtype)
         observation, reward, terminated, truncated, _ = env.step(action)
-        return self._pack(env, observation, reward, done=terminated or truncated)
+        return self._pack_step_record(env, observation, reward, done=terminated or truncated)
 
-    def _pack(self, env: Env, observation: PyTree, reward: SupportsFloat, done: bool) -> Record:
+    def _pack_step_record(self, env: Env, observation: PyTree, reward: SupportsFloat, done: bool) -> StepRecord:
         """Write the outcome of a step into one vector."""
         record = np.empty(self._record_size, np.float32)
         if self._has_box_observations:
-            record[_OBSERVATION] = np.ravel(observation)
+            record[_OBSERVATION_SLICE] = np.ravel(observation)
         else:
-            record[_OBSERVATION] = cast(np.ndarray, spaces.flatten(env.observation_space, observation))
-        record[_REWARD:_DONE] = reward  # a slice also accepts a reward that is an array of one entry
-        record[_DONE] = done
+            record[_OBSERVATION_SLICE] = cast(np.ndarray, spaces.flatten(env.observation_space, observation))
+        record[_REWARD_INDEX:_DONE_INDEX] = reward  # a slice also accepts a reward that is an array of one entry
+        record[_DONE_INDEX] = done
         return record
 
-    def _play_probe(self) -> np.ndarray:
+    def _play_determinism_probe(self) -> np.ndarray:
         """Play a few steps from a fixed seed. Every call uses the same copy, so that hidden state would show."""
         if not self._idle_copies:
             self._idle_copies.append(copy.deepcopy(self._template))
         actions = np.zeros((_PROBE_STEPS, self._action_size), np.float32)
-        return np.stack(self._replay(self._idle_copies[0], 0, actions))
+        return np.stack(self._replay_episode(self._idle_copies[0], 0, actions))

@@ -17,14 +17,15 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_choice
 from .gumbel_sinkhorn import best_permutation, soft_permutation, straight_through
 from .networks import Network
 
-__all__ = ["NAMES", "Drawn", "FixedGraph", "LearntGraph", "density"]
+__all__ = ["FIXED_GRAPH_NAMES", "Drawn", "FixedGraph", "LearntGraph", "compute_edge_density"]
 
-NAMES = ("empty", "line", "complete")
+FIXED_GRAPH_NAMES = ("empty", "line", "complete")
 
 
 class Drawn(NamedTuple):
@@ -42,7 +43,7 @@ class Drawn(NamedTuple):
 
 
 class FixedGraph(eqx.Module):
-    """The same graph in every state: one of `NAMES`, or a matrix G. One with a cycle is rejected with `InputError`."""
+    """The same graph in every state: one of `FIXED_GRAPH_NAMES`, or a matrix G. One with a cycle is rejected with `InputError`."""
 
     edges: tuple[tuple[bool, ...], ...] = eqx.field(static=True)
     order: tuple[int, ...] = eqx.field(static=True)
@@ -55,20 +56,22 @@ class FixedGraph(eqx.Module):
             self.order = tuple(graphlib.TopologicalSorter(parents).static_order())
         except graphlib.CycleError as error:
             cycle = " → ".join(map(str, error.args[1]))
-            raise InputError("graph", f"the cycle {cycle}", "no cycle: one of these agents must act first") from None
+            raise InputError(
+                "graph", got=f"the cycle {cycle}", expected="no cycle: one of these agents must act first"
+            ) from None
         self.edges = tuple(tuple(row) for row in adjacency.tolist())
 
     def draw(self, observations: Array, noise: Array) -> Drawn:
         return Drawn(jnp.array(self.order, jnp.int32), jnp.array(self.edges), noise)
 
-    def replay(self, observations: Array, drawn: Drawn) -> tuple[Array, None]:
-        return drawn.edges.astype(observations.dtype), None
+    def replay(self, observations: Array, sampled_graph: Drawn) -> tuple[Array, None]:
+        return sampled_graph.edges.astype(observations.dtype), None
 
 
 def _read_adjacency(graph: str | ArrayLike, agents: int) -> Bool[np.ndarray, "agents agents"]:
     """Convert the name or the matrix of a graph to booleans, where entry [j, i] says that agent i sees agent j."""
     if isinstance(graph, str):
-        check_choice("graph", graph, NAMES)
+        check_choice("graph", graph, FIXED_GRAPH_NAMES)
 
         # In a named graph each agent sees so many of the agents directly before it.
         visible_predecessors = {"empty": 0, "line": 1, "complete": agents}[graph]
@@ -81,7 +84,7 @@ def _read_adjacency(graph: str | ArrayLike, agents: int) -> Bool[np.ndarray, "ag
     expected = f"a name, or a matrix ({agents}, {agents}) of 0 and 1 whose entry [j, i] says that i sees j"
     matrix = np.asarray(as_floats("graph", jax.tree.map(as_numbers, graph), expected, ndim=2))
     if matrix.shape != (agents, agents) or not np.isin(matrix, (0, 1)).all():
-        raise InputError("graph", matrix, expected)
+        raise InputError("graph", got=matrix, expected=expected)
     return matrix > 0
 
 
@@ -91,32 +94,32 @@ class LearntGraph(eqx.Module):
     network: Network
     noise_layers = 3  # of Gumbel noise: one for the order, and two whose difference is the logistic noise of the edges
 
-    def _scores(self, observations: Array, noise: Array) -> tuple[Array, Array, Array]:
+    def _score_order_and_edges(self, observations: Array, noise: Array) -> tuple[Array, Array, Array]:
         """Return the noisy scores of the order, the noisy logits of the edges, and those logits without noise."""
         order_logits, edge_logits = self.network(observations.ravel()).reshape(2, *noise.shape[1:])
         return jax.nn.log_sigmoid(order_logits) + noise[0], edge_logits + noise[1] - noise[2], edge_logits
 
     def draw(self, observations: Float[Array, "agents features"], noise: Array) -> Drawn:
         """Sample the graph to act on. Sinkhorn's scaling would not change the best order, so it is left out here."""
-        order_scores, edge_scores, _ = self._scores(observations, noise)
+        order_scores, edge_scores, _ = self._score_order_and_edges(observations, noise)
         return Drawn(order=best_permutation(order_scores), edges=edge_scores > 0, noise=noise)
 
-    def replay(self, observations: Float[Array, "agents features"], drawn: Drawn) -> tuple[Array, Array]:
+    def replay(self, observations: Float[Array, "agents features"], sampled_graph: Drawn) -> tuple[Array, Array]:
         """Rebuild the adjacency matrix of a sampled graph, with straight-through derivatives for its discrete choices.
 
-        `drawn` has the sampled order of the agents, the open edges, and the Gumbel noise behind both. The matrix has
+        `sampled_graph` has the sampled order of the agents, the open edges, and the Gumbel noise behind both. The matrix has
         exactly their values, but the derivatives of their smooth relaxations. Also return a vector with the noiseless
         logits of the edges that lead forward in the order.
         """
-        order_scores, edge_scores, edge_logits = self._scores(observations, drawn.noise)
+        order_scores, edge_scores, edge_logits = self._score_order_and_edges(observations, sampled_graph.noise)
         agent_count = len(order_scores)
-        hard_permutation = jax.nn.one_hot(drawn.order, agent_count, dtype=order_scores.dtype)
+        hard_permutation = jax.nn.one_hot(sampled_graph.order, agent_count, dtype=order_scores.dtype)
         permutation = straight_through(hard_permutation, soft_permutation(order_scores))
 
         # An edge is in the graph if it is open and leads forward in the order, which rules out cycles.
         forward_mask = jnp.triu(jnp.ones_like(order_scores), 1)
         off_diagonal = forward_mask + forward_mask.T
-        open_edges = straight_through(drawn.edges, jax.nn.sigmoid(edge_scores)) * off_diagonal
+        open_edges = straight_through(sampled_graph.edges, jax.nn.sigmoid(edge_scores)) * off_diagonal
         adjacency = open_edges * (permutation.T @ forward_mask @ permutation)
 
         # After sorting the agents by their order, the forward edges are those above the diagonal.
@@ -124,7 +127,10 @@ class LearntGraph(eqx.Module):
         return adjacency, ordered_logits[np.triu_indices(agent_count, 1)]
 
 
-def density(adjacency: Array) -> Array:
+def compute_edge_density(adjacency: Array) -> Array:
     """Count the edges, as a fraction of the most that a graph without cycles can have."""
     agents = adjacency.shape[-1]
     return jnp.sum(adjacency, axis=(-2, -1)) / (agents * (agents - 1) / 2)
+
+
+serve_old_names(__name__)

@@ -18,7 +18,7 @@ from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, check_finite
 from ..core.errors import InputError, check_fraction
 from ..core.objectives.problem import Problem
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from .environment import Environment, Transition
 from .learnt_graph import FixedGraph
 
@@ -60,7 +60,7 @@ class MarkovGame(Problem):
         probabilities = np.asarray(as_floats("transitions", transitions, expected))
         has_valid_shape = probabilities.ndim >= 3 and probabilities.shape[0] == probabilities.shape[-1]
         if not has_valid_shape or probabilities.min() < 0 or not np.allclose(probabilities.sum(-1), 1):
-            raise InputError("transitions", trees.describe(probabilities), expected)
+            raise InputError("transitions", got=trees.describe_array(probabilities), expected=expected)
 
         # The rewards depend on the state alone, or on the state and all actions.
         full_shape = probabilities.shape[:-1]
@@ -68,7 +68,7 @@ class MarkovGame(Problem):
         expected = f"numbers of shape {state_shape} or {full_shape}"
         reward_table = np.asarray(as_floats("rewards", rewards, expected))
         if reward_table.shape not in (state_shape, full_shape):
-            raise InputError("rewards", trees.describe(reward_table), expected)
+            raise InputError("rewards", got=trees.describe_array(reward_table), expected=expected)
 
         self.transitions = probabilities
         # NumPy broadcasts from the last axis, so the transposes repeat a state's reward for all actions.
@@ -87,18 +87,18 @@ class MarkovGame(Problem):
         """Draw standard normal logits. `sweep` would take this method for a model; pass `lambda k: game.start(k)`."""
         tables = tuple(jax.ShapeDtypeStruct(shape, self.rewards.dtype) for shape in self.shapes)
         size = sum(table.size for table in tables)
-        logits = jax.random.normal(check_key(key, "a start"), (size,), self.rewards.dtype)
+        logits = jax.random.normal(as_random_key(key, "a start"), (size,), self.rewards.dtype)
         return trees.unflatten(np.asarray(logits), tables)
 
     def check(self, x: PyTree) -> None:
         shapes = tuple(np.shape(table) for table in jax.tree.leaves(x))
         if shapes != self.shapes:
-            raise InputError("x", f"tables of shapes {shapes}", f"{self.shapes}, as from `start`")
+            raise InputError("x", got=f"tables of shapes {shapes}", expected=f"{self.shapes}, as from `start`")
         check_finite("x", x)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         joint_policy = math.prod(jax.nn.softmax(logits, axis=1 + agent) for agent, logits in enumerate(x))
-        return -jnp.mean(self._state_values(cast(Array, joint_policy), jnp))
+        return -jnp.mean(self._solve_state_values(cast(Array, joint_policy), jnp))
 
     def best_return(self) -> float:
         """Compute the return of the best joint policy, which the complete graph can represent."""
@@ -135,7 +135,7 @@ class MarkovGame(Problem):
 
         best_return = max(best_response_return(agent) for agent in range(len(policies)))
         joint_policy = np.asarray(math.prod(policies))
-        current_return = float(self._state_values(joint_policy, np).mean())
+        current_return = float(self._solve_state_values(joint_policy, np).mean())
         return max(0.0, best_return - current_return)
 
     def environment(self, horizon: int) -> Environment:
@@ -145,14 +145,16 @@ class MarkovGame(Problem):
         """
         _, *actions = self.rewards.shape
         if len(set(actions)) > 1:
-            raise InputError("transitions", f"{actions} actions", "the same number of actions for each agent")
+            raise InputError(
+                "transitions", got=f"{actions} actions", expected="the same number of actions for each agent"
+            )
         transitions = jnp.asarray(self.transitions)
         rewards = jnp.asarray(self.rewards)
         reset = Partial(_reset, rewards)
         step = Partial(_step, transitions, rewards)
         return Environment(reset, step, actions[0], horizon, agents=len(actions))
 
-    def _state_values(self, joint_policy: Array | np.ndarray, xp: ModuleType) -> Array:
+    def _solve_state_values(self, joint_policy: Array | np.ndarray, xp: ModuleType) -> Array:
         """Solve Bellman's equation V = r + γ P V for a joint policy `(states, A₁, …, Aₙ)`. `xp` is NumPy or JAX's."""
         states = len(joint_policy)
         by_joint_action = self.transitions.reshape(states, -1, states)
@@ -169,7 +171,7 @@ class MarkovGame(Problem):
         best_return = -np.inf
         while True:
             action_values = self.rewards + self.discount * self.transitions @ values
-            values = np.asarray(self._state_values(improve(action_values), np))
+            values = np.asarray(self._solve_state_values(improve(action_values), np))
             if not values.mean() > best_return:
                 return float(best_return)
             best_return = values.mean()

@@ -13,16 +13,17 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
-from ..core.compilation.compiling import SizedProgram
+from .._deprecated import serve_old_names
+from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import InputError, check_count, check_flag, check_positive
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts.nets import mlp
 from .environment import EnvironmentLike, as_environment
-from .units import Units, observation_units
+from .units import Units, measure_observation_scaling
 
-__all__ = ["Network", "Policy", "network"]
+__all__ = ["Network", "Policy", "build_tanh_network"]
 
-DEFAULT_DEVIATION = 0.5  # explores a good part of the usual range of actions, from −1 to 1
+DEFAULT_ACTION_DEVIATION = 0.5  # explores a good part of the usual range of actions, from −1 to 1
 
 
 class Network(eqx.Module):
@@ -34,8 +35,8 @@ class Network(eqx.Module):
         return mlp(self.layers, x, jnp.tanh)
 
 
-@functools.partial(SizedProgram, static=("sizes", "dtype"), runs_once=True)
-def network(key: Array, sizes: tuple[int, ...], gain: float = 0.01, dtype: DTypeLike = float) -> Network:
+@functools.partial(AdaptiveEffortJit, static=("sizes", "dtype"), runs_once=True)
+def build_tanh_network(key: Array, sizes: tuple[int, ...], gain: float = 0.01, dtype: DTypeLike = float) -> Network:
     """Build a network with layers of these `sizes`, normal weights of variance 1 / fan-in, and zero biases.
 
     The last layer is scaled by `gain`. With a small gain, a policy first tries every action.
@@ -63,7 +64,7 @@ class Policy(eqx.Module):
     - `environment`: as for `as_environment`.
     - `hidden`: the widths of the hidden layers. Without any, the policy is linear.
     - `key`: a key or a seed.
-    - `standardize`: whether the policy centers and scales its observations, by its `observation_units`. It does so only
+    - `standardize`: whether the policy centers and scales its observations, by its `measure_observation_scaling`. It does so only
       if they are not of a size near 1 in some episodes with random actions.
     - `deviation`: the initial standard deviation of continuous actions.
 
@@ -81,26 +82,26 @@ class Policy(eqx.Module):
         *,
         key: Array | int = 0,
         standardize: bool = True,
-        deviation: float = DEFAULT_DEVIATION,
+        deviation: float = DEFAULT_ACTION_DEVIATION,
     ):
         """Build a random network from the environment's observations to its actions."""
         environment = as_environment(environment)
         check_flag("standardize", standardize)
         check_positive("deviation", deviation)
         if not isinstance(hidden, tuple):
-            raise InputError("hidden", repr(hidden), "a tuple of widths, such as (32, 32)")
+            raise InputError("hidden", got=repr(hidden), expected="a tuple of widths, such as (32, 32)")
         for width in hidden:
             check_count("hidden", width, 1)
 
         input_size = math.prod(environment.observation_shape)
         output_size = int(np.prod(environment.actions))
-        self.body = network(check_key(key, "a new policy"), (input_size, *map(int, hidden), output_size))
+        self.body = build_tanh_network(as_random_key(key, "a new policy"), (input_size, *map(int, hidden), output_size))
 
         if environment.is_discrete:
             self.log_deviation = None
         else:
             self.log_deviation = jnp.full(environment.actions, math.log(deviation), float)
-        self.observation_units = observation_units(environment) if standardize else None
+        self.observation_units = measure_observation_scaling(environment) if standardize else None
 
     def __call__(self, observation: Array) -> PyTree:
         features = jnp.ravel(observation)
@@ -110,3 +111,6 @@ class Policy(eqx.Module):
         if self.log_deviation is None:
             return outputs
         return outputs.reshape(self.log_deviation.shape), jnp.exp(self.log_deviation)
+
+
+serve_old_names(__name__)

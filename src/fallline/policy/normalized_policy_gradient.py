@@ -57,36 +57,41 @@ from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction, check_positive
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running._job import driver
+from ..core.running._job import accepts_run_options
 from ..core.running.options import StopOptions
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts.surrogates import score_surrogate
-from ._solved import solved_rule
-from .baseline import feature_count, frame_of, normal_equations, weights_of
+from ._solved import make_reward_threshold_rule
+from .baseline import (
+    build_normal_equations,
+    compute_action_weights,
+    compute_observation_statistics,
+    count_baseline_features,
+)
 from .environment import EnvironmentLike
-from .networks import DEFAULT_DEVIATION, Policy
+from .networks import DEFAULT_ACTION_DEVIATION, Policy
 from .rollout import Episodes, EpisodeSolver, PolicyProblem
-from .training import Training, train
+from .training import Training, train_policy
 
 __all__ = ["normalized_policy_gradient", "policy_gradient", "tracked_gradient"]
 
 
-class _Rule(NamedTuple):
+class _MethodVariant(NamedTuple):
     """A variant of the method. In step t, the step size decays like t^−p and the new gradient's weight like t^−q."""
 
-    p: float
-    q: float
+    step_size_exponent: float
+    gradient_weight_exponent: float
     normalizes: bool = True
     looks_ahead: bool = False
     uses_hessian: bool = False
 
 
-METHODS = {
-    "n-pg-igt": _Rule(1, 4 / 5, looks_ahead=True),
-    "n-harpg": _Rule(1, 1, uses_hessian=True),
-    "harpg": _Rule(1 / 2, 1, normalizes=False, uses_hessian=True),
-    "momentum": _Rule(1, 2 / 3),
-    "plain": _Rule(2 / 3, 0, normalizes=False),
+METHOD_VARIANTS = {
+    "n-pg-igt": _MethodVariant(1, 4 / 5, looks_ahead=True),
+    "n-harpg": _MethodVariant(1, 1, uses_hessian=True),
+    "harpg": _MethodVariant(1 / 2, 1, normalizes=False, uses_hessian=True),
+    "momentum": _MethodVariant(1, 2 / 3),
+    "plain": _MethodVariant(2 / 3, 0, normalizes=False),
 }
 _SCHEDULES = ("slow", "paper")
 
@@ -99,7 +104,7 @@ _CALIBRATION_EPISODES = 16  # enough for the rough size of the gradients and of 
 _BASELINE_DECAY = 0.95  # the baseline's regression follows the changing policy over about 20 steps
 
 # Continuous actions need a richer policy and less noise than the defaults for discrete ones.
-_CONTINUOUS_HIDDEN = (32,)
+_CONTINUOUS_HIDDEN_SIZES = (32,)
 _CONTINUOUS_DEVIATION = 1.0
 _CONTINUOUS_EPISODES = 8
 _CONTINUOUS_GAE_LAMBDA = 0.9
@@ -141,18 +146,18 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
     `product`: a loop that does not ask where to sample would run another method without notice.
     """
     check_positive("learning_rate", learning_rate)
-    check_choice("method", method, METHODS)
+    check_choice("method", method, METHOD_VARIANTS)
     check_choice("schedule", schedule, _SCHEDULES)
-    rule = METHODS[method]
+    rule = METHOD_VARIANTS[method]
 
     # Checkpoints identify an optimizer by the names that its functions capture, so `p` and `least` keep theirs.
-    p = rule.p if schedule == "paper" else _SLOW_STEP_EXPONENT
+    p = rule.step_size_exponent if schedule == "paper" else _SLOW_STEP_EXPONENT
     least = 0.0 if schedule == "paper" else _SLOW_MIN_WEIGHT
 
     def rates(state: TrackedState) -> tuple[Array, Array]:
         """Return the step size, and the weight of the new gradient in the running average."""
         decay = 2 / (state.steps.astype(trees.real_dtype(state.move)) + 2)
-        return learning_rate * decay**p, jnp.maximum(decay**rule.q, least)
+        return learning_rate * decay**p, jnp.maximum(decay**rule.gradient_weight_exponent, least)
 
     def init(params: PyTree) -> TrackedState:
         direction = jax.tree.map(jnp.zeros_like, params)
@@ -167,7 +172,7 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
 
         _, weight = rates(state)
         if rule.uses_hessian:
-            fraction = jax.random.uniform(check_key(key, method), (), weight.dtype)
+            fraction = jax.random.uniform(as_random_key(key, method), (), weight.dtype)
             return Query(point=params, between=extrapolate(-fraction), vector=state.move)
         if rule.looks_ahead:
             return Query(point=extrapolate((1 - weight) / weight))
@@ -184,9 +189,11 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
     ) -> tuple[PyTree, TrackedState]:
         """Average the gradient `updates` into the running direction, and step against that direction."""
         if rule.looks_ahead and query is None:
-            raise InputError("query", None, "the result of query(state, params), and a gradient taken at its point")
+            raise InputError(
+                "query", got=None, expected="the result of query(state, params), and a gradient taken at its point"
+            )
         if rule.uses_hessian and product is None:
-            raise InputError("product", None, "the Hessian at query.between times query.vector")
+            raise InputError("product", got=None, expected="the Hessian at query.between times query.vector")
         step_size, weight = rates(state)
 
         direction = state.direction
@@ -242,7 +249,7 @@ class PolicyGradient(EpisodeSolver):
         """
         assert isinstance(problem, PolicyProblem) and key is not None
         uses_gae = self.gae_lambda is not None
-        common_fields = self.begun(x)
+        common_fields = self.make_initial_state_fields(x)
 
         # The optimizer's initial state does not depend on its step size.
         tracked = cast(TrackedState, tracked_gradient(_FIRST_STEP_LENGTH).init(x))
@@ -250,16 +257,16 @@ class PolicyGradient(EpisodeSolver):
         # The baseline is a regression, whose Gram matrix has the right-hand side as a last column.
         moments = None
         if self.baseline:
-            regressor_count = feature_count(problem, is_rich=uses_gae)
+            regressor_count = count_baseline_features(problem, with_fourier_features=uses_gae)
             moments = jnp.zeros((regressor_count, regressor_count + 1), trees.real_dtype(x))
         if self.step_size is not None and not uses_gae:
             return PolicyGradientState(**common_fields, tracked=tracked, moments=moments)
 
         episodes = problem.episodes(x, key, _CALIBRATION_EPISODES)
         common_fields["calls"] += Calls(environment_step=jnp.sum(episodes.alive, dtype=jnp.int32))
-        observation_scales = frame_of(problem, episodes) if uses_gae else None
+        observation_scales = compute_observation_statistics(problem, episodes) if uses_gae else None
         if self.baseline:
-            moments = normal_equations(problem, episodes, observation_scales)
+            moments = build_normal_equations(problem, episodes, observation_scales)
 
         measured_step_size = None
         if self.step_size is None:
@@ -269,12 +276,21 @@ class PolicyGradient(EpisodeSolver):
         )
 
     def _measure_step_size(
-        self, problem: PolicyProblem, x: PyTree, episodes: Episodes, moments: Array | None, frame: Array | None
+        self,
+        problem: PolicyProblem,
+        x: PyTree,
+        episodes: Episodes,
+        baseline_equations: Array | None,
+        observation_statistics: Array | None,
     ) -> Scalar:
         """Choose the step size with which the gradient of a typical single episode gives the default step length."""
 
         def gradient_norm(episode: Episodes) -> Scalar:
-            return trees.norm(gradient_estimate(problem, episode, moments, frame, self.gae_lambda)(x))
+            return trees.norm(
+                make_gradient_estimator(problem, episode, baseline_equations, observation_statistics, self.gae_lambda)(
+                    x
+                )
+            )
 
         # Turn the axes (horizon, episodes) into (episodes, horizon, 1): a batch of one for each episode.
         single_episodes = jax.tree.map(lambda leaf: jnp.moveaxis(leaf[:, :, None], 1, 0), episodes)
@@ -298,7 +314,7 @@ class PolicyGradient(EpisodeSolver):
         query = optimizer.query(state.tracked, state.x, query_key)
 
         def gradient_function(episodes: Episodes) -> Callable[[PyTree], PyTree]:
-            return gradient_estimate(problem, episodes, state.moments, state.frame, self.gae_lambda)
+            return make_gradient_estimator(problem, episodes, state.moments, state.frame, self.gae_lambda)
 
         episodes = problem.episodes(query.point, gradient_key, self.episodes)
         gradient = gradient_function(episodes)(query.point)
@@ -315,27 +331,27 @@ class PolicyGradient(EpisodeSolver):
         # The baseline learns from these episodes only after they were used, so that the gradient stays unbiased.
         moments = state.moments
         if moments is not None:
-            moments = _BASELINE_DECAY * moments + normal_equations(problem, episodes, state.frame)
+            moments = _BASELINE_DECAY * moments + build_normal_equations(problem, episodes, state.frame)
 
-        common_fields = self.moved(problem, state, optax.apply_updates(state.x, update), *all_episodes)
+        common_fields = self.make_next_state_fields(problem, state, optax.apply_updates(state.x, update), *all_episodes)
         return PolicyGradientState(
             **common_fields, tracked=cast(TrackedState, tracked), moments=moments, rate=state.rate, frame=state.frame
         )
 
 
-def gradient_estimate(
+def make_gradient_estimator(
     problem: PolicyProblem,
     episodes: Episodes,
-    moments: Array | None,
-    frame: Array | None = None,
+    baseline_equations: Array | None,
+    observation_statistics: Array | None = None,
     gae_lambda: float | None = None,
 ) -> Callable[[PyTree], PyTree]:
     """Build the score-function estimate of the gradient of minus the return, as a function of the policy.
 
     Evaluate it at the policy that played the `episodes`. Its derivative there is an unbiased estimate of the Hessian.
-    `moments`, `frame` and `gae_lambda` describe the baseline, as for `weights_of`.
+    `baseline_equations`, `observation_statistics` and `gae_lambda` describe the baseline, as for `compute_action_weights`.
     """
-    weights = weights_of(problem, episodes, moments, frame, gae_lambda)
+    weights = compute_action_weights(problem, episodes, baseline_equations, observation_statistics, gae_lambda)
 
     def surrogate_loss(policy: PyTree, sampling_policy: PyTree) -> Array:
         weighted_scores = jnp.sum(weights * problem.log_probabilities(policy, episodes), axis=0)
@@ -374,14 +390,14 @@ def policy_gradient(
 
     **Source:** Fatkhullin, Barakat, Kireeva and He, ICML 2023.
     """
-    check_choice("method", method, METHODS)
+    check_choice("method", method, METHOD_VARIANTS)
 
     # Without a step size, a normalized method takes steps of the default length. The others keep None, and measure
     # their step size at the start.
     if step_size is not None:
         check_positive("step_size", step_size)
         step_size = 1.0 * step_size  # unlike `float`, this accepts a traced number
-    elif METHODS[method].normalizes:
+    elif METHOD_VARIANTS[method].normalizes:
         step_size = _FIRST_STEP_LENGTH
 
     check_choice("schedule", schedule, _SCHEDULES)
@@ -390,7 +406,7 @@ def policy_gradient(
     if gae_lambda is not None:
         check_fraction("gae_lambda", gae_lambda)
         if not baseline:
-            raise InputError("gae_lambda", gae_lambda, "None without a baseline, whose values it needs")
+            raise InputError("gae_lambda", got=gae_lambda, expected="None without a baseline, whose values it needs")
         gae_lambda = 1.0 * gae_lambda
 
     return PolicyGradient(
@@ -403,7 +419,7 @@ def policy_gradient(
     )
 
 
-@driver
+@accepts_run_options
 def normalized_policy_gradient(
     environment: EnvironmentLike,
     policy: PyTree = None,
@@ -452,12 +468,12 @@ def normalized_policy_gradient(
     def setup(uses_current_defaults: bool) -> tuple[PyTree, Solver]:
         """Fill in the default policy and solver. The earlier defaults serve to resume old checkpoints."""
         if uses_current_defaults and not problem.environment.is_discrete:
-            hidden = _CONTINUOUS_HIDDEN
+            hidden = _CONTINUOUS_HIDDEN_SIZES
             deviation = _CONTINUOUS_DEVIATION
             default_solver = policy_gradient(episodes=_CONTINUOUS_EPISODES, gae_lambda=_CONTINUOUS_GAE_LAMBDA)
         else:
             hidden = ()
-            deviation = DEFAULT_DEVIATION
+            deviation = DEFAULT_ACTION_DEVIATION
             default_solver = policy_gradient()
 
         initial_policy = policy
@@ -469,7 +485,7 @@ def normalized_policy_gradient(
 
     # Unless the user gives a stopping rule, stop at the environment's reward threshold, if it declares one.
     if "stop" not in options:
-        stopping_rule = solved_rule(environment, options.get("checkpoint"))
+        stopping_rule = make_reward_threshold_rule(environment, options.get("checkpoint"))
         if stopping_rule is not None:
             options["stop"] = stopping_rule
-    return train(problem, setup, steps=steps, every=every, key=key, **options)
+    return train_policy(problem, setup, steps=steps, every=every, key=key, **options)

@@ -17,11 +17,11 @@ from jaxtyping import Array, Bool, Float, PyTree
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.arrays.memory import check_allocation
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, check_fraction
 from ..core.objectives.problem import Problem
-from ..core.results.calls import COST, Calls, strong
-from ..core.running.chunk import choose
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls, counts_as_int32
+from ..core.running.chunk import select_tree
 from .environment import Environment, EnvironmentLike, as_environment, describe_outputs, trace_outputs
 
 __all__ = ["EpisodeProblem", "EpisodeSolver", "Episodes", "PolicyProblem"]
@@ -48,12 +48,12 @@ ChooseAction = Callable[[Array, PyTree, PyTree], tuple[Array, PyTree]]
 """A policy as a function `(observation, simulator's state, noise) -> (action, notes to store with it)`."""
 
 
-class _Running(NamedTuple):
+class _EpisodeState(NamedTuple):
     """An episode between two steps: its observation, the simulator's state, and whether it has not ended yet."""
 
     observation: Array
-    state: PyTree
-    alive: Array
+    simulator_state: PyTree
+    is_alive: Array
 
 
 def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Array) -> Episodes:
@@ -71,49 +71,49 @@ def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Ar
     advance = jax.vmap(functools.partial(_advance_episode, environment, act, dtype))
 
     observations, states = jax.vmap(environment.reset)(keys[0])
-    initial = _Running(observations.astype(dtype), states, alive=jnp.ones(episode_count, bool))
+    initial = _EpisodeState(observations.astype(dtype), states, is_alive=jnp.ones(episode_count, bool))
 
     # A step may return wider types than the reset, such as a float for a position that begins as the integer 0. Find
     # these types first, since the loop's state must keep its own.
     first_randomness = jax.tree.map(lambda stacked: stacked[0], (keys, noise))
     running_types, output_types = jax.eval_shape(advance, initial, first_randomness)
 
-    def step(running: _Running, randomness: PyTree) -> tuple[_Running, Episodes]:
+    def step(running: _EpisodeState, randomness: PyTree) -> tuple[_EpisodeState, Episodes]:
         """Advance all episodes. Once all have ended, skip the simulator and record zeros."""
         next_running, (actions, rewards, notes) = jax.lax.cond(
-            jnp.any(running.alive),
+            jnp.any(running.is_alive),
             lambda: trees.cast_like(advance(running, randomness), (running_types, output_types)),
             lambda: (running, jax.tree.map(jnp.zeros_like, output_types)),
         )
-        return next_running, Episodes(running.observation, actions, rewards, running.alive, notes)
+        return next_running, Episodes(running.observation, actions, rewards, running.is_alive, notes)
 
     _, episodes = jax.lax.scan(step, trees.cast_like(initial, running_types), (keys[1:], noise))
     return episodes
 
 
 def _advance_episode(
-    environment: Environment, act: ChooseAction, dtype: DTypeLike, running: _Running, randomness: PyTree
-) -> tuple[_Running, tuple[Array, Array, PyTree]]:
-    """Take one step of one episode. Return its new `_Running` state, and the action, the reward and the policy's notes.
+    environment: Environment, act: ChooseAction, dtype: DTypeLike, episode_state: _EpisodeState, randomness: PyTree
+) -> tuple[_EpisodeState, tuple[Array, Array, PyTree]]:
+    """Take one step of one episode. Return its new `_EpisodeState` state, and the action, the reward and the policy's notes.
 
     `randomness` is the pair of the environment's key and the policy's noise. An episode that has ended stays as it is,
-    and earns 0. `choose(flag, a, b)` selects between two pytrees.
+    and earns 0. `select_tree(flag, a, b)` selects between two pytrees.
     """
     key, noise = randomness
-    action, notes = act(running.observation, running.state, noise)
-    observation, state, reward, done = environment.step(key, running.state, action)
-    continues = running.alive & jnp.logical_not(done)
+    action, notes = act(episode_state.observation, episode_state.simulator_state, noise)
+    observation, state, reward, done = environment.step(key, episode_state.simulator_state, action)
+    continues = episode_state.is_alive & jnp.logical_not(done)
 
     # A simulator's terminal observation may not be finite, so the policy goes on seeing the one before.
-    observation = choose(continues, jnp.asarray(observation, dtype), running.observation)
+    observation = select_tree(continues, jnp.asarray(observation, dtype), episode_state.observation)
 
     # The terminal state is normally kept, since it tells a simulator that it has nothing more to do. But if the policy
     # reads the state to learn which actions are allowed, it goes on seeing the one before.
-    takes_new_state = running.alive if environment.allowed is None else continues
-    state = choose(takes_new_state, state, running.state)
+    takes_new_state = episode_state.is_alive if environment.allowed is None else continues
+    state = select_tree(takes_new_state, state, episode_state.simulator_state)
 
-    reward = jnp.where(running.alive, reward, 0).astype(dtype)
-    return _Running(observation, state, continues), (action, reward, notes)
+    reward = jnp.where(episode_state.is_alive, reward, 0).astype(dtype)
+    return _EpisodeState(observation, state, continues), (action, reward, notes)
 
 
 class EpisodeProblem(Problem):
@@ -144,7 +144,7 @@ class EpisodeProblem(Problem):
     def check_room_for(self, argument: str, count: int) -> None:
         """Refuse a number of episodes whose observations do not fit in memory."""
         nbytes = _BYTES_PER_NUMBER * count * self.environment.horizon * math.prod(self.environment.observation_shape)
-        check_allocation(argument, count, nbytes, "fewer episodes, or a shorter horizon")
+        check_fits_in_memory(argument, count, nbytes, "fewer episodes, or a shorter horizon")
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         self.check_policy(rebuild(x))
@@ -200,7 +200,11 @@ class EpisodeProblem(Problem):
     @property
     def prices(self) -> Mapping[str, float]:
         """An episode of full length costs as much as a gradient."""
-        return {**COST, "value": COST["value"] * self.evaluations, "environment_step": 1 / self.environment.horizon}
+        return {
+            **DEFAULT_ORACLE_COSTS,
+            "value": DEFAULT_ORACLE_COSTS["value"] * self.evaluations,
+            "environment_step": 1 / self.environment.horizon,
+        }
 
 
 class PolicyProblem(EpisodeProblem):
@@ -222,7 +226,9 @@ class PolicyProblem(EpisodeProblem):
         super().__init__(environment, discount, evaluations)
         agents = self.environment.agents
         if agents is not None:
-            raise InputError("environment", f"a team of {agents}", "one agent; see bayesian_network_actor_critic")
+            raise InputError(
+                "environment", got=f"a team of {agents}", expected="one agent; see bayesian_network_actor_critic"
+            )
 
     def check_policy(self, policy: PyTree) -> None:
         """Refuse a policy that does not map an observation to logits, or to a Gaussian's mean and deviation."""
@@ -237,9 +243,9 @@ class PolicyProblem(EpisodeProblem):
         observation = jax.ShapeDtypeStruct(self.environment.observation_shape, "float32")
         outputs = trace_outputs("policy", expected, policy, observation)
         if jax.tree.map(lambda output: output.shape, outputs) not in valid_shapes:
-            raise InputError("policy", describe_outputs(outputs), expected)
+            raise InputError("policy", got=describe_outputs(outputs), expected=expected)
 
-    def _model(self, x: PyTree) -> PyTree:
+    def _rebuild_policy(self, x: PyTree) -> PyTree:
         """Return the callable policy whose trained arrays are `x`."""
         return x if self.rebuild is None else self.rebuild(x)
 
@@ -250,7 +256,7 @@ class PolicyProblem(EpisodeProblem):
         dtype = trees.real_dtype(eqx.filter(x, eqx.is_inexact_array))
 
         # A `Policy` may have a function that standardizes its observations. A user's own model has none.
-        standardize = getattr(self._model(x), "observation_units", None)
+        standardize = getattr(self._rebuild_policy(x), "observation_units", None)
 
         # Draw all of the policy's noise at once: Gumbel noise for each discrete action, or else normal noise.
         leading_axes = (environment.horizon, count)
@@ -262,10 +268,10 @@ class PolicyProblem(EpisodeProblem):
         def act(observation: Array, state: PyTree, noise: Array) -> tuple[Array, Array | None]:
             """Sample an action. Store the standardized observation with it, for the baseline's regression."""
             if environment.is_discrete:
-                logits = self._model(x)(observation)
+                logits = self._rebuild_policy(x)(observation)
                 action = jnp.argmax(logits + noise).astype(jnp.int32)  # the Gumbel-max trick
             else:
-                mean, deviation = self._model(x)(observation)
+                mean, deviation = self._rebuild_policy(x)(observation)
                 action = mean + deviation * noise
             notes = None if standardize is None else standardize(jnp.ravel(observation))
             return action, notes
@@ -277,9 +283,9 @@ class PolicyProblem(EpisodeProblem):
 
         def log_probability(observation: Array, action: Array) -> Array:
             if self.environment.is_discrete:
-                logits = self._model(x)(observation)
+                logits = self._rebuild_policy(x)(observation)
                 return jax.nn.log_softmax(logits)[action]
-            mean, deviation = self._model(x)(observation)
+            mean, deviation = self._rebuild_policy(x)(observation)
             return jnp.sum(jax.scipy.stats.norm.logpdf(action, mean, deviation))
 
         log_probabilities = jax.vmap(jax.vmap(log_probability))(episodes.observations, episodes.actions)
@@ -302,29 +308,31 @@ class EpisodeSolver(Solver):
     def cause(self, problem: Problem, state: State, *, key: Array | None) -> str:
         return "a reward or an update is not finite; check what the environment returns, then lower the step size"
 
-    def begun(self, x: PyTree) -> dict[str, PyTree]:
+    def make_initial_state_fields(self, x: PyTree) -> dict[str, PyTree]:
         """Return the initial values of the fields that every `State` has.
 
         Having the field `done` keeps the loop from calling it a stall when the return stays at its maximum.
         """
         return {
             "x": x,
-            "calls": strong(Calls(environment_step=0)),
+            "calls": counts_as_int32(Calls(environment_step=0)),
             "batch_value": jnp.zeros((), trees.real_dtype(x)),
             "done": jnp.zeros((), bool),
         }
 
-    def moved(self, problem: EpisodeProblem, state: State, x: PyTree, *played: Episodes) -> dict[str, PyTree]:
-        """Return the fields that every `State` has, after a step to `x` for which the episodes `played` were used.
+    def make_next_state_fields(
+        self, problem: EpisodeProblem, state: State, x: PyTree, *played_episodes: Episodes
+    ) -> dict[str, PyTree]:
+        """Return the fields that every `State` has, after a step to `x` for which the episodes `played_episodes` were used.
 
         If the return or the new point is not finite, the old point is kept and the run is marked as diverged.
         """
-        value = problem.judge(played[0])["value"]
+        value = problem.judge(played_episodes[0])["value"]
         # Logits that are NaN still choose an action and earn a finite return, so the point itself is tested too.
         is_finite = jnp.isfinite(value) & jnp.isfinite(trees.norm(x))
-        environment_steps = sum(jnp.sum(episodes.alive, dtype=jnp.int32) for episodes in played)
+        environment_steps = sum(jnp.sum(episodes.alive, dtype=jnp.int32) for episodes in played_episodes)
         return {
-            "x": choose(is_finite, x, state.x),
+            "x": select_tree(is_finite, x, state.x),
             "calls": state.calls + Calls(environment_step=environment_steps),
             "batch_value": jnp.where(is_finite, value, jnp.nan),
             "done": state.done,

@@ -26,16 +26,16 @@ def point_mass() -> Environment:
     action a gives the force F = tanh a. Then v ← 0.9 v + 0.3 F, then p ← p + 0.3 v, and the reward is exp(−2p²) − 0.05
     F².
     """
-    return Environment(_place_mass, _push_mass, actions=(), horizon=40)
+    return Environment(_reset_point_mass, _step_point_mass, actions=(), horizon=40)
 
 
-def _place_mass(key: Array) -> tuple[Array, Array]:
+def _reset_point_mass(key: Array) -> tuple[Array, Array]:
     side, noise = jax.random.normal(key, (2,))
     state = jnp.array([jnp.sign(side) + 0.1 * noise, 0.0])
     return jnp.tanh(state), state
 
 
-def _push_mass(key: Array, state: Array, action: Array) -> Transition:
+def _step_point_mass(key: Array, state: Array, action: Array) -> Transition:
     """Take a step of the dynamics that `point_mass` describes. The state is (position, velocity)."""
     force = jnp.tanh(action)
     velocity = 0.9 * state[1] + 0.3 * force
@@ -57,7 +57,7 @@ def coordination_game(agents: int = 2, graph: str | ArrayLike = "complete") -> M
     check_count("agents", agents, 2)
     agents = int(agents)
     if agents > _MAX_AGENTS:
-        raise InputError("agents", agents, f"at most {_MAX_AGENTS}: the tables grow eightfold with each")
+        raise InputError("agents", got=agents, expected=f"at most {_MAX_AGENTS}: the tables grow eightfold with each")
 
     # Row k lists the agents' bits in state k, and equally their actions in joint action k.
     action_shape = (2,) * agents
@@ -84,19 +84,19 @@ def aloha() -> Environment:
     together, whose packets stay. Silence earns 0, and no policy earns more than 10. The rules follow the description
     of the task in the literature, and are not checked against its authors' simulator.
     """
-    return Environment(_one_packet, _send, actions=2, horizon=20, agents=10)
+    return Environment(_reset_aloha, _step_aloha, actions=2, horizon=20, agents=10)
 
 
 def _observe_backlogs(packets: Array) -> Float[Array, "stations 1"]:
     return packets.reshape(-1, 1) / _MAX_BACKLOG
 
 
-def _one_packet(key: Array) -> tuple[Array, Array]:
+def _reset_aloha(key: Array) -> tuple[Array, Array]:
     packets = jnp.ones(_STATION_GRID, jnp.int32)
     return _observe_backlogs(packets), packets
 
 
-def _send(key: Array, packets: Array, action: Array) -> Transition:
+def _step_aloha(key: Array, packets: Array, action: Array) -> Transition:
     """Take a step of `aloha`: deliver the packets of stations whose neighbors are silent, and add new arrivals."""
     is_sending = action.reshape(_STATION_GRID) * (packets > 0)
     padded = jnp.pad(is_sending, ((0, 0), (1, 1)))

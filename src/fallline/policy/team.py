@@ -12,12 +12,12 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from .environment import Environment, EnvironmentLike, as_environment
-from .learnt_graph import NAMES, Drawn, FixedGraph, LearntGraph, density
-from .networks import Network, network
+from .learnt_graph import FIXED_GRAPH_NAMES, Drawn, FixedGraph, LearntGraph, compute_edge_density
+from .networks import Network, build_tanh_network
 from .rollout import EpisodeProblem, Episodes, roll_out
-from .units import Units, observation_units
+from .units import Units, measure_observation_scaling
 
 __all__ = ["Notes", "TeamPolicy", "TeamProblem"]
 
@@ -35,7 +35,9 @@ class Notes(NamedTuple):
 def _team_sizes(environment: Environment) -> tuple[int, ...]:
     """Return the numbers of agents, of features and of actions. Refuse the environment of a single agent."""
     if environment.agents is None:
-        raise InputError("environment", "one agent", "a team: Environment(..., agents=n), or one of JaxMARL")
+        raise InputError(
+            "environment", got="one agent", expected="a team: Environment(..., agents=n), or one of JaxMARL"
+        )
     return (*environment.observation_shape, cast(int, environment.actions))
 
 
@@ -78,21 +80,21 @@ class TeamPolicy(eqx.Module):
         check_count("width", width, 1)
         width = int(width)
         if isinstance(graph, str):
-            check_choice("graph", graph, ("learnt", *NAMES))
-        graph_key, own_key, message_key, head_key = jax.random.split(check_key(key, "a new policy"), 4)
+            check_choice("graph", graph, ("learnt", *FIXED_GRAPH_NAMES))
+        graph_key, own_key, message_key, head_key = jax.random.split(as_random_key(key, "a new policy"), 4)
 
         if isinstance(graph, str) and graph == "learnt":
             # From all observations to two square matrices, which score the agents' order and the edges.
-            self.graph = LearntGraph(network(graph_key, (agents * features, width, 2 * agents**2)))
+            self.graph = LearntGraph(build_tanh_network(graph_key, (agents * features, width, 2 * agents**2)))
         else:
             self.graph = FixedGraph(graph, agents)
 
         # An agent embeds its own observation and index, and each parent's observation and action (a message). The head
         # maps the sum of the embeddings to logits.
-        self.own = network(own_key, (features + agents, width), 1.0)
-        self.message = network(message_key, (features + agents * actions, width), 1.0)
-        self.head = network(head_key, (width, width, actions))
-        self.observation_units = observation_units(environment) if standardize else None
+        self.own = build_tanh_network(own_key, (features + agents, width), 1.0)
+        self.message = build_tanh_network(message_key, (features + agents * actions, width), 1.0)
+        self.head = build_tanh_network(head_key, (width, width, actions))
+        self.observation_units = measure_observation_scaling(environment) if standardize else None
 
     def __call__(self, observations: Array, key: Array, allowed: Array | None = None) -> Int[Array, " agents"]:
         actions, _ = self.act(jnp.asarray(observations), allowed, self.noise(key, (), explore=False))
@@ -192,9 +194,9 @@ class TeamProblem(EpisodeProblem):
         sizes = _team_sizes(self.environment)
         expected = f"a TeamPolicy for (agents, features, actions) = {sizes}"
         if not isinstance(policy, TeamPolicy):
-            raise InputError("policy", type(policy).__name__, expected)
+            raise InputError("policy", got=type(policy).__name__, expected=expected)
         if policy.sizes != sizes:
-            raise InputError("policy", policy.sizes, expected)
+            raise InputError("policy", got=policy.sizes, expected=expected)
 
     def episodes(self, x: PyTree, key: Array, count: int, explore: bool = False) -> Episodes:
         """Play `count` episodes with the team's policy `x`. With `explore`, a learned graph is sampled with noise."""
@@ -209,5 +211,5 @@ class TeamProblem(EpisodeProblem):
         return roll_out(environment, act, noise, environment_key)
 
     def judge(self, episodes: Episodes) -> dict[str, Array]:
-        mean_density = jnp.mean(density(episodes.notes.graph.adjacency), where=episodes.alive)
+        mean_density = jnp.mean(compute_edge_density(episodes.notes.graph.adjacency), where=episodes.alive)
         return {**super().judge(episodes), "density": mean_density}

@@ -11,20 +11,23 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
-from ..core.errors import InputError, is_traced, warn
+from ..core.errors import InputError, is_traced, warn_user
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
 from .rollout import EpisodeProblem
-from .units import reward_level
+from .units import measure_reward_offset
 
-__all__ = ["Training", "train"]
+__all__ = ["Training", "train_policy"]
 
-_MIN_GAIN = 2  # standard errors by which the total reward must rise; chance does that in about 1 run of 40
+_MIN_GAIN_IN_STANDARD_ERRORS = (
+    2  # standard errors by which the total reward must rise; chance does that in about 1 run of 40
+)
 
-Setup = Callable[[bool], tuple[PyTree, Solver]]
+PolicyAndSolverFactory = Callable[[bool], tuple[PyTree, Solver]]
 """A function that returns an initial policy and a solver: with today's defaults for True, earlier ones for False."""
 
 
@@ -39,7 +42,7 @@ class Training(Solution, Result):
 
     @property
     def success(self) -> Any:  # a bool, but an array inside `jit` or `vmap`
-        succeeded = (self.status.code != Ending.DIVERGED) & self._has_gained
+        succeeded = (self.status.code != Ending.DIVERGED) & self._has_reward_risen
         return succeeded if self._is_traced else bool(succeeded)
 
     @property
@@ -59,14 +62,14 @@ class Training(Solution, Result):
         return {"total_reward", "uncertainty"} <= self.history.keys()
 
     @property
-    def _has_gained(self) -> PyTree:
+    def _has_reward_risen(self) -> PyTree:
         """Whether the total reward rose by more than the noise of its two measurements explains."""
         if not self._is_recorded:
             return False
         xp = jnp if self._is_traced else np
         gain = xp.asarray(self.measures["total_reward"]) - self.history["total_reward"][..., 0]
         standard_error = xp.hypot(self.history["uncertainty"][..., 0], self.measures["uncertainty"])
-        return gain > _MIN_GAIN * standard_error
+        return gain > _MIN_GAIN_IN_STANDARD_ERRORS * standard_error
 
     def __str__(self) -> str:
         details = Solution.__str__(self)
@@ -74,13 +77,13 @@ class Training(Solution, Result):
         return details if self._is_traced or has_verdict else self.summary(details)
 
 
-def train(problem: EpisodeProblem, setup: Setup, **options: Any) -> Training:
+def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Training:
     """Train a policy, and add a warning to the result if the reward has not clearly risen.
 
-    `setup(uses_current_defaults)` returns the initial policy and the solver, and `options` are those of `minimize`.
+    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver, and `options` are those of `minimize`.
     Raise an `InputError` if even the initial policy's return is not finite.
     """
-    solution = _run_or_resume(problem, setup, **options)
+    solution = _run_or_resume(problem, make_policy_and_solver, **options)
     result = Training(**{field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)})
     if is_traced(result.value):
         return result
@@ -88,7 +91,9 @@ def train(problem: EpisodeProblem, setup: Setup, **options: Any) -> Training:
     # A run that diverges returns its last finite point, so a value that is not finite must be the initial one.
     if not np.isfinite(result.value):
         total_reward = float(result.measures["total_reward"])
-        raise InputError("environment", f"rewards that sum to {total_reward} before any training", "finite rewards")
+        raise InputError(
+            "environment", got=f"rewards that sum to {total_reward} before any training", expected="finite rewards"
+        )
 
     # A status that already has a cause needs no further explanation.
     if result.success or result.status.cause:
@@ -104,15 +109,15 @@ def train(problem: EpisodeProblem, setup: Setup, **options: Any) -> Training:
     return dataclasses.replace(result, warnings=(*result.warnings, warning))
 
 
-def _run_or_resume(problem: EpisodeProblem, setup: Setup, **options: Any) -> Solution:
+def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Solution:
     """Run with the current defaults. If a checkpoint does not match them, try the defaults of earlier releases.
 
-    `setup(uses_current_defaults)` returns the initial policy and the solver. The current defaults also subtract a large
+    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver. The current defaults also subtract a large
     constant part of the rewards.
     """
     try:
-        problem_with_baseline = problem.with_level(reward_level(problem.environment))
-        policy, solver = setup(True)
+        problem_with_baseline = problem.with_level(measure_reward_offset(problem.environment))
+        policy, solver = make_policy_and_solver(True)
         return loop.run(problem_with_baseline, policy, solver, **options)
     except InputError as error:
         if error.argument != "checkpoint":
@@ -121,13 +126,16 @@ def _run_or_resume(problem: EpisodeProblem, setup: Setup, **options: Any) -> Sol
 
     # If the earlier defaults do not match either, report the first error.
     try:
-        policy, solver = setup(False)
+        policy, solver = make_policy_and_solver(False)
         solution = loop.run(problem, policy, solver, **options)
     except InputError:
         raise checkpoint_error from None
 
-    warn(
+    warn_user(
         "checkpoint: it has earlier defaults, such as a policy that does not standardize its observations; "
         "a new run may learn faster"
     )
     return solution
+
+
+serve_old_names(__name__)

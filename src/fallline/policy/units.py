@@ -11,16 +11,17 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..core.compilation.compiling import one_off
+from .._deprecated import serve_old_names
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
 from ..parts.scaling import column_scales
 from .environment import Environment
 from .rollout import roll_out
 
-__all__ = ["Units", "observation_units", "reward_level"]
+__all__ = ["Units", "measure_observation_scaling", "measure_reward_offset"]
 
 # So many random episodes, of at most so many steps, tell the order of magnitude.
-_PROBE_EPISODES = 32
+_NUM_PROBE_EPISODES = 32
 _MAX_PROBE_STEPS = 500
 _ACTION_DEVIATION = 0.5  # of random continuous actions, as for a new `Policy`
 
@@ -46,7 +47,7 @@ class Units:
         return (observations - jnp.asarray(self.center, dtype)) / jnp.asarray(self.scale, dtype)
 
 
-def observation_units(environment: Environment) -> Units | None:
+def measure_observation_scaling(environment: Environment) -> Units | None:
     """Measure a center and a scale for each observed feature, in episodes with random actions.
 
     The features are those of the flattened observation, or of one agent in a team. Return None if they need no
@@ -55,7 +56,7 @@ def observation_units(environment: Environment) -> Units | None:
     if is_traced(environment):
         return None
     with jax.core.eval_context():  # a policy may be made inside `jit` or `vmap`
-        observations, _, alive = map(np.asarray, _random_episodes(environment))
+        observations, _, alive = map(np.asarray, _play_random_episodes(environment))
 
     # Collect one row of features for each step before an episode's end (and each agent), if it is finite.
     samples = observations[alive].astype(np.float64)
@@ -79,7 +80,7 @@ def observation_units(environment: Environment) -> Units | None:
     return Units(tuple(column_statistics.center.tolist()), tuple(scale.tolist()))
 
 
-def reward_level(environment: Environment) -> float | None:
+def measure_reward_offset(environment: Environment) -> float | None:
     """Return the mean reward of random actions if it is so large that it should be subtracted, and otherwise None.
 
     It is never subtracted if an episode ends early, since a constant reward then is a bonus for survival.
@@ -87,7 +88,7 @@ def reward_level(environment: Environment) -> float | None:
     if is_traced(environment):
         return None
     with jax.core.eval_context():
-        _, rewards, alive = map(np.asarray, _random_episodes(environment))
+        _, rewards, alive = map(np.asarray, _play_random_episodes(environment))
     if not (alive.all() and np.isfinite(rewards).all()):
         return None
 
@@ -97,12 +98,12 @@ def reward_level(environment: Environment) -> float | None:
     return mean if hides_variation else None
 
 
-@one_off
-def _random_episodes(environment: Environment) -> tuple[Array, Array, Array]:
+@jit_run_once
+def _play_random_episodes(environment: Environment) -> tuple[Array, Array, Array]:
     """Play episodes with random actions. Return the observations, the rewards, and the mask of steps before the end."""
     action_key, environment_key = jax.random.split(jax.random.key(0))
     steps = min(environment.horizon, _MAX_PROBE_STEPS)
-    noise_shape = (steps, _PROBE_EPISODES, *environment.action_like(float).shape)
+    noise_shape = (steps, _NUM_PROBE_EPISODES, *environment.action_like(float).shape)
 
     # Discrete actions need one noise for each action to choose from.
     if isinstance(environment.actions, int):
@@ -118,3 +119,6 @@ def _random_episodes(environment: Environment) -> tuple[Array, Array, Array]:
 
     episodes = roll_out(environment, act, noise, environment_key)
     return episodes.observations, episodes.rewards, episodes.alive
+
+
+serve_old_names(__name__)

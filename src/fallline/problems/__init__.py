@@ -31,21 +31,21 @@ __all__ = [
     "as_image",
     "clients",
     "coded_diffraction",
+    "color_transfer",
     "digits_on_workers",
     "forecast",
+    "gaussian_phase_retrieval",
     "instance",
     "land_cover",
     "leading_pattern",
-    "missing_entries",
     "linear_autoencoder",
+    "missing_entries",
     "options",
-    "gaussian_phase_retrieval",
     "phase_retrieval",
     "principal_components",
     "rosenbrock",
     "saddle",
     "shares",
-    "color_transfer",
     "tanh_classifier",
     "widen_autoencoder",
     "widen_classifier",
@@ -88,5 +88,5 @@ def instance(name: str, **chosen: Any) -> Instance:
     for option, value in chosen.items():
         check_choice(f"option of {name}", option, defaults)
         if isinstance(defaults[option], int) and not isinstance(value, int):
-            raise InputError(option, repr(value), "a whole number")
+            raise InputError(option, got=repr(value), expected="a whole number")
     return PROBLEMS[name](**chosen)

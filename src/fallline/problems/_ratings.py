@@ -11,15 +11,23 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from jaxtyping import Float, Int
 
-from ..core.errors import InputError, warn
-from ..data.matrices import Observed
-from ..data.reading import Reading, counted
-from .instance import Output, Sheet
+from ..core.errors import InputError, warn_user
+from ..data.matrices import KnownEntries
+from ..data.reading import ReadSummary, format_count
+from .instance import OutputFile, OutputTable
 
 if TYPE_CHECKING:
     from ..data.table import Table
 
-__all__ = ["Pairs", "Ratings", "best_unrated", "predicted_pairs", "rating_columns", "read_pairs", "read_ratings"]
+__all__ = [
+    "Ratings",
+    "UserItemIds",
+    "find_rating_columns",
+    "read_pairs",
+    "read_ratings",
+    "tabulate_predictions",
+    "tabulate_recommendations",
+]
 
 Indices = Int[np.ndarray, " m"]
 Predict = Callable[[np.ndarray, np.ndarray], Float[np.ndarray, "..."]]
@@ -34,7 +42,7 @@ _MIN_UNIQUE_FRACTION = 0.9
 _PREDICTIONS_PER_BLOCK = 2**20  # This bounds the memory that the search for the best items takes.
 
 
-class Pairs(NamedTuple):
+class UserItemIds(NamedTuple):
     """The ids of users and items, as text."""
 
     users: np.ndarray
@@ -44,47 +52,49 @@ class Pairs(NamedTuple):
 class Ratings(NamedTuple):
     """A matrix of users by items, the ids of its rows and columns, and the names and the delimiter of its table."""
 
-    entries: Observed
-    reading: Reading
+    entries: KnownEntries
+    reading: ReadSummary
     header: tuple[str, ...]
-    ids: Pairs
+    ids: UserItemIds
     delimiter: str | None
 
 
-def rating_columns(table: Table, chosen: bool | str | Sequence[str] | None) -> tuple[str, ...] | None:
+def find_rating_columns(table: Table, ratings_option: bool | str | Sequence[str] | None) -> tuple[str, ...] | None:
     """Return the names of the columns of users, items and ratings, or None if the table is a matrix.
 
-    `chosen` is the user's option `ratings`. False means a matrix, True means ratings, and None leaves it to a guess.
+    `ratings_option` is the user's option `ratings`. False means a matrix, True means ratings, and None leaves it to a guess.
     Anything else names the three columns.
     """
-    if chosen is False:
+    if ratings_option is False:
         return None
-    if chosen is not None and chosen is not True:
-        return _find_named_columns(table, chosen)
+    if ratings_option is not None and ratings_option is not True:
+        return _find_named_columns(table, ratings_option)
 
-    # `table.index` names the column that only numbers the rows, if there is one.
-    names = [name for name in table.names if name != table.index]
+    # `table.index_column` names the column that only numbers the rows, if there is one.
+    names = [name for name in table.names if name != table.index_column]
     guessed_columns = _guess_columns(table, names)
-    if guessed_columns is not None or chosen is None:
+    if guessed_columns is not None or ratings_option is None:
         return guessed_columns
 
     # The user has said that these are ratings, but the guess failed. Take the first three columns, counting the index
     # only if there are too few without it.
     if len(table.names) < 3:
-        raise InputError("--data", f"{table.file} with {counted(len(table.names), 'column')}", "user, item, rating")
+        raise InputError(
+            "--data", got=f"{table.file} with {format_count(len(table.names), 'column')}", expected="user, item, rating"
+        )
     return tuple(names[:3] if len(names) >= 3 else table.names)
 
 
-def _find_named_columns(table: Table, chosen: str | Sequence[str]) -> tuple[str, ...]:
+def _find_named_columns(table: Table, ratings_option: str | Sequence[str]) -> tuple[str, ...]:
     """Find the three different columns that the user has named, in a sequence or separated by commas."""
-    requested = chosen.split(",") if isinstance(chosen, str) else chosen
+    requested = ratings_option.split(",") if isinstance(ratings_option, str) else ratings_option
     expected = "true, false, or three different columns: USER,ITEM,RATING"
     if not isinstance(requested, list | tuple) or len(requested) != 3:
-        raise InputError("ratings", repr(chosen), expected)
+        raise InputError("ratings", got=repr(ratings_option), expected=expected)
 
-    names = tuple(table.find(str(name).strip(), "ratings") for name in requested)
+    names = tuple(table.resolve_column_name(str(name).strip(), "ratings") for name in requested)
     if len(set(names)) != 3:
-        raise InputError("ratings", repr(chosen), expected)
+        raise InputError("ratings", got=repr(ratings_option), expected=expected)
     return names
 
 
@@ -97,8 +107,8 @@ def _guess_columns(table: Table, names: list[str]) -> tuple[str, ...] | None:
     if len(names) < 3:
         return None
     line_count = len(table.lines)
-    numeric_columns = [name for name in names if table.kind(name) == "numbers"]
-    has_gaps = any(np.isnan(table.numbers(name)).any() for name in numeric_columns)
+    numeric_columns = [name for name in names if table.column_kind(name) == "numbers"]
+    has_gaps = any(np.isnan(table.read_numbers(name)).any() for name in numeric_columns)
     min_unique_pairs = line_count if has_gaps else _MIN_UNIQUE_FRACTION * line_count
 
     # Find the leading columns that look like ids, and encode each id as an integer below `line_count`.
@@ -122,7 +132,9 @@ def _guess_columns(table: Table, names: list[str]) -> tuple[str, ...] | None:
             continue
 
         # Prefer a column that is named like a rating, and then one that is not a serial number or a timestamp.
-        rating_column = min(value_columns, key=lambda name: (not _RATING_NAMES.search(name), _is_serial(table, name)))
+        rating_column = min(
+            value_columns, key=lambda name: (not _RATING_NAMES.search(name), _is_serial_number_column(table, name))
+        )
 
         # The users come first, unless the headings say otherwise.
         if _USER_NAMES.search(second) and not _USER_NAMES.search(first):
@@ -131,9 +143,9 @@ def _guess_columns(table: Table, names: list[str]) -> tuple[str, ...] | None:
     return None
 
 
-def _is_serial(table: Table, name: str) -> bool:
+def _is_serial_number_column(table: Table, name: str) -> bool:
     """Whether a column has whole numbers that are mostly distinct, as row numbers and timestamps are."""
-    numbers = table.numbers(name)
+    numbers = table.read_numbers(name)
     return bool(np.all(numbers == np.round(numbers))) and len(np.unique(numbers)) > _MAX_DISTINCT_FRACTION * len(
         numbers
     )
@@ -144,14 +156,14 @@ def _encode_repeated_ids(table: Table, name: str) -> Indices | None:
 
     A column of ids is complete, holds text or whole numbers, and repeats its values.
     """
-    if table.kind(name) == "numbers":
-        numbers = table.numbers(name)
+    if table.column_kind(name) == "numbers":
+        numbers = table.read_numbers(name)
         is_missing = np.isnan(numbers)
         has_fractions = np.any(numbers[~is_missing] % 1)
         if has_fractions or is_missing.sum() > 1:  # One line may hold units or a total.
             return None
 
-    ids, codes = _factorize(table.texts(name))
+    ids, codes = _factorize(table.read_texts(name))
     if 1 < len(ids) <= _MAX_DISTINCT_FRACTION * len(codes):
         return codes
     return None
@@ -179,45 +191,45 @@ def read_ratings(table: Table, names: tuple[str, ...]) -> Ratings:
     # A pair is identified by its position in the flattened matrix of users by items.
     flat_positions, pair_of_line = np.unique(user_codes * len(items) + item_codes, return_inverse=True)
     mean_ratings = np.bincount(pair_of_line, columns[rating_column]) / np.bincount(pair_of_line)
-    entries = Observed(
+    entries = KnownEntries(
         flat_positions // len(items), flat_positions % len(items), mean_ratings, (len(users), len(items))
     )
 
     # `reading` is the account of the file that is shown to the user.
-    content = (
-        f"{counted(len(mean_ratings), 'rating')} of {counted(len(items), 'item')} by {counted(len(users), 'user')}"
-    )
-    reading = dataclasses.replace(reading, content=content).noting(
+    content = f"{format_count(len(mean_ratings), 'rating')} of {format_count(len(items), 'item')} by {format_count(len(users), 'user')}"
+    reading = dataclasses.replace(reading, content=content).with_notes(
         f"the users are in {user_column}, the items in {item_column} and the ratings in {rating_column} "
         "(--option ratings=USER,ITEM,RATING names other columns, and ratings=false reads a matrix)"
     )
     repeated_line_count = len(pair_of_line) - len(flat_positions)
     if repeated_line_count:
-        reading = reading.noting(
-            f"{counted(repeated_line_count, 'line')} with an earlier pair: such a pair has its mean rating"
+        reading = reading.with_notes(
+            f"{format_count(repeated_line_count, 'line')} with an earlier pair: such a pair has its mean rating"
         )
 
     has_names = table.header or table.options.columns
     header = names if has_names else ("user", "item", "rating")
-    return Ratings(entries, reading, header, Pairs(users, items), table.layout.delimiter)
+    return Ratings(entries, reading, header, UserItemIds(users, items), table.layout.delimiter)
 
 
-def read_pairs(path: str, read: Mapping[str, object] | None, ratings: Ratings) -> tuple[Pairs, Reading]:
+def read_pairs(
+    path: str, reader_options: Mapping[str, object] | None, ratings: Ratings
+) -> tuple[UserItemIds, ReadSummary]:
     """Read the (user, item) pairs whose ratings are to be predicted. Return them, and an account of what was read.
 
-    `read` has the options of the table reader, and `ratings` are the known ratings from the main file. The pairs are in
+    `reader_options` has the options of the table reader, and `ratings` are the known ratings from the main file. The pairs are in
     the columns that have the same headings as there, or else in the first two.
     """
     # Two sets: the users and the items that have ratings.
     known_ids = [set(ids) for ids in ratings.ids]
-    table = _read_table_of_pairs(path, read, ratings, known_ids)
+    table = _read_table_of_pairs(path, reader_options, ratings, known_ids)
 
     names = list(ratings.header[:2])
     if not set(names) <= set(table.names):
         # A column that numbers the lines is passed over, unless there are only two.
-        names = [name for name in table.names if name != table.index or len(table.names) == 2][:2]
+        names = [name for name in table.names if name != table.index_column or len(table.names) == 2][:2]
     if len(names) < 2:
-        raise InputError("pairs", f"{table.file} with one column", "a user and an item on each line")
+        raise InputError("pairs", got=f"{table.file} with one column", expected="a user and an item on each line")
 
     columns, _, reading = table.select(texts=names)
 
@@ -225,26 +237,28 @@ def read_pairs(path: str, read: Mapping[str, object] | None, ratings: Ratings) -
     for name, ids, kind in zip(names, known_ids, ("user", "item"), strict=True):
         if ids.isdisjoint(columns[name]):
             got = f"{table.file}, where no {kind} in {name} has a rating, such as {columns[name][0]!r}"
-            raise InputError("pairs", got, f"the ids of {ratings.reading.file}, spelled alike, with the user first")
-    return Pairs(columns[names[0]], columns[names[1]]), reading
+            raise InputError(
+                "pairs", got, expected=f"the ids of {ratings.reading.file}, spelled alike, with the user first"
+            )
+    return UserItemIds(columns[names[0]], columns[names[1]]), reading
 
 
 def _read_table_of_pairs(
-    path: str, read: Mapping[str, object] | None, ratings: Ratings, known_ids: list[set[str]]
+    path: str, reader_options: Mapping[str, object] | None, ratings: Ratings, known_ids: list[set[str]]
 ) -> Table:
     """Read a file of (user, item) pairs, and use the file of `ratings` to correct the guessed delimiter and header.
 
-    `read` has the table reader's options for the ratings; only the encoding and the marks of missing values carry over.
+    `reader_options` has the table reader's options for the ratings; only the encoding and the marks of missing values carry over.
     `known_ids` holds the set of users and the set of items that have ratings.
     """
     from ..data.table import read_table
 
-    options = {name: value for name, value in (read or {}).items() if name in ("encoding", "missing")}
+    options = {name: value for name, value in (reader_options or {}).items() if name in ("encoding", "missing")}
     table = read_table(path, options, "pairs")
 
     # Ids that contain spaces can make the reader split at spaces. If the ratings' delimiter then appears inside the
     # cells of the first row, read again with that delimiter.
-    first_cells = "".join(table.texts(name)[0] for name in table.names)
+    first_cells = "".join(table.read_texts(name)[0] for name in table.names)
     has_delimiter_of_ratings = ratings.delimiter in (",", ";", "|") and ratings.delimiter in first_cells
     if has_delimiter_of_ratings and table.layout.delimiter == " ":
         options["delimiter"] = ratings.delimiter
@@ -252,7 +266,7 @@ def _read_table_of_pairs(
 
     # With only text columns, the reader cannot tell a header from data. Read again if it took known ids for a header,
     # or the known headings for data. The option "header" is the header's line number, or 0 for none.
-    first_line = table.header or [table.texts(name)[0] for name in table.names]
+    first_line = table.header or [table.read_texts(name)[0] for name in table.names]
     starts_with_ids = any(cell in ids for cell in first_line for ids in known_ids)
     starts_with_names = set(ratings.header[:2]) <= set(first_line)
     if table.header is not None and starts_with_ids:
@@ -262,7 +276,7 @@ def _read_table_of_pairs(
     return table
 
 
-def predicted_pairs(ratings: Ratings, pairs: Pairs, predict: Predict) -> Output:
+def tabulate_predictions(ratings: Ratings, pairs: UserItemIds, predict: Predict) -> OutputFile:
     """Tabulate the predicted ratings of these pairs, and warn of users and items that have no rating.
 
     `predict` takes row and column indices, in which −1 stands for an average user or item.
@@ -271,10 +285,12 @@ def predicted_pairs(ratings: Ratings, pairs: Pairs, predict: Predict) -> Output:
     columns = _look_up(pairs.items, ratings.ids.items)
     unknown = int(np.sum((rows < 0) | (columns < 0)))
     if unknown:
-        warn(f"{counted(unknown, 'pair')} with a user or an item that has no rating: it counts as an average one")
+        warn_user(
+            f"{format_count(unknown, 'pair')} with a user or an item that has no rating: it counts as an average one"
+        )
 
-    sheet = Sheet(ratings.header, [pairs.users, pairs.items, predict(rows, columns)])
-    return Output("the predicted ratings of the pairs", sheet)
+    sheet = OutputTable(ratings.header, [pairs.users, pairs.items, predict(rows, columns)])
+    return OutputFile("the predicted ratings of the pairs", sheet)
 
 
 def _look_up(ids: np.ndarray, known_ids: np.ndarray) -> Indices:
@@ -283,7 +299,7 @@ def _look_up(ids: np.ndarray, known_ids: np.ndarray) -> Indices:
     return np.array([index_of.get(name, -1) for name in ids])
 
 
-def best_unrated(ratings: Ratings, count: int, predict: Predict, score: Predict) -> Output:
+def tabulate_recommendations(ratings: Ratings, count: int, predict: Predict, score: Predict) -> OutputFile:
     """Tabulate for each user the `count` unrated items with the highest `score`, the best first.
 
     `score` and `predict` both map arrays of user and item indices to numbers: `score` ranks the items, and `predict`
@@ -312,8 +328,8 @@ def best_unrated(ratings: Ratings, count: int, predict: Predict, score: Predict)
 
     rows = np.concatenate(user_indices)
     columns = np.concatenate(item_indices)
-    sheet = Sheet(ratings.header, [ratings.ids.users[rows], ratings.ids.items[columns], predict(rows, columns)])
-    return Output(f"each user's {count} best unrated items, with their predicted ratings", sheet)
+    sheet = OutputTable(ratings.header, [ratings.ids.users[rows], ratings.ids.items[columns], predict(rows, columns)])
+    return OutputFile(f"each user's {count} best unrated items, with their predicted ratings", sheet)
 
 
 def _find_largest(scores: Float[np.ndarray, "rows columns"], count: int) -> Int[np.ndarray, "rows count"]:

@@ -22,12 +22,12 @@ from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.stopping import decrease
 from ..data.classes import watches
-from ..federated.clients import Clients, hold_out
+from ..federated.clients import Clients, split_held_out_rows
 from ..federated.fed_speed import fed_speed
-from .instance import Instance, Output, Sheet, overruled, real
+from .instance import Instance, OutputFile, OutputTable, as_default_float, override_termination
 
 if TYPE_CHECKING:
-    from ..data.examples import Examples
+    from ..data.examples import LabeledExamples
 
 __all__ = ["clients"]
 
@@ -68,15 +68,22 @@ def clients(
     classes, labels = np.unique(row_classes, return_inverse=True)
     client_names, owners = np.unique(row_clients, return_inverse=True)
     if not 1 < len(classes) <= len(labels) / 2:
-        raise InputError("label", f"{label}, with {len(classes)} classes", "two or more, with several rows each")
+        raise InputError(
+            "label", got=f"{label}, with {len(classes)} classes", expected="two or more, with several rows each"
+        )
 
-    splits = [hold_out(np.flatnonzero(owners == owner), _TEST_FRACTION, owner) for owner in range(len(client_names))]
+    splits = [
+        split_held_out_rows(np.flatnonzero(owners == owner), _TEST_FRACTION, owner)
+        for owner in range(len(client_names))
+    ]
     train_rows = np.concatenate([rows for rows, _ in splits])
     test_rows = np.concatenate([rows for _, rows in splits])
     if not len(test_rows):
-        raise InputError("client", f"{client}, which differs in every row", "a column with several rows of each client")
+        raise InputError(
+            "client", got=f"{client}, which differs in every row", expected="a column with several rows of each client"
+        )
 
-    inputs = real(inputs)
+    inputs = as_default_float(inputs)
     center = inputs[train_rows].mean(axis=0)
     is_varying = np.ptp(inputs[train_rows], axis=0) > 0
     scale = np.where(is_varying, inputs[train_rows].std(axis=0), 1)
@@ -116,16 +123,16 @@ def clients(
         if not solution.status.converged or accuracy > baseline + 2 * standard_error:
             return solution
         cause = f"{accuracy:.0%} of the held-out rows are right, and {baseline:.0%} by one class for all"
-        return overruled(solution, Ending.POOR_FIT, cause)
+        return override_termination(solution, Ending.POOR_FIT, cause)
 
-    def outputs(x: PyTree) -> dict[str, Output]:
+    def outputs(x: PyTree) -> dict[str, OutputFile]:
         """Tabulate the predicted class of each row with its probability."""
         probabilities = np.asarray(jax.nn.softmax(_compute_scores(x, inputs)))
         predicted = classes[probabilities.argmax(axis=1)]
         is_held_out = np.isin(np.arange(len(labels)), test_rows)
         header = ["line", str(client), str(label), "predicted", "probability", "held out"]
         columns = [lines, client_names[owners], classes[labels], predicted, probabilities.max(axis=1), is_held_out]
-        return {"predictions.csv": Output("the predicted class of each row", Sheet(header, columns))}
+        return {"predictions.csv": OutputFile("the predicted class of each row", OutputTable(header, columns))}
 
     source = "ten people's watches" if data is None else Path(data).name
     sizes = f"{len(client_names)} clients, {len(labels)} rows, {len(center)} features"
@@ -159,7 +166,7 @@ def _losses(x: PyTree, batch: tuple[Float[Array, "rows features"], Int[Array, " 
 
 def _read_examples(
     data: str, client: str, label: str, features: str | Sequence[str] | None, read: Mapping[str, Any] | None
-) -> Examples:
+) -> LabeledExamples:
     """Read the features, the class and the client of each row from the table in the file `data`."""
     from ..data.examples import read_examples
     from ..data.table import read_table

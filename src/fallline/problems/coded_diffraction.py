@@ -21,10 +21,10 @@ from jaxtyping import Array, Float
 from .._deprecated import accepts_seed_at
 from ..core.algorithms.optimizer import optimizer
 from ..core.errors import InputError, check_choice, check_count, check_positive
-from ..data.files import read_patterns
-from ..data.images import IMAGES, load_image
-from ..data.packaged import PHOTOGRAPHS, photograph
-from ..data.reading import Reading
+from ..data.files import read_diffraction_patterns
+from ..data.images import IMAGE_SUFFIXES, load_image
+from ..data.packaged import PHOTOGRAPH_NAMES, load_photograph
+from ..data.reading import ReadSummary
 from ..recovery.losses import LOSSES
 from ..recovery.operators import CodedDiffraction
 from ..recovery.operators import coded_diffraction as random_masks
@@ -32,8 +32,8 @@ from ..recovery.problem import Recovery
 from ..recovery.recover import default_stop
 from ..recovery.result import judged
 from ..recovery.starts import start
-from .instance import Images, Instance, Output, real
-from .phase_retrieval import signal_output
+from .instance import Images, Instance, OutputFile, as_default_float
+from .phase_retrieval import tabulate_signal
 
 __all__ = ["coded_diffraction"]
 
@@ -76,36 +76,36 @@ def coded_diffraction(
 
     # The true image is known only if the patterns are simulated.
     image: Float[np.ndarray, "height width"] | None = None
-    readings: list[Reading] = []
+    readings: list[ReadSummary] = []
     source = "china" if data is None else str(data)
     suffix = Path(source).suffix.lower()
-    if source in PHOTOGRAPHS:
-        image = photograph(source)
-    elif suffix in IMAGES:
+    if source in PHOTOGRAPH_NAMES:
+        image = load_photograph(source)
+    elif suffix in IMAGE_SUFFIXES:
         max_pixels = _MAX_MEASUREMENTS / patterns if megapixels is None else 1e6 * megapixels
-        image, reading = load_image(source, colored=False, most=max_pixels)
+        image, reading = load_image(source, is_color=False, max_pixels=max_pixels)
         readings.append(reading)
     elif suffix != ".npz":
-        kinds = f"an image ({', '.join(IMAGES)}), a .npz file with masks and magnitudes, or {', '.join(PHOTOGRAPHS)}"
-        raise InputError("--data", source, kinds)
+        kinds = f"an image ({', '.join(IMAGE_SUFFIXES)}), a .npz file with masks and magnitudes, or {', '.join(PHOTOGRAPH_NAMES)}"
+        raise InputError("--data", got=source, expected=kinds)
 
     if image is None:
-        masks, intensities = read_patterns(source)
-        readings.append(Reading(Path(source).name, "NumPy", f"masks and patterns of shape {masks.shape}"))
-        complex_dtype = np.result_type(real(0).dtype, np.complex64)
+        masks, intensities = read_diffraction_patterns(source)
+        readings.append(ReadSummary(Path(source).name, "NumPy", f"masks and patterns of shape {masks.shape}"))
+        complex_dtype = np.result_type(as_default_float(0).dtype, np.complex64)
         operator = CodedDiffraction(masks.astype(complex_dtype))
     else:
         operator = random_masks(jax.random.key(seed), image.shape, patterns)
-        transforms = operator.mv(jnp.asarray(real(image)))
+        transforms = operator.mv(jnp.asarray(as_default_float(image)))
         intensities = np.asarray(jnp.abs(transforms) ** 2)
-    problem = Recovery(operator, real(intensities), loss=_LOSSES[loss]())
+    problem = Recovery(operator, as_default_float(intensities), loss=_LOSSES[loss]())
     initialize = start("truncated", real=image is not None)
 
     def measure(x: Array) -> dict[str, float]:
         """Return the misfit, and the error if the true image is known."""
         measures = {"misfit of the magnitudes": float(problem.misfit(x))}
         if image is not None:
-            measures["relative error of the image"] = float(problem.distance(x, jnp.asarray(real(image))))
+            measures["relative error of the image"] = float(problem.distance(x, jnp.asarray(as_default_float(image))))
         return measures
 
     def view(x0: Array, x: Array) -> Images:
@@ -120,15 +120,15 @@ def coded_diffraction(
             images["the photograph"] = image
         return images
 
-    def outputs(x: Array) -> dict[str, Output]:
+    def outputs(x: Array) -> dict[str, OutputFile]:
         """Return the result as an image, or as a table if it does not have two axes."""
         picture = _resolve_sign(x, image)
         if image is not None:
-            return {"recovered.png": Output("the recovered image", picture)}
+            return {"recovered.png": OutputFile("the recovered image", picture)}
         if picture.ndim != 2:
-            return {"signal.csv": signal_output(x)}
+            return {"signal.csv": tabulate_signal(x)}
         scaled = picture / (picture.max() or 1)
-        return {"recovered.png": Output("the modulus of the image, its largest value white", scaled)}
+        return {"recovered.png": OutputFile("the modulus of the image, its largest value white", scaled)}
 
     size = f"{' × '.join(map(str, operator.shape))} pixels, {operator.masks.shape[0]} patterns"
     return Instance(

@@ -24,15 +24,15 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..core.algorithms.solver import Solver, State, evaluate
 from ..core.errors import check_count, check_positive
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, strong
+from ..core.results.calls import Calls, counts_as_int32
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.stopping import StoppingRule
 from ..data.images import load_image
-from ..data.packaged import colored_photograph
-from ..data.reading import Reading
+from ..data.packaged import load_color_photograph
+from ..data.reading import ReadSummary
 from ..transport import Plan, costs, sinkhorn_newton_sparse
-from .instance import Images, Instance, Output, overruled, real
+from .instance import Images, Instance, OutputFile, as_default_float, override_termination
 
 __all__ = ["Palette", "color_transfer"]
 
@@ -110,7 +110,7 @@ class SinkhornNewtonSparse(Solver):
         return None  # The step sets `done`.
 
     def init(self, problem: Any, x: Array, *, key: Array | None) -> State:
-        return State(calls=strong(Calls(gradient=1)), done=jnp.bool_(False), **evaluate(problem, x))
+        return State(calls=counts_as_int32(Calls(gradient=1)), done=jnp.bool_(False), **evaluate(problem, x))
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:
         """Solve the transport problem, and move to its column potentials, shifted to mean zero."""
@@ -139,13 +139,13 @@ def color_transfer(
     check_count("levels", levels, 2)
     check_positive("eta", eta)
     check_positive("megapixels", megapixels)
-    readings: list[Reading] = []
+    readings: list[ReadSummary] = []
 
     def load(file: str | None, default: str, argument: str) -> np.ndarray:
         """Read an image file and note the reading, or return the packaged photograph `default`."""
         if file is None:
-            return colored_photograph(default)
-        pixels, reading = load_image(str(file), colored=True, most=1e6 * megapixels, argument=argument)
+            return load_color_photograph(default)
+        pixels, reading = load_image(str(file), is_color=True, max_pixels=1e6 * megapixels, argument=argument)
         readings.append(reading)
         return pixels
 
@@ -153,7 +153,7 @@ def color_transfer(
     reference = load(like, "flower", "like")
     source = Palette.of(picture, levels)
     target = Palette.of(reference, levels)
-    problem = _pose_matching(source, target, eta)
+    problem = _build_transport_problem(source, target, eta)
 
     def measure(v: Array) -> dict[str, float]:
         """Return the marginal error and the root mean square displacement of the plan of the potentials `v`."""
@@ -179,14 +179,14 @@ def color_transfer(
         misplaced = float(jnp.sum(jnp.abs(gradient))) / 2
         if solution.status.converged and not misplaced <= _MAX_CONVERGED_ERROR:
             cause = f"{misplaced:.1%} of the pixels have a color that the other photograph lacks"
-            return overruled(solution, Ending.UNCERTIFIED, cause)
+            return override_termination(solution, Ending.UNCERTIFIED, cause)
         return solution
 
     picture_name = "china.jpg" if data is None else Path(data).name
     reference_name = "flower.jpg" if like is None else Path(like).name
     return Instance(
         problem=problem,
-        start=lambda key: jnp.zeros(len(target.colors), real(0).dtype),
+        start=lambda key: jnp.zeros(len(target.colors), as_default_float(0).dtype),
         description=f"{picture_name} in the colors of {reference_name}: a plan between {len(source.colors)} and "
         f"{len(target.colors)} colors.",
         answer="every color is used as often as in the other photograph",
@@ -195,18 +195,18 @@ def color_transfer(
         solver=SinkhornNewtonSparse(),
         judge=judge,
         readings=readings,
-        outputs=lambda v: {"recolored.png": Output("the photograph in the other colors", recolor(v))},
+        outputs=lambda v: {"recolored.png": OutputFile("the photograph in the other colors", recolor(v))},
     )
 
 
-def _pose_matching(source: Palette, target: Palette, eta: float) -> Matching:
+def _build_transport_problem(source: Palette, target: Palette, eta: float) -> Matching:
     """Pose the transport between two palettes, with `eta` in units of the largest squared distance of two colors."""
     largest_costs = [float(np.max(np.sum((target.colors - color) ** 2, axis=1))) for color in source.colors]
     largest_cost = max(largest_costs) or 1.0
     return Matching(
-        x=jnp.asarray(real(source.colors)),
-        y=jnp.asarray(real(target.colors)),
-        a=jnp.asarray(real(source.shares)),
-        b=jnp.asarray(real(target.shares)),
-        eta=jnp.asarray(real(eta / largest_cost)),
+        x=jnp.asarray(as_default_float(source.colors)),
+        y=jnp.asarray(as_default_float(target.colors)),
+        a=jnp.asarray(as_default_float(source.shares)),
+        b=jnp.asarray(as_default_float(target.shares)),
+        eta=jnp.asarray(as_default_float(eta / largest_cost)),
     )

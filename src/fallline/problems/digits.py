@@ -8,9 +8,11 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float, Int
 
-__all__ = ["SIDE", "as_image", "digits", "leading_pattern"]
+from .._deprecated import serve_old_names
 
-SIDE = 8
+__all__ = ["IMAGE_SIDE", "as_image", "digits", "leading_pattern"]
+
+IMAGE_SIDE = 8
 
 
 @functools.cache
@@ -30,10 +32,13 @@ def as_image(pixels: Float[np.ndarray, " 64"]) -> Float[np.ndarray, "8 8"]:
     """Reshape a vector of pixels into an image, with the sign that makes its largest entry positive."""
     pixels = np.asarray(pixels, np.float64)
     largest = pixels[np.argmax(np.abs(pixels))]
-    return (pixels * np.sign(largest)).reshape(SIDE, SIDE)
+    return (pixels * np.sign(largest)).reshape(IMAGE_SIDE, IMAGE_SIDE)
 
 
 def leading_pattern(weights: Float[np.ndarray, "64 units"]) -> Float[np.ndarray, " 64"]:
     """Return the unit vector of pixels to which a layer responds most: the first left singular vector of `weights`."""
     left_vectors, _, _ = np.linalg.svd(np.asarray(weights, np.float64), full_matrices=False)
     return left_vectors[:, 0]
+
+
+serve_old_names(__name__)

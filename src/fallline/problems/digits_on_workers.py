@@ -13,7 +13,7 @@ from jaxtyping import Array, Float, Int
 from ..core.errors import check_count
 from ..distributed.sharded import Sharded, shard
 from .digits import digits
-from .instance import Instance, real
+from .instance import Instance, as_default_float
 from .tanh_classifier import Weights, logits, random_weights
 
 __all__ = ["digits_on_workers"]
@@ -42,7 +42,7 @@ def digits_on_workers(
     """
     check_count("hidden", hidden, 1)
     pixels, labels = digits()
-    pixels = real(pixels)
+    pixels = as_default_float(pixels)
 
     # Split (pixels, labels) among the workers. Both arrays get the leading axes (workers, images per worker).
     shards = shard((pixels, labels.astype(np.int32)), workers, by=labels if by_label else None)

@@ -24,7 +24,7 @@ from ..core.results.status import Ending
 from ..data.packaged import nile
 from ..inference import forecasting
 from ..solvers.trust_region import trust_region
-from .instance import Fan, Images, Instance, Output, Sheet, overruled, real
+from .instance import FanChart, Images, Instance, OutputFile, OutputTable, as_default_float, override_termination
 
 __all__ = ["forecast"]
 
@@ -76,9 +76,9 @@ def forecast(
         series = read_series(table, None if column is None else str(column), time)
         name = f"{series.name} in {series.reading.file}"
         y = series.values
-        time_name = series.time
+        time_name = series.time_column
         readings = (series.reading,)
-        times = np.concatenate([series.times, series.following(ahead)])
+        times = np.concatenate([series.times, series.next_times(ahead)])
 
     prediction = forecasting.forecast(y, ahead, lags=1 if lags is None else lags, bootstrap=bootstrap)
     percent = f"{100 * level:g}%"
@@ -91,25 +91,25 @@ def forecast(
         backtest = forecasting.backtest(y, ahead, lags=prediction.lags.tolist(), level=level)
     except InputError:  # The series is too short.
         backtest = None
-    backtest_words = str(backtest or forecasting.TOO_SHORT).split()
+    backtest_words = str(backtest or forecasting.TOO_SHORT_FOR_BACKTEST).split()
     summary["check"] = " ".join([*backtest_words, *prediction.notes])
 
     standardized = (y - y.mean()) / y.std()
-    lagged_values, targets = forecasting.lagged(standardized, prediction.lags)
+    lagged_values, targets = forecasting.build_lagged_regression(standardized, prediction.lags)
     design = np.column_stack([np.ones(len(lagged_values)), lagged_values])
 
     def view(x0: Array, x: Array) -> Images:
         """Show the series and its forecast, with and without the uncertainty of the parameters."""
         assert prediction.plug_in is not None
         intervals = {percent: prediction.interval(level), f"{percent} by plug-in": prediction.plug_in.interval(level)}
-        return {name: Fan(y, np.asarray(prediction.median()), intervals, times, time_name)}
+        return {name: FanChart(y, np.asarray(prediction.median()), intervals, times, time_name)}
 
-    def outputs(x: Array) -> dict[str, Output]:
+    def outputs(x: Array) -> dict[str, OutputFile]:
         """Tabulate the median and the interval of each step."""
         header = ["step", time_name, "median", f"lower {percent}", f"upper {percent}"]
         numbers = map(np.asarray, (prediction.median(), *prediction.interval(level)))
-        sheet = Sheet(header, [np.arange(1, ahead + 1), _format_times(times[len(y) :]), *numbers])
-        return {"forecast.csv": Output("the forecast of each step with its interval", sheet)}
+        sheet = OutputTable(header, [np.arange(1, ahead + 1), _format_times(times[len(y) :]), *numbers])
+        return {"forecast.csv": OutputFile("the forecast of each step with its interval", sheet)}
 
     def judge(solution: Solution) -> Solution:
         """Call the fit poor if the intervals of some step covered significantly too few values in the backtest."""
@@ -121,13 +121,15 @@ def forecast(
             p_value = scipy.stats.binom.cdf(round(coverage * trials), trials, level)
             if p_value <= _COVERAGE_SIGNIFICANCE:
                 reason = f"{percent} intervals for step {step} covered {coverage:.0%} in the backtest"
-                return overruled(solution, Ending.POOR_FIT, reason)
+                return override_termination(solution, Ending.POOR_FIT, reason)
         return solution
 
     return Instance(
         # This sigma turns half the sum of the squared residuals into their mean.
-        problem=Residuals(_predict, real(design), real(targets), sigma=(len(targets) / 2) ** 0.5),
-        start=lambda key: jnp.asarray(real(np.linalg.lstsq(design, targets)[0])),
+        problem=Residuals(
+            _predict, as_default_float(design), as_default_float(targets), sigma=(len(targets) / 2) ** 0.5
+        ),
+        start=lambda key: jnp.asarray(as_default_float(np.linalg.lstsq(design, targets)[0])),
         description=f"The next {ahead} values of {name}, from {len(y)}, by the lags {prediction.lags.tolist()}.",
         answer="the coefficients of least squares; the value is the unexplained fraction of the variance",
         measure=lambda x: summary,
@@ -145,6 +147,6 @@ def _predict(x: Array, design: Array) -> Array:
 
 def _format_times(times: np.ndarray) -> list[str]:
     """Write dates or numbers as text."""
-    from ..data.dates import in_words
+    from ..data.dates import format_dates
 
-    return in_words(times)
+    return format_dates(times)

@@ -17,7 +17,7 @@ from jaxtyping import Array, Float
 
 from ..core.errors import check_count
 from ..core.objectives.problem import Objective
-from .instance import Instance, real
+from .instance import Instance, as_default_float
 
 __all__ = ["gaussian_phase_retrieval"]
 
@@ -39,11 +39,11 @@ def gaussian_phase_retrieval(measurements: int = 500, dimension: int = 50, seed:
     check_count("dimension", dimension, 1)
     check_count("seed", seed, 0)
 
-    # Draw the unit signal s and the measurement vectors aᵢ (`rows`). `real` casts to JAX's default float type.
+    # Draw the unit signal s and the measurement vectors aᵢ (`rows`). `as_default_float` casts to JAX's default float type.
     generator = np.random.default_rng(seed)
     signal = generator.standard_normal(dimension)
-    signal = real(signal / np.linalg.norm(signal))
-    rows = real(generator.standard_normal((measurements, dimension)))
+    signal = as_default_float(signal / np.linalg.norm(signal))
+    rows = as_default_float(generator.standard_normal((measurements, dimension)))
 
     def measure(x: Float[Array, " n"]) -> dict[str, float]:
         """Return the distance to the nearer of the two solutions."""

@@ -10,24 +10,34 @@ import jax
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.stopping import StoppingRule
-from ..data.reading import Reading
+from ..data.reading import ReadSummary
 
-__all__ = ["Classes", "Fan", "Images", "Instance", "Output", "Sheet", "overruled", "real"]
+__all__ = [
+    "ClassMap",
+    "FanChart",
+    "Images",
+    "Instance",
+    "OutputFile",
+    "OutputTable",
+    "as_default_float",
+    "override_termination",
+]
 
 
-class Classes(NamedTuple):
+class ClassMap(NamedTuple):
     """An image of classes. `numbers` has the class of each pixel, counted from 1, or 0 for a pixel without one."""
 
     numbers: Int[np.ndarray, "height width"]
     names: tuple[str, ...]
 
 
-class Fan(NamedTuple):
+class FanChart(NamedTuple):
     """A fan chart: the `record` of a series, the `medians` of its next steps, and intervals around them.
 
     `intervals` maps a name to the lower and the upper limits. `times` holds the times of the record and of the steps,
@@ -41,21 +51,21 @@ class Fan(NamedTuple):
     time: str = "row"
 
 
-class Sheet(NamedTuple):
+class OutputTable(NamedTuple):
     """A table: the names of its columns, if it has any, and the columns, as arrays of numbers or lists of text."""
 
     header: Sequence[str] | None
     columns: Sequence[Any]
 
 
-class Output(NamedTuple):
+class OutputFile(NamedTuple):
     """An answer that is written as a file: what it is, and a table or an image with values from 0 to 1."""
 
     description: str
-    content: Sheet | np.ndarray
+    content: OutputTable | np.ndarray
 
 
-Images = Mapping[str, Float[np.ndarray, "height width"] | Classes | Fan]
+Images = Mapping[str, Float[np.ndarray, "height width"] | ClassMap | FanChart]
 
 
 def _return_nothing(x: PyTree) -> dict[str, Any]:
@@ -81,7 +91,7 @@ class Instance:
     - `solver`, `stop`: the default method and stopping rule.
     - `judge`: `solution -> solution`, which changes the status if the answer does not explain the data.
     - `readings`: what was read from the user's files.
-    - `outputs`: `x -> {name of a file: Output}`, the answer in the user's terms.
+    - `outputs`: `x -> {name of a file: OutputFile}`, the answer in the user's terms.
     - `driver`: a function that does the whole job better than `solver` from `start`. It takes `steps`, `stop`, `key`,
       `checkpoint` and `progress`, and `fallline solve` calls it unless a solver or an initial point is named.
     """
@@ -96,17 +106,20 @@ class Instance:
     solver: Solver | None = None
     stop: StoppingRule | None = None
     judge: Callable[[Solution], Solution] = _accept
-    readings: Sequence[Reading] = ()
-    outputs: Callable[[PyTree], Mapping[str, Output]] = _return_nothing
+    readings: Sequence[ReadSummary] = ()
+    outputs: Callable[[PyTree], Mapping[str, OutputFile]] = _return_nothing
     driver: Callable[..., Solution] | None = None
 
 
-def overruled(solution: Solution, ending: Ending, cause: str) -> Solution:
+def override_termination(solution: Solution, ending: Ending, cause: str) -> Solution:
     """Return the solution with another ending and its cause, for a `judge` that rejects it."""
     status = dataclasses.replace(solution.status, code=np.int32(ending), cause=cause)
     return dataclasses.replace(solution, status=status)
 
 
-def real(array: Any) -> Float[np.ndarray, ...]:
+def as_default_float(array: Any) -> Float[np.ndarray, ...]:
     """Convert an array to JAX's default precision: float64 where 64-bit mode is on, else float32."""
     return np.asarray(array, jax.dtypes.canonicalize_dtype(float))
+
+
+serve_old_names(__name__)

@@ -13,15 +13,16 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
+from .._deprecated import serve_old_names
 from ..core.errors import check_count
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
-from ..data.files import Survey, read_survey
-from ..data.reading import Reading
-from ..networks.segmentation.freenet import Training
-from .instance import Classes, Images, Instance, Output, Sheet, overruled
+from ..data.files import LabeledImage, read_labeled_image
+from ..data.reading import ReadSummary
+from ..networks.segmentation.freenet import FreeNetSetup
+from .instance import ClassMap, Images, Instance, OutputFile, OutputTable, override_termination
 
-__all__ = ["few_labels", "land_cover", "painted_scene"]
+__all__ = ["generate_scene", "land_cover", "subsample_labels"]
 
 _CLASS_NAMES = ["water", "meadow", "wood", "wheat", "bare soil", "town"]
 
@@ -31,7 +32,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
 
     **Arguments:**
     - `data`: a `.mat` or `.npz` file with an image (height, width, bands) and labels (height, width): the classes 1, 2,
-      …, and 0 where it is not known; perhaps with their `names`. By default a small synthetic scene.
+      …, and 0 where it is not known; perhaps with their `class_names`. By default a small synthetic scene.
     - `labels`: another file, with the labels.
     - `updates`: the number of training steps.
     - `seed`: draws the initial weights, and the labels that are left out to test the map.
@@ -41,15 +42,15 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     **Raises:** `InputError` for a file that cannot be used, and for a class without labels.
     """
     check_count("updates", updates, 1)
-    survey = _paint_default_survey() if data is None else read_survey(data, labels)
+    survey = _generate_default_scene() if data is None else read_labeled_image(data, labels)
 
-    # `Training` sets up the segmentation network's training, with a fifth of the labels held out for testing.
-    # `task.land_cover(x)` turns the class scores x, of shape (height, width, classes), into a map with its accuracy.
-    task = Training.of(*survey, size=10, steps=updates, width=16, held_out=0.2, key=seed)
+    # `FreeNetSetup` sets up the segmentation network's training, with a fifth of the labels held out for testing.
+    # `task.make_land_cover(x)` turns the class scores x, of shape (height, width, classes), into a map with its accuracy.
+    task = FreeNetSetup.from_arguments(*survey, size=10, steps=updates, width=16, held_out=0.2, key=seed)
 
     def measure(x: Array) -> dict[str, float]:
         """Return the accuracy on the labels that were left out, and each class's fraction of the map."""
-        cover = task.land_cover(x)
+        cover = task.make_land_cover(x)
         measures = {}
         if cover.tested:
             measures[f"share right of {cover.tested} labels left out"] = cover.accuracy
@@ -59,29 +60,29 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
 
     def view(x0: Array, x: Array) -> Images:
         """Show the scene, the labels, the map, and the probability of each pixel's class."""
-        cover = task.land_cover(x)
+        cover = task.make_land_cover(x)
         return {
             "the scene": _to_false_colors(np.asarray(survey.image, np.float64)),
-            "the labels": Classes(task.labels, task.names),
-            "the map": Classes(cover.labels, task.names),
+            "the labels": ClassMap(task.labels, task.class_names),
+            "the map": ClassMap(cover.labels, task.class_names),
             "how sure it is": cover.probabilities.max(axis=-1),
         }
 
     def judge(solution: Solution) -> Solution:
         """Call a converged run a poor fit if its map is no better than guessing."""
-        cover = task.land_cover(solution.x)
+        cover = task.make_land_cover(solution.x)
         if not solution.status.converged or cover.useful:
             return solution
         cause = f"{cover.accuracy:.0%} of the labels left out are right, which guessing can do too"
-        return overruled(solution, Ending.POOR_FIT, cause)
+        return override_termination(solution, Ending.POOR_FIT, cause)
 
-    def outputs(x: Array) -> dict[str, Output]:
+    def outputs(x: Array) -> dict[str, OutputFile]:
         """Tabulate the map and the names of its classes."""
-        class_map = np.asarray(task.land_cover(x).labels)
-        classes = Sheet(["number", "class"], [np.arange(1, len(task.names) + 1), task.names])
+        class_map = np.asarray(task.make_land_cover(x).labels)
+        classes = OutputTable(["number", "class"], [np.arange(1, len(task.class_names) + 1), task.class_names])
         return {
-            "map.csv": Output("the class of each pixel", Sheet(None, list(class_map.T))),
-            "classes.csv": Output("the names of the classes", classes),
+            "map.csv": OutputFile("the class of each pixel", OutputTable(None, list(class_map.T))),
+            "classes.csv": OutputFile("the names of the classes", classes),
         }
 
     content = f"an image of shape {survey.image.shape}, and labels"
@@ -90,19 +91,19 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     source = "a synthetic scene" if data is None else Path(data).name
     return Instance(
         problem=task.scene,
-        start=lambda key: jnp.zeros((*task.labels.shape, len(task.names)), jnp.float32),
-        description=f"The land cover of {source}: {len(task.names)} classes, {np.count_nonzero(task.labels)} labels.",
+        start=lambda key: jnp.zeros((*task.labels.shape, len(task.class_names)), jnp.float32),
+        description=f"The land cover of {source}: {len(task.class_names)} classes, {np.count_nonzero(task.labels)} labels.",
         answer="scores of the classes for each pixel; the map has the class with the highest one",
         measure=measure,
         view=view,
         solver=task.solver,
         judge=judge,
-        readings=() if data is None else (Reading(source, "arrays", content),),
+        readings=() if data is None else (ReadSummary(source, "arrays", content),),
         outputs=outputs,
     )
 
 
-def painted_scene(seed: int, side: int = 48) -> tuple[Float[np.ndarray, "n n 32"], Int[np.ndarray, "n n"]]:
+def generate_scene(seed: int, side: int = 48) -> tuple[Float[np.ndarray, "n n 32"], Int[np.ndarray, "n n"]]:
     """Generate a square image with 32 bands, and the true class, 1 to 6, of each pixel.
 
     The classes form smooth regions with one spectrum each, under uneven light and with Gaussian noise.
@@ -128,7 +129,7 @@ def painted_scene(seed: int, side: int = 48) -> tuple[Float[np.ndarray, "n n 32"
     return image + 0.065 * generator.standard_normal(image.shape), truth
 
 
-def few_labels(truth: Int[np.ndarray, "n m"], count: int, seed: int) -> Int[np.ndarray, "n m"]:
+def subsample_labels(truth: Int[np.ndarray, "n m"], count: int, seed: int) -> Int[np.ndarray, "n m"]:
     """Keep the labels of `count` random pixels of each class, but at most half of a class, and set the others to 0."""
     generator = np.random.default_rng(seed)
     labels = np.zeros_like(truth)
@@ -139,10 +140,10 @@ def few_labels(truth: Int[np.ndarray, "n m"], count: int, seed: int) -> Int[np.n
     return labels
 
 
-def _paint_default_survey() -> Survey:
+def _generate_default_scene() -> LabeledImage:
     """Generate the default scene, with 30 labels of each class."""
-    image, truth = painted_scene(seed=0)
-    return Survey(image, few_labels(truth, count=30, seed=0), _CLASS_NAMES)
+    image, truth = generate_scene(seed=0)
+    return LabeledImage(image, subsample_labels(truth, count=30, seed=0), _CLASS_NAMES)
 
 
 def _to_false_colors(image: Float[np.ndarray, "height width bands"]) -> Float[np.ndarray, "height width 3"]:
@@ -152,3 +153,6 @@ def _to_false_colors(image: Float[np.ndarray, "height width bands"]) -> Float[np
     low, high = np.quantile(bands, [0.02, 0.98], axis=(0, 1))
     span = np.where(high > low, high - low, 1)
     return np.clip((bands - low) / span, 0, 1)
+
+
+serve_old_names(__name__)

@@ -22,8 +22,8 @@ from jaxtyping import Array, Float
 
 from ..core.errors import InputError, check_count, check_positive
 from ..core.objectives.problem import Objective
-from .digits import SIDE, as_image, digits, leading_pattern
-from .instance import Images, Instance, real
+from .digits import IMAGE_SIDE, as_image, digits, leading_pattern
+from .instance import Images, Instance, as_default_float
 
 __all__ = ["linear_autoencoder", "principal_components", "reconstruction_error", "widen_autoencoder"]
 
@@ -62,7 +62,7 @@ def widen_autoencoder(x: Weights, rank: int) -> Weights:
     """
     present_rank = x["decode"].shape[0]
     if rank < present_rank:
-        raise InputError("rank", rank, f"at least the present one, {present_rank}")
+        raise InputError("rank", got=rank, expected=f"at least the present one, {present_rank}")
 
     added = rank - present_rank
     return {"encode": jnp.pad(x["encode"], ((0, 0), (0, added))), "decode": jnp.pad(x["decode"], ((0, added), (0, 0)))}
@@ -76,8 +76,8 @@ def linear_autoencoder(rank: int = 10, scale: float = 0.1) -> Instance:
     **Raises:** `InputError` for numbers out of range.
     """
     check_count("rank", rank, 1)
-    if rank > SIDE**2:
-        raise InputError("rank", rank, f"at most {SIDE**2}, the number of pixels")
+    if rank > IMAGE_SIDE**2:
+        raise InputError("rank", got=rank, expected=f"at most {IMAGE_SIDE**2}, the number of pixels")
     check_positive("scale", scale)
 
     # By Eckart and Young, the minimum is the sum of the squared singular values beyond the first `rank`.
@@ -85,17 +85,17 @@ def linear_autoencoder(rank: int = 10, scale: float = 0.1) -> Instance:
     optimum = float(np.sum(singular_values[rank:] ** 2))
 
     # The objective depends on the data X only through XᵀX. So R of X = QR gives the same function with fewer rows.
-    triangle = real(np.linalg.qr(_load_centered_digits(), mode="r"))
+    triangle = as_default_float(np.linalg.qr(_load_centered_digits(), mode="r"))
 
     def start(key: Array) -> Weights:
         """Draw Gaussian weights with the standard deviation `scale`."""
         encoder_key, decoder_key = jax.random.split(key)
 
         # JAX's default float type.
-        dtype = real(0).dtype
+        dtype = as_default_float(0).dtype
         return {
-            "encode": scale * jax.random.normal(encoder_key, (SIDE**2, rank), dtype),
-            "decode": scale * jax.random.normal(decoder_key, (rank, SIDE**2), dtype),
+            "encode": scale * jax.random.normal(encoder_key, (IMAGE_SIDE**2, rank), dtype),
+            "decode": scale * jax.random.normal(decoder_key, (rank, IMAGE_SIDE**2), dtype),
         }
 
     def measure(x: Weights) -> dict[str, float]:

@@ -17,11 +17,11 @@ import numpy as np
 from jaxtyping import Bool, Float
 
 from .._deprecated import accepts_seed_at
-from ..core.errors import InputError, check_count, check_positive, is_traced, warn
+from ..core.errors import InputError, check_count, check_positive, is_traced, warn_user
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
-from ..data.matrices import Labeled, load_matrix, matrix_in
-from ..data.packaged import indian_pines
+from ..data.matrices import LabeledMatrix, extract_matrix, load_matrix
+from ..data.packaged import load_indian_pines_scene
 from ..recovery.low_rank._completion import column_scales
 from ..recovery.low_rank._factor_model import Known, column_means
 from ..recovery.low_rank._held_out import Compression, HeldOut, compression_for
@@ -33,8 +33,16 @@ from ..recovery.recover import default_stop
 from ..recovery.result import Recovered, judged
 from ..recovery.starts import spectral
 from ..recovery.structures import Factors, TwoFactors
-from ._ratings import Predict, Ratings, best_unrated, predicted_pairs, rating_columns, read_pairs, read_ratings
-from .instance import Images, Instance, Output, Sheet, overruled, real
+from ._ratings import (
+    Predict,
+    Ratings,
+    find_rating_columns,
+    read_pairs,
+    read_ratings,
+    tabulate_predictions,
+    tabulate_recommendations,
+)
+from .instance import Images, Instance, OutputFile, OutputTable, as_default_float, override_termination
 
 __all__ = ["missing_entries"]
 
@@ -93,7 +101,9 @@ def missing_entries(
     requested_pairs = None
     if pairs is not None:
         if not isinstance(file, Ratings):
-            raise InputError("pairs", pairs, "none for a matrix; --option ratings=true reads --data as ratings")
+            raise InputError(
+                "pairs", got=pairs, expected="none for a matrix; --option ratings=true reads --data as ratings"
+            )
         requested_pairs, reading = read_pairs(str(pairs), read, file)
         readings.append(reading)
 
@@ -107,7 +117,9 @@ def missing_entries(
         is_training = generator.random(len(entries.values)) >= held_out
         source = file.reading.file
     if not is_training.any():
-        raise InputError("held_out" if data else "known", held_out if data else known, "a fraction that leaves entries")
+        raise InputError(
+            "held_out" if data else "known", got=held_out if data else known, expected="a fraction that leaves entries"
+        )
     is_test = _select_test_entries(entries, ~is_training)
     test = entries.subset(is_test)
 
@@ -122,7 +134,9 @@ def missing_entries(
     if rank is None:
         rank = min(_DEFAULT_RANK, *entries.shape)
     training = compressed.subset(is_training)
-    problem = Recovery(Entries(training.rows, training.columns, entries.shape), real(training.values), TwoFactors(rank))
+    problem = Recovery(
+        Entries(training.rows, training.columns, entries.shape), as_default_float(training.values), TwoFactors(rank)
+    )
 
     def make_predictor(x: Factors) -> Predict:
         """Return the function that predicts entries from their row and column indices, on the scale of the data."""
@@ -156,7 +170,7 @@ def missing_entries(
         if ratio < 1 or np.allclose(comparison.predictions, comparison.values):
             return solution
         cause = f"the entries held back have {ratio:.3g} times the error of the means of the columns"
-        return overruled(solution, Ending.POOR_FIT, cause)
+        return override_termination(solution, Ending.POOR_FIT, cause)
 
     def view(x0: Factors, x: Factors) -> Images:
         """Show the training entries beside the completed matrix, or one band of each for the default scene."""
@@ -166,21 +180,21 @@ def missing_entries(
             return {f"band {_SHOWN_BAND}: what is known": _take_band(observed), "completed": _take_band(completed)}
         return {"what is known": observed, "completed": completed}
 
-    def outputs(x: Factors) -> dict[str, Output]:
+    def outputs(x: Factors) -> dict[str, OutputFile]:
         """Tabulate the requested ratings, or each user's best items, or the completed matrix."""
         if isinstance(file, Ratings):
             if requested_pairs is not None:
-                return {"completed.csv": predicted_pairs(file, requested_pairs, make_predictor(x))}
+                return {"completed.csv": tabulate_predictions(file, requested_pairs, make_predictor(x))}
             # Items are ranked without the limits, at which many predictions would tie.
             score = functools.partial(_predict, _append_mean_rows(x), None, _NO_LIMITS)
-            return {"completed.csv": best_unrated(file, best, make_predictor(x), score)}
+            return {"completed.csv": tabulate_recommendations(file, best, make_predictor(x), score)}
 
         if entries.shape[0] * entries.shape[1] > _MAX_WRITTEN_ENTRIES:
-            warn("the completed matrix is too large to write: it is left @ right.T, of the factors in point.npz")
+            warn_user("the completed matrix is too large to write: it is left @ right.T, of the factors in point.npz")
             return {}
-        observed = entries if file else training._replace(values=real(training.values))
+        observed = entries if file else training._replace(values=as_default_float(training.values))
         sheet = _tabulate_completion(x, observed, file)
-        return {"completed.csv": Output("the known entries, and the estimates of the others", sheet)}
+        return {"completed.csv": OutputFile("the known entries, and the estimates of the others", sheet)}
 
     driver = None
     if file is not None:
@@ -206,12 +220,12 @@ def _check_fraction(name: str, value: object) -> None:
     """Raise an `InputError` unless the argument `name` is a number in [0, 1), or is traced."""
     is_fraction = isinstance(value, int | float) and 0 <= value < 1
     if not is_traced(value) and not is_fraction:
-        raise InputError(name, value, "a number from 0, below 1")
+        raise InputError(name, got=value, expected="a number from 0, below 1")
 
 
 def _read_file(
     data: str | None, read: Mapping[str, Any] | None, ratings: bool | str | Sequence[str] | None
-) -> Labeled | Ratings | None:
+) -> LabeledMatrix | Ratings | None:
     """Read the matrix or the list of ratings in the file `data`. Return None if there is no file.
 
     `read` holds the options of the table reader. `ratings` says whether a table has one (user, item, rating) per line:
@@ -220,28 +234,28 @@ def _read_file(
     # Array files always hold a matrix.
     if data is None or Path(str(data)).suffix.lower() in (".mtx", ".npz", ".npy"):
         if ratings:
-            raise InputError("ratings", repr(ratings), "none unless --data is a table")
+            raise InputError("ratings", got=repr(ratings), expected="none unless --data is a table")
         return None if data is None else load_matrix(str(data), read)
 
     from ..data.table import read_table
 
     path = Path(str(data))
     table = read_table(path, read, "--data")
-    rating_names = rating_columns(table, ratings)
+    rating_names = find_rating_columns(table, ratings)
     if rating_names:
         return read_ratings(table, rating_names)
 
-    matrix = matrix_in(table, path)
+    matrix = extract_matrix(table, path)
     if len(matrix.entries.values) < np.prod(matrix.entries.shape):
         return matrix
     # A matrix without gaps may be a list of ratings that was not recognized.
     note = "no entry is missing (--option ratings=true if the lines are user, item, rating)"
-    return matrix._replace(reading=matrix.reading.noting(note))
+    return matrix._replace(reading=matrix.reading.with_notes(note))
 
 
 def _load_scene_entries() -> Known:
     """Return all entries of the default matrix, which has a row for each pixel and a column for each band."""
-    scene = indian_pines()[:_SCENE_SIDE, :_SCENE_SIDE].reshape(-1, _SCENE_BANDS)
+    scene = load_indian_pines_scene()[:_SCENE_SIDE, :_SCENE_SIDE].reshape(-1, _SCENE_BANDS)
     rows, columns = (index.reshape(-1) for index in np.indices(scene.shape))
     return Known(rows, columns, scene.reshape(-1), (_SCENE_SIDE**2, _SCENE_BANDS))
 
@@ -293,7 +307,7 @@ def _compare_with_column_means(training: Known, test: Known, predictions: Float[
     return HeldOut(test.values / test_scales, predictions / test_scales, means[test.columns])
 
 
-def _tabulate_completion(x: Factors, known: Known, file: Labeled | None) -> Sheet:
+def _tabulate_completion(x: Factors, known: Known, file: LabeledMatrix | None) -> OutputTable:
     """Tabulate the known entries and the estimates of the others, with the labels of the file if there is one.
 
     A row or column without any known entry has no estimate, and stays empty.
@@ -306,8 +320,8 @@ def _tabulate_completion(x: Factors, known: Known, file: Labeled | None) -> Shee
     matrix[known.rows, known.columns] = known.values
 
     if file is None:
-        return Sheet(None, list(matrix.T))
-    return Sheet(file.header, [*file.labels, *matrix.T])
+        return OutputTable(None, list(matrix.T))
+    return OutputTable(file.header, [*file.labels, *matrix.T])
 
 
 def _take_band(matrix: Float[np.ndarray, "pixels bands"]) -> Float[np.ndarray, "height width"]:

@@ -17,10 +17,11 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
+from .._deprecated import serve_old_names
 from ..core.errors import check_choice, check_count, check_positive
 from ..core.results.solution import Solution
 from ..data.files import read_magnitudes
-from ..data.reading import Reading
+from ..data.reading import ReadSummary
 from ..recovery._gains import uneven_gains
 from ..recovery.phase.phase_retrieval import METHODS
 from ..recovery.phase.phase_retrieval import phase_retrieval as retrieve
@@ -29,9 +30,9 @@ from ..recovery.recover import default_stop
 from ..recovery.result import Recovered, judged
 from ..recovery.starts import start
 from .digits import digits
-from .instance import Instance, Output, Sheet, real
+from .instance import Instance, OutputFile, OutputTable, as_default_float
 
-__all__ = ["phase_retrieval", "signal_output"]
+__all__ = ["phase_retrieval", "tabulate_signal"]
 
 _DEFAULT_MEASUREMENTS = 384  # These are six for each of the 64 pixels of a digit.
 
@@ -62,20 +63,20 @@ def phase_retrieval(
     if data is None:
         generator = np.random.default_rng(seed)
         pixels, _ = digits()
-        signal = real(generator.choice(pixels))
+        signal = as_default_float(generator.choice(pixels))
         matrix = generator.standard_normal((_DEFAULT_MEASUREMENTS, signal.size))
         intensities = (matrix @ signal) ** 2
     else:
         matrix, intensities = read_magnitudes(data)
 
-    # Cast the matrix to JAX's default precision, which `real(0)` has.
+    # Cast the matrix to JAX's default precision, which `as_default_float(0)` has.
     is_real = not np.iscomplexobj(matrix)
-    real_dtype = real(0).dtype
+    real_dtype = as_default_float(0).dtype
     rows = matrix.astype(real_dtype if is_real else np.result_type(real_dtype, np.complex64))
 
     # A method's recipe names its loss, its kind of initial point, and its solver with a default step size.
     recipe = METHODS[method]
-    problem = Recovery(rows, real(intensities), loss=recipe.loss(is_real))
+    problem = Recovery(rows, as_default_float(intensities), loss=recipe.loss(is_real))
     initialize = start(recipe.start, real=is_real)
 
     def measure(x: Array) -> dict[str, float]:
@@ -105,17 +106,22 @@ def phase_retrieval(
         solver=recipe.solver(recipe.own_step(is_real)),
         stop=default_stop(problem),
         judge=judge,
-        readings=() if data is None else (Reading(source, "NumPy", f"A of shape {matrix.shape} and its measurements"),),
-        outputs=lambda x: {"signal.csv": signal_output(x)},
+        readings=()
+        if data is None
+        else (ReadSummary(source, "NumPy", f"A of shape {matrix.shape} and its measurements"),),
+        outputs=lambda x: {"signal.csv": tabulate_signal(x)},
         driver=driver,
     )
 
 
-def signal_output(x: Array) -> Output:
+def tabulate_signal(x: Array) -> OutputFile:
     """Tabulate a recovered signal, in two columns if it is complex."""
     values = np.ravel(x)
     if np.iscomplexobj(values):
-        sheet = Sheet(["real", "imaginary"], [np.real(values), np.imag(values)])
+        sheet = OutputTable(["real", "imaginary"], [np.real(values), np.imag(values)])
     else:
-        sheet = Sheet(["value"], [values])
-    return Output("the signal, up to its sign or phase", sheet)
+        sheet = OutputTable(["value"], [values])
+    return OutputFile("the signal, up to its sign or phase", sheet)
+
+
+serve_old_names(__name__)

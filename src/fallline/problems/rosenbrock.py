@@ -16,12 +16,12 @@ from jaxtyping import Array, Float
 
 from ..core.errors import check_count
 from ..core.objectives.problem import Objective
-from .instance import Instance, real
+from .instance import Instance, as_default_float
 
 __all__ = ["rosenbrock"]
 
 
-def _valley(x: Float[Array, " n"]) -> Float[Array, ""]:
+def _rosenbrock_function(x: Float[Array, " n"]) -> Float[Array, ""]:
     return jnp.sum(100 * (x[1:] - x[:-1] ** 2) ** 2 + (1 - x[:-1]) ** 2)
 
 
@@ -33,8 +33,8 @@ def rosenbrock(dimension: int = 10) -> Instance:
     check_count("dimension", dimension, 2)
     usual_start = np.where(np.arange(dimension) % 2 == 0, -1.2, 1.0)
     return Instance(
-        problem=Objective(_valley, lower_bound=0.0),
-        start=lambda key: jnp.asarray(real(usual_start)),
+        problem=Objective(_rosenbrock_function, lower_bound=0.0),
+        start=lambda key: jnp.asarray(as_default_float(usual_start)),
         description=f"Rosenbrock's function in {dimension} dimensions, from (−1.2, 1, −1.2, 1, …).",
         answer="the minimum is 0, at (1, …, 1)",
         measure=lambda x: {"distance to the minimizer": float(np.linalg.norm(np.asarray(x) - 1))},

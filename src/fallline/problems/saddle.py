@@ -14,7 +14,7 @@ from jaxtyping import Array, Float
 
 from ..core.errors import check_count, check_positive
 from ..core.objectives.problem import Objective
-from .instance import Instance, real
+from .instance import Instance, as_default_float
 
 __all__ = ["saddle"]
 
@@ -33,7 +33,7 @@ def saddle(dimension: int = 20, curvature: float = 1.0) -> Instance:
     check_count("dimension", dimension, 2)
     check_positive("curvature", curvature)
 
-    diagonal = real(np.concatenate([[-curvature], np.linspace(1, 10, dimension - 1)]))
+    diagonal = as_default_float(np.concatenate([[-curvature], np.linspace(1, 10, dimension - 1)]))
     minimizer = np.sqrt(curvature) * np.eye(dimension)[0]
 
     def measure(x: Float[Array, " n"]) -> dict[str, float]:

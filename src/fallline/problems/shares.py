@@ -21,18 +21,18 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 
 from ..core.algorithms.solver import Solver, State
-from ..core.errors import InputError, check_positive, warn
+from ..core.errors import InputError, check_positive, warn_user
 from ..core.objectives.problem import Problem
-from ..core.results.calls import COST, Calls, strong
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls, counts_as_int32
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.stopping import StoppingRule
 from ..data.files import Mixtures, read_mixtures
-from ..data.packaged import PINES, indian_pines, indian_pines_survey
-from ..data.reading import Reading
+from ..data.packaged import INDIAN_PINES_CLASSES, load_indian_pines_labels, load_indian_pines_scene
+from ..data.reading import ReadSummary
 from ..recovery.result import judged
 from ..solvers.minimize import minimize
-from .instance import Images, Instance, Output, Sheet, overruled, real
+from .instance import Images, Instance, OutputFile, OutputTable, as_default_float, override_termination
 
 __all__ = ["shares"]
 
@@ -61,7 +61,9 @@ class Unmixing(Problem):
 
     def value_and_gradient(self, x: Any) -> Any:
         raise InputError(
-            "problem", "shares", "a problem without constraints; the gap says how good these abundances are"
+            "problem",
+            got="shares",
+            expected="a problem without constraints; the gap says how good these abundances are",
         )
 
     def measure(self, x: Float[Array, "... parts"]) -> dict[str, Float[Array, ""]]:
@@ -72,7 +74,7 @@ class Unmixing(Problem):
         gap = jnp.sum(gradient * abundances) - jnp.sum(jnp.min(gradient, axis=1))
         return {"value": jnp.sum(residual**2) / self.energy + self.beyond, "gap": gap / self.energy}
 
-    def misfit(self, x: Float[Array, "... parts"]) -> Float[Array, ""]:
+    def relative_residual(self, x: Float[Array, "... parts"]) -> Float[Array, ""]:
         """Return the relative misfit of all signals."""
         return jnp.sqrt(self.value(x))
 
@@ -81,22 +83,22 @@ class Unmixing(Problem):
         start = jnp.full(self.parts.shape[1], 1 / self.parts.shape[1], signals.dtype)
 
         def unmix(signal: Float[Array, " r"]) -> Float[Array, " parts"]:
-            return minimize(_misfit, start, args=(self.parts, signal), lower=0, constraints=_excess).x
+            return minimize(_squared_residual, start, args=(self.parts, signal), lower=0, constraints=_sum_constraint).x
 
         return jax.vmap(unmix)(signals)
 
     @property
     def prices(self) -> Mapping[str, float]:
         """The common cost weights; a call of `shares` counts as one."""
-        return {**COST, "shares": 1.0}
+        return {**DEFAULT_ORACLE_COSTS, "shares": 1.0}
 
 
-def _misfit(x: Array, parts: Array, signal: Array) -> Array:
+def _squared_residual(x: Array, parts: Array, signal: Array) -> Array:
     """Return the squared distance of a signal from the mixture of the parts with the abundances `x`."""
     return jnp.sum((parts @ x - signal) ** 2)
 
 
-def _excess(x: Array, parts: Array, signal: Array) -> Array:
+def _sum_constraint(x: Array, parts: Array, signal: Array) -> Array:
     """Return by how much the sum of the abundances `x` exceeds 1, which the constraint makes zero."""
     return jnp.sum(x) - 1
 
@@ -117,7 +119,7 @@ class BlockByBlock(Solver):
         return None  # The last step sets `done`.
 
     def init(self, problem: Any, x: Array, *, key: Array | None) -> _Blocks:
-        calls = strong(Calls(value=1, shares=0))
+        calls = counts_as_int32(Calls(value=1, shares=0))
         return _Blocks(x, calls, jnp.int32(0), done=jnp.bool_(False), **problem.measure(x))
 
     def step(self, problem: Any, state: _Blocks, *, key: Array | None) -> _Blocks:
@@ -160,8 +162,8 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
 
     # The abundances are unique only if the endmembers are affinely independent.
     if np.linalg.matrix_rank(parts[1:] - parts[0]) < part_count - 1:
-        warn("some parts are mixtures of others: other abundances fit the signals as well as these")
-    problem = _pose_unmixing(rows, parts)
+        warn_user("some parts are mixtures of others: other abundances fit the signals as well as these")
+    problem = _build_unmixing_problem(rows, parts)
 
     def measure(x: Array) -> dict[str, float]:
         """Return the worst misfit of a signal, and the mean abundances of the most abundant parts."""
@@ -187,37 +189,39 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
 
         # The Frank–Wolfe gap bounds the distance from the minimum. It is of first order in the error of the abundances,
         # which is about the square root of the machine epsilon.
-        max_gap = 10 * np.finfo(real(0).dtype).eps ** 0.5
+        max_gap = 10 * np.finfo(as_default_float(0).dtype).eps ** 0.5
         if solution.status.converged and not gap <= max_gap:
-            solution = overruled(solution, Ending.UNCERTIFIED, f"the misfit² may be {gap:.1g} above its minimum")
+            solution = override_termination(
+                solution, Ending.UNCERTIFIED, f"the misfit² may be {gap:.1g} above its minimum"
+            )
         return judged(problem, solution, noise)
 
-    def outputs(x: Array) -> dict[str, Output]:
+    def outputs(x: Array) -> dict[str, OutputFile]:
         """Tabulate the indices and the abundances of each signal."""
         # One row of indices for each leading axis of `signals`, such as the row and the column of a pixel.
         indices = np.indices(signals.shape[:-1]).reshape(-1, len(rows))
         axes = ["row", "column"] if len(indices) == 2 else [f"index {axis}" for axis in range(len(indices))]
         abundances = np.asarray(x).reshape(-1, part_count)
-        sheet = Sheet([*axes, *names], [*indices, *abundances.T])
-        return {"shares.csv": Output("the shares of each signal, after its place (from 0)", sheet)}
+        sheet = OutputTable([*axes, *names], [*indices, *abundances.T])
+        return {"shares.csv": OutputFile("the shares of each signal, after its place (from 0)", sheet)}
 
     content = f"signals of shape {signals.shape} and parts of shape {parts.shape}"
     source = "Indian Pines" if data is None else Path(data).name
     return Instance(
         problem=problem,
-        start=lambda key: jnp.full((*signals.shape[:-1], part_count), real(1 / part_count)),
+        start=lambda key: jnp.full((*signals.shape[:-1], part_count), as_default_float(1 / part_count)),
         description=f"The shares of {part_count} parts in {len(rows)} signals of {rows.shape[1]} numbers: {source}.",
         answer="shares of at least 0 that add up to 1; the misfit² is at most `gap` above its minimum",
         measure=measure,
         view=view if signals.ndim == 3 else None,
         solver=BlockByBlock(),
         judge=judge,
-        readings=() if data is None else (Reading(source, "NumPy", content),),
+        readings=() if data is None else (ReadSummary(source, "NumPy", content),),
         outputs=outputs,
     )
 
 
-def _pose_unmixing(signals: Float[np.ndarray, "signals n"], parts: Float[np.ndarray, "parts n"]) -> Unmixing:
+def _build_unmixing_problem(signals: Float[np.ndarray, "signals n"], parts: Float[np.ndarray, "parts n"]) -> Unmixing:
     """Pose the problem in the span of the parts, since only distances within it depend on the abundances.
 
     Signals and parts are scaled so that the longest part has norm 1.
@@ -228,16 +232,16 @@ def _pose_unmixing(signals: Float[np.ndarray, "signals n"], parts: Float[np.ndar
     energy = float(np.sum(signals**2)) or 1.0
     energy_outside_span = float(np.sum((signals - coordinates @ basis.T) ** 2))
     return Unmixing(
-        signals=jnp.asarray(real(coordinates / unit)),
-        parts=jnp.asarray(real(triangle / unit)),
-        energy=jnp.asarray(real(energy / unit**2)),
-        beyond=jnp.asarray(real(energy_outside_span / energy)),
+        signals=jnp.asarray(as_default_float(coordinates / unit)),
+        parts=jnp.asarray(as_default_float(triangle / unit)),
+        energy=jnp.asarray(as_default_float(energy / unit**2)),
+        beyond=jnp.asarray(as_default_float(energy_outside_span / energy)),
     )
 
 
 def _load_indian_pines() -> Mixtures:
     """Return the pixels of Indian Pines as signals, and the mean spectra of its classes as parts."""
-    scene = indian_pines()
-    labels = indian_pines_survey()
-    parts = np.stack([scene[labels == label].mean(axis=0) for label in range(1, len(PINES) + 1)])
-    return Mixtures(scene, parts, PINES)
+    scene = load_indian_pines_scene()
+    labels = load_indian_pines_labels()
+    parts = np.stack([scene[labels == label].mean(axis=0) for label in range(1, len(INDIAN_PINES_CLASSES) + 1)])
+    return Mixtures(scene, parts, INDIAN_PINES_CLASSES)

@@ -18,13 +18,15 @@ from jaxtyping import Array, Float, Int
 
 from ..core.errors import InputError, check_count, check_positive
 from ..core.objectives.problem import Objective
-from .digits import SIDE, as_image, digits, leading_pattern
-from .instance import Images, Instance, real
+from .digits import IMAGE_SIDE, as_image, digits, leading_pattern
+from .instance import Images, Instance, as_default_float
 
 __all__ = ["tanh_classifier", "widen_classifier"]
 
-CLASSES = 10
-TRAIN = 1200  # So many first rows are for training. The other 597, partly by other writers, are for testing.
+NUM_CLASSES = 10
+NUM_TRAINING_ROWS = (
+    1200  # So many first rows are for training. The other 597, partly by other writers, are for testing.
+)
 
 Weights = dict[str, Array]
 
@@ -39,10 +41,10 @@ def random_weights(key: Array, hidden: int, dtype: DTypeLike) -> Weights:
     """Draw Gaussian weights whose variance is one over the number of a unit's inputs. The biases are zero."""
     hidden_key, output_key = jax.random.split(key)
     return {
-        "hidden": jax.random.normal(hidden_key, (SIDE**2, hidden), dtype) / SIDE,
+        "hidden": jax.random.normal(hidden_key, (IMAGE_SIDE**2, hidden), dtype) / IMAGE_SIDE,
         "hidden_bias": jnp.zeros(hidden, dtype),
-        "output": jax.random.normal(output_key, (hidden, CLASSES), dtype) / np.sqrt(hidden),
-        "output_bias": jnp.zeros(CLASSES, dtype),
+        "output": jax.random.normal(output_key, (hidden, NUM_CLASSES), dtype) / np.sqrt(hidden),
+        "output_bias": jnp.zeros(NUM_CLASSES, dtype),
     }
 
 
@@ -53,7 +55,7 @@ def widen_classifier(x: Weights, hidden: int) -> Weights:
     """
     present_units = x["output"].shape[0]
     if hidden < present_units:
-        raise InputError("hidden", hidden, f"at least the present number, {present_units}")
+        raise InputError("hidden", got=hidden, expected=f"at least the present number, {present_units}")
 
     added_units = hidden - present_units
 
@@ -77,7 +79,7 @@ def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
     check_count("hidden", hidden, 1)
     check_positive("weight_decay", weight_decay)
     pixels, labels = digits()
-    pixels = real(pixels)
+    pixels = as_default_float(pixels)
 
     def loss(x: Weights, rows: Float[Array, "rows 64"], answers: Int[Array, " rows"]) -> Float[Array, ""]:
         """Return the mean cross-entropy on rows of pixels with the labels `answers`, plus the weight decay."""
@@ -89,19 +91,22 @@ def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
     def measure(x: Weights) -> dict[str, float]:
         """Return the accuracy on the training digits and on the test digits."""
         is_right = np.argmax(np.asarray(logits(x, jnp.asarray(pixels))), axis=1) == labels
-        return {"training accuracy": float(is_right[:TRAIN].mean()), "test accuracy": float(is_right[TRAIN:].mean())}
+        return {
+            "training accuracy": float(is_right[:NUM_TRAINING_ROWS].mean()),
+            "test accuracy": float(is_right[NUM_TRAINING_ROWS:].mean()),
+        }
 
     def draw(direction: Weights) -> Images:
         """Show the pattern of pixels to which a direction's incoming weights respond most."""
         return {"direction, incoming weights": as_image(leading_pattern(np.asarray(direction["hidden"])))}
 
     # The first TRAIN digits are the training set, and the rest the test set.
-    data = (pixels[:TRAIN], labels[:TRAIN].astype(np.int32))
+    data = (pixels[:NUM_TRAINING_ROWS], labels[:NUM_TRAINING_ROWS].astype(np.int32))
     return Instance(
         problem=Objective(loss, data),
         start=lambda key: random_weights(key, hidden, pixels.dtype),
         description=f"Digits by one hidden layer of {hidden} tanh units, cross-entropy, weight decay {weight_decay:g}; "
-        f"{TRAIN} digits train, {len(labels) - TRAIN} test.",
+        f"{NUM_TRAINING_ROWS} digits train, {len(labels) - NUM_TRAINING_ROWS} test.",
         answer="no closed form is known",
         measure=measure,
         draw=draw,

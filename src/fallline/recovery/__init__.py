@@ -60,6 +60,10 @@ if TYPE_CHECKING:
     from .low_rank.estimators import LowRankImputer, RatingPredictor, RobustLowRank
 
 __all__ = [
+    "GROUPS",
+    "LOSSES",
+    "PSD",
+    "STARTS",
     "Absolute",
     "Aligned",
     "Amplitude",
@@ -70,9 +74,7 @@ __all__ = [
     "Entries",
     "Factors",
     "FromFunctions",
-    "GROUPS",
     "Intensity",
-    "LOSSES",
     "LearnedProximal",
     "Lineax",
     "Loss",
@@ -81,7 +83,6 @@ __all__ = [
     "OneFilter",
     "Operator",
     "OversampledFourier",
-    "PSD",
     "Pair",
     "PhaseDiagram",
     "PowerRun",
@@ -92,7 +93,6 @@ __all__ = [
     "ReweightedAmplitude",
     "RobustLowRank",
     "RobustPCA",
-    "STARTS",
     "Squared",
     "Structure",
     "StructuredSensing",

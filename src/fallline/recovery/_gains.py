@@ -15,11 +15,11 @@ import numpy as np
 from jaxtyping import ArrayLike
 
 from ..core.arrays.inputs import as_numpy
-from ..core.errors import is_traced, is_transformed
-from ..core.results.result import trial_runs, warn_if_diverged
+from ..core.errors import is_inside_jax_transform, is_traced
+from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.status import Ending
-from ..core.running._job import mark_if_stopped, stopped_by
-from ..parts.released_runs import began_in_release
+from ..core.running._job import current_stop_reason, mark_if_stopped
+from ..parts.released_runs import is_legacy_checkpoint
 from .operators import Dense, Operator
 from .result import Recovered
 
@@ -55,22 +55,22 @@ def with_even_gains(
     with the oracle calls of both.
     """
     # Only a stored matrix with concrete values can be rescaled.
-    if not isinstance(op, Dense) or is_transformed() or is_traced((op, y)):
+    if not isinstance(op, Dense) or is_inside_jax_transform() or is_traced((op, y)):
         return solve(op, y, options)
 
     # The norms are None if they are about equal. A run from the checkpoint of an earlier release is not repeated.
     rows = np.asarray(op.rows)
     row_norms = uneven_gains(rows)
-    if row_norms is None or began_in_release(options.get("checkpoint")):
+    if row_norms is None or is_legacy_checkpoint(options.get("checkpoint")):
         return solve(op, y, options)
 
     # A failure of one attempt must neither raise nor warn, since the other attempt may succeed.
     trial_options = {**options, "throw": False}
-    with trial_runs():
+    with suppress_divergence_warnings():
         result = solve(op, y, trial_options)
 
         # No second attempt follows an exact fit, or a run that was stopped from outside.
-        is_settled = stopped_by() or (result.success and result.misfit <= _EXACT_MISFIT)
+        is_settled = current_stop_reason() or (result.success and result.misfit <= _EXACT_MISFIT)
         if not is_settled:
             even_op = eqx.tree_at(lambda op: op.rows, op, (rows / row_norms[:, None]).astype(rows.dtype))
             data = as_numpy(y)

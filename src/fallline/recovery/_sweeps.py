@@ -13,14 +13,14 @@ from jaxtyping import PyTree
 
 from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_choice, check_count, check_flag
-from ..core.results.calls import COST, Calls
+from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..core.results.solution import Solution
-from ..core.results.status import OWN_TEST, Ending, Status
-from ..core.running._host_loop import iterate
-from ..core.running._job import current_job, stopped_by
+from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import current_job, current_stop_reason
 from ..core.running.options import RecordOptions, check_options
-from ..core.running.setup import check_rules
-from ..core.running.stopping import Seen
+from ..core.running.setup import parse_stopping_rules
+from ..core.running.stopping import RunObservation
 from .structures import Factors
 
 __all__ = ["Sweeps", "UnrecordedSweeps", "resumes_state_without"]
@@ -36,7 +36,7 @@ class _Judged(NamedTuple, Generic[_S]):
     fit: _S
     measures: dict[str, float]
     memories: list[PyTree]
-    test: int = OWN_TEST
+    test: int = SOLVER_TEST_INDEX
 
 
 class Sweeps:
@@ -53,12 +53,12 @@ class Sweeps:
         check_count("every", self._every, 1)
 
         self._recorded = _check_names(record_options.get("record"))
-        self._rules = check_rules(options.get("stop"), None, _MEASURES, 0.0, label)
+        self._rules = parse_stopping_rules(options.get("stop"), None, _MEASURES, 0.0, label)
         self._label = label
         self._start_time = time.perf_counter()
 
-        # The index of the stopping rule that ended the fit. `OWN_TEST` says that no rule has.
-        self._test = OWN_TEST
+        # The index of the stopping rule that ended the fit. `SOLVER_TEST_INDEX` says that no rule has.
+        self._test = SOLVER_TEST_INDEX
         self.records: list[Mapping[str, float]] = []
 
     @property
@@ -69,7 +69,9 @@ class Sweeps:
     @property
     def is_cut_short(self) -> bool:
         """Whether the user, the time limit or a budget has ended the fit."""
-        return stopped_by() is not None or (self._test != OWN_TEST and not self._rules[self._test].converges)
+        return current_stop_reason() is not None or (
+            self._test != SOLVER_TEST_INDEX and not self._rules[self._test].converges
+        )
 
     def run(
         self,
@@ -95,21 +97,23 @@ class Sweeps:
             # start.
             calls = Calls(gradient=np.int32(self.steps + step + 1))
             seconds = cast(jax.Array, np.float64(time.perf_counter() - self._start_time))
-            seen = Seen(jax.tree.map(np.float64, measures), 0.0, calls, calls, COST, seconds)
+            seen = RunObservation(jax.tree.map(np.float64, measures), 0.0, calls, calls, DEFAULT_ORACLE_COSTS, seconds)
 
-            # Each rule returns whether it is met, and its updated memory. `OWN_TEST` stands for no rule being met.
+            # Each rule returns whether it is met, and its updated memory. `SOLVER_TEST_INDEX` stands for no rule being met.
             rule_results = [rule(seen, memory) for rule, memory in zip(self._rules, state.memories, strict=True)]
-            met_rule_index = next((index for index, (is_met, _) in enumerate(rule_results) if is_met), OWN_TEST)
+            met_rule_index = next(
+                (index for index, (is_met, _) in enumerate(rule_results) if is_met), SOLVER_TEST_INDEX
+            )
             return _Judged(fit, measures, [memory for _, memory in rule_results], met_rule_index)
 
-        loop = iterate(
+        loop = run_host_loop(
             self._label,
             _Judged(start, measure(start), [rule.init() for rule in self._rules]),
             advance,
             steps,
-            is_done=lambda state: state.test != OWN_TEST or is_done(state.fit),
-            measures=lambda state: state.measures,
-            point=lambda state: _as_pytree(point(state.fit)),
+            is_done=lambda state: state.test != SOLVER_TEST_INDEX or is_done(state.fit),
+            compute_metrics=lambda state: state.measures,
+            get_point=lambda state: _as_pytree(point(state.fit)),
         )
 
         records = list(loop.records.values())
@@ -135,15 +139,15 @@ class Sweeps:
         recorded_series = {name: np.array([row[name] for row in self.records], dtype) for name in _MEASURES}
         final_measures = {name: series[-1] for name, series in recorded_series.items()}
         recorded_series["step"] = np.arange(len(self.records))
-        for oracle in COST:
+        for oracle in DEFAULT_ORACLE_COSTS:
             calls_per_sweep = 1 if oracle == "gradient" else 0
             recorded_series[f"calls.{oracle}"] = (recorded_series["step"] + 1) * calls_per_sweep
         history = {name: recorded_series[name][:: self._every] for name in (*self._recorded, "step")}
 
-        # `_test` is the index of the user's stopping rule that ended the fit, or `OWN_TEST` if none did.
-        ending = Ending.CONVERGED if has_settled or self._test != OWN_TEST else Ending.STEP_LIMIT
+        # `_test` is the index of the user's stopping rule that ended the fit, or `SOLVER_TEST_INDEX` if none did.
+        ending = Ending.CONVERGED if has_settled or self._test != SOLVER_TEST_INDEX else Ending.STEP_LIMIT
         if self.is_cut_short:
-            ending = stopped_by() or Ending.BUDGET
+            ending = current_stop_reason() or Ending.BUDGET
 
         rule_descriptions = tuple(rule.describe() for rule in self._rules)
         steps = np.int32(self.steps)
@@ -197,5 +201,5 @@ def _check_names(record: Sequence[str] | None) -> Sequence[str]:
     if record is not None and not isinstance(record, list | tuple):
         raise InputError("record", repr(record), "a tuple of names, such as ('value', 'gradient_norm')")
     for name in record or ():
-        check_choice("record", name, (*_MEASURES, *(f"calls.{oracle}" for oracle in COST)))
+        check_choice("record", name, (*_MEASURES, *(f"calls.{oracle}" for oracle in DEFAULT_ORACLE_COSTS)))
     return _MEASURES if record is None else record

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
 from .operators import CodedDiffraction, Dense, Operator
 from .operators.entries import Entries
@@ -105,7 +105,7 @@ def _find_zero_columns(op: Operator) -> np.ndarray:
     return np.asarray(_back_projection(op, probe.astype(jax.dtypes.canonicalize_dtype(float)))) == 0
 
 
-@one_off
+@jit_run_once
 def _back_projection(op: Operator, probe: np.ndarray) -> Array:
     return op.adjoint(jnp.asarray(probe, jnp.result_type(op.dtype, probe.dtype)))
 

@@ -47,7 +47,7 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core.algorithms.solver import GRADIENT, MINIBATCH, Solver, State
+from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import (
@@ -57,17 +57,17 @@ from ..core.errors import (
     check_flag,
     check_fraction,
     check_positive,
-    first_names,
     is_traced,
-    warn,
+    join_first_names,
+    warn_user,
 )
 from ..core.objectives.problem import EmpiricalRisk
 from ..core.results.calls import Calls
-from ..core.results.result import trial_runs, warn_if_diverged
+from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.running import loop
-from ..core.running.progress import check_progress
+from ..core.running.progress import check_progress_option
 from ..core.running.stopping import StoppingRule
-from ..parts._ignored import differs, warn_ignored
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Scalar
 from ..parts.averaging import Averaged
 from ._unmeasured import in_null_space
@@ -111,11 +111,11 @@ def _convert_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[Array | np.nd
     expected = "a real array of shape (n, length) or (n, height, width)"
     inputs = as_floats("X", X, expected)
     if np.ndim(inputs) < 2:
-        raise InputError("X", trees.describe(X), expected)
+        raise InputError("X", trees.describe_array(X), expected)
     n = len(inputs)
     targets = as_floats("y", y, f"a real array of shape ({n},)", ndim=1)
     if len(targets) != n:
-        raise InputError("y", trees.describe(y), f"a real array of shape ({n},), a number for each input")
+        raise InputError("y", trees.describe_array(y), f"a real array of shape ({n},), a number for each input")
     return inputs, targets
 
 
@@ -137,7 +137,7 @@ def _check_full_rank(patch_sums: Float[Array, "n r"], triangle: Float[np.ndarray
     )
     undetermined_weights = np.flatnonzero(in_null_space(np.asarray(patch_sums)))
     if len(undetermined_weights):
-        got += f" (in the weights {first_names([str(k) for k in undetermined_weights], 5)})"
+        got += f" (in the weights {join_first_names([str(k) for k in undetermined_weights], 5)})"
     raise InputError("X", got, "more inputs, which vary in all of them at the precision of the run")
 
 
@@ -216,7 +216,9 @@ class OneFilter(EmpiricalRisk):
         # A weight cannot be learned if its inputs are within rounding of 0 beside those of another weight.
         norms = np.linalg.norm(r_factor, axis=0)
         if norms.min() < _MIN_NORM_RATIO * float(jnp.finfo(patch_sums.dtype).eps) * norms.max():
-            warn(f"X: in these units weight {norms.argmax()} of the filter hides weight {norms.argmin()} in rounding")
+            warn_user(
+                f"X: in these units weight {norms.argmax()} of the filter hides weight {norms.argmin()} in rounding"
+            )
         super().__init__((input_patches, patch_sums, targets), batch_size, lower_bound=0.0)
 
         # The numbers are stored as arrays, so that other values need no new compilation.
@@ -286,7 +288,7 @@ class Convotron(Solver):
         if problem.random:
             return ConvotronState(x, calls=Calls(minibatch=0), pull=None, batch_value=jnp.zeros((), x.dtype))
         value, direction = problem.pull(x, problem.data)
-        return ConvotronState(x, calls=GRADIENT, pull=direction, value=value, done=jnp.bool_(False))
+        return ConvotronState(x, calls=ONE_GRADIENT_CALL, pull=direction, value=value, done=jnp.bool_(False))
 
     def step(self, problem: Any, state: ConvotronState, *, key: Array | None) -> ConvotronState:
         """Move the filter against Convotron's direction. Without minibatches, finish once the next step is negligible.
@@ -309,13 +311,13 @@ class Convotron(Solver):
         if problem.random:
             loss, direction = problem.pull(state.x, problem.sample(key))
             x = _subtract(state.x, compute_step(direction))
-            return ConvotronState(x, calls=state.calls + MINIBATCH, pull=None, batch_value=loss)
+            return ConvotronState(x, calls=state.calls + ONE_MINIBATCH_CALL, pull=None, batch_value=loss)
 
         x = _subtract(state.x, compute_step(state.pull))
         value, direction = problem.pull(x, problem.data)
 
         negligible_length = jnp.maximum(self.tolerance, jnp.finfo(x.dtype).eps) * trees.norm(x)
-        calls = state.calls + GRADIENT
+        calls = state.calls + ONE_GRADIENT_CALL
         is_done = trees.norm(compute_step(direction)) <= negligible_length
         return ConvotronState(x, calls=calls, pull=direction, value=value, done=is_done)
 
@@ -382,14 +384,14 @@ def convotron(
     [ 1.  -2.   0.5]
     ```
     """
-    check_progress(progress)
+    check_progress_option(progress)
     problem = OneFilter(
         X, y, filter_shape, stride=stride, patches=patches, first_alone=first_alone, leak=leak, batch_size=batch_size
     )
-    warn_ignored(
+    warn_of_ignored_options(
         "with `patches`",
         filter_shape=patches is not None and filter_shape is not None,
-        stride=patches is not None and differs(stride, 1),
+        stride=patches is not None and differs_from_default(stride, 1),
     )
 
     # The default steps are preconditioned if P is ill-conditioned, which is when the problem stores a root of P⁻¹.
@@ -405,7 +407,7 @@ def convotron(
         solver = solver if batch_size is None else Averaged(solver)
         return judged(problem, loop.run(problem, start, solver, steps=steps, key=key, progress=progress), noise)
 
-    with trial_runs():
+    with suppress_divergence_warnings():
         result = run_from_zero(Convotron(step_size, _TOLERANCE, preconditions=preconditions))
 
         # A misfit above 1 (or NaN) is worse than that of the zero filter, so the run is repeated with plain steps.
@@ -423,7 +425,7 @@ def _convert_patches(patches: npt.ArrayLike, length: int) -> Int[np.ndarray, "k 
     except ValueError:
         raise InputError("patches", "patches of different lengths", expected) from None
     if indices.ndim != 2 or not np.issubdtype(indices.dtype, np.integer) or 0 in indices.shape:
-        raise InputError("patches", trees.describe(patches), expected)
+        raise InputError("patches", trees.describe_array(patches), expected)
     if indices.min() < 0 or indices.max() >= length:
         raise InputError("patches", f"numbers from {indices.min()} to {indices.max()}", expected)
     return indices
@@ -435,7 +437,7 @@ def _warn_if_not_centered(rows: Float[np.ndarray, "n d"]) -> None:
     z_scores = np.abs(np.mean(rows, axis=0)) / np.where(standard_errors > 0, standard_errors, 1)
     worst = float(np.max(z_scores))
     if worst > _MAX_STANDARD_ERRORS and len(rows) > _MIN_INPUTS_FOR_TEST:
-        warn(
+        warn_user(
             f"X: the mean of a coordinate is {worst:.0f} standard errors from 0, and the filter will be biased; "
             "subtract the mean, or add the negative of each input with its own target"
         )

@@ -300,6 +300,6 @@ def as_loss(loss: object) -> Loss:
         check_choice("loss", name, LOSSES)
         return LOSSES[name]()
     if not isinstance(loss, Loss):
-        got = f"the class {loss.__name__}" if isinstance(loss, type) else trees.describe(loss)
+        got = f"the class {loss.__name__}" if isinstance(loss, type) else trees.describe_array(loss)
         raise InputError("loss", got, f"a loss such as Squared(), or its name: {', '.join(LOSSES)}")
     return loss

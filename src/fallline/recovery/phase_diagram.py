@@ -13,8 +13,8 @@ from jaxtyping import Array, Float
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count
-from ..core.running.progress import Bar, check_progress
-from ..core.running.setup import check_key
+from ..core.running.progress import ProgressBar, check_progress_option
+from ..core.running.setup import as_random_key
 from .operators import as_plain
 
 __all__ = ["PhaseDiagram", "phase_diagram"]
@@ -71,14 +71,14 @@ def phase_diagram(
     anything but True or False.
     """
     check_count("seeds", seeds, 1)
-    check_progress(progress)
+    check_progress_option(progress)
     if not callable(trial):
         raise InputError("trial", repr(trial), "a function that returns one True or False")
     if not isinstance(labels, list | tuple) or [type(label) for label in labels] != [str, str]:
         raise InputError("labels", repr(labels), "two names")
     first_axis = _convert_axis("first", first)
     second_axis = _convert_axis("second", second)
-    keys = jax.random.split(check_key(key, "the trials"), seeds)
+    keys = jax.random.split(as_random_key(key, "the trials"), seeds)
 
     @jax.jit
     def count_successes(a: Array, all_b: Array, keys: Array) -> Array:
@@ -87,7 +87,7 @@ def phase_diagram(
         def run_trial(b: Array, key: Array) -> Array:
             success = trial(a, b, key)
             if getattr(success, "dtype", type(success)) not in (jnp.bool_, bool) or np.shape(success):
-                raise InputError("trial", trees.describe(success), "a function that returns one True or False")
+                raise InputError("trial", trees.describe_array(success), "a function that returns one True or False")
             return jnp.asarray(success)
 
         run_row = jax.vmap(run_trial, in_axes=(0, None))
@@ -95,7 +95,7 @@ def phase_diagram(
 
     all_b = jnp.asarray(second_axis, float)
     successes = []
-    with closing(Bar("phase diagram", len(first_axis), progress)) as bar:
+    with closing(ProgressBar("phase diagram", len(first_axis), progress)) as bar:
         for a in first_axis:
             successes.append(np.asarray(count_successes(jnp.asarray(a, float), all_b, keys)))
             bar.update(len(successes), f"{labels[0]} {a:g}")

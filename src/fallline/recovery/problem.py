@@ -20,8 +20,8 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.compilation.compiling import one_off
-from ..core.errors import InputError, is_traced, warn
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import InputError, is_traced, warn_user
 from ..core.objectives.problem import Problem
 from .losses import Absolute, Loss, Squared, as_loss, modulus, times
 from .operators import Operator, as_operator
@@ -93,7 +93,7 @@ class Recovery(Problem):
         self.rho = _inverse_row_norms(self.op.squared_row_norms(), float(self.op.size), dtype)
 
         if isinstance(self.structure, TwoFactors) and _sees_symmetric_part_only(self.op):
-            warn(_SYMMETRIC_WARNING)
+            warn_user(_SYMMETRIC_WARNING)
 
     def _relative_sizes(self, x: PyTree, u: Array, rho: Array) -> Array:
         """Return √n |uᵢ| / (‖aᵢ‖ ‖x‖) for each measurement uᵢ of `x` by a row aᵢ, where `rho` holds √n / ‖aᵢ‖."""
@@ -223,7 +223,7 @@ class Recovery(Problem):
         return self.loss.radius(jnp.asarray(self.y), self.gain, self.op.count)
 
 
-@one_off
+@jit_run_once
 def _inverse_row_norms(squares: Array, size: float, dtype: np.dtype) -> Array:
     """Return √size / ‖aᵢ‖ from the squared norms of the rows aᵢ, and 0 for rows of zeros."""
     norms = jnp.sqrt(squares).astype(dtype)
@@ -257,9 +257,9 @@ def convert_data(y: Any, op: Operator, loss: Loss) -> Array:
     They must have the shape of the operator's measurements. Unless they are traced, they must also be finite, not all
     zero, and nonnegative if the loss takes them as intensities (`phaseless`).
     """
-    y = as_floats("y", y, "a real floating array", finite=False)
+    y = as_floats("y", y, "a real floating array", requires_finite=False)
     if tuple(np.shape(y)) != tuple(op.out_shape):
-        raise InputError("y", trees.describe(y), f"the shape of the operator's measurements, {op.out_shape}")
+        raise InputError("y", trees.describe_array(y), f"the shape of the operator's measurements, {op.out_shape}")
     if is_traced(y):
         return y
 

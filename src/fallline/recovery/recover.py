@@ -19,15 +19,15 @@ from .._deprecated import renamed_keywords
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.arrays._keys import folded_key
+from ..core.arrays._keys import fold_into_key
 from ..core.arrays.inputs import as_arrays, as_floats
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.running import loop
-from ..core.running._job import current_job, driver
+from ..core.running._job import accepts_run_options, current_job
 from ..core.running.options import RecordOptions, WatchOptions
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..core.running.stopping import StoppingRule, gradient_norm
-from ..parts.released_runs import began_in_release, first_format
+from ..parts.released_runs import first_format, is_legacy_checkpoint
 from . import starts
 from ._gains import with_even_gains
 from ._unmeasured import with_unmeasured
@@ -47,7 +47,7 @@ _MIN_TOLERANCE_IN_EPSILONS = 8  # rounding limits the gradient's norm, which was
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def recover(
     op: Operator | PyTree,
     y: Array,
@@ -117,7 +117,7 @@ def recover(
     def solve(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
         """Run the solver on these measurements as they are."""
         problem = Recovery(op, y, structure, loss)
-        checked_key = check_key(key, "the initial point")
+        checked_key = as_random_key(key, "the initial point")
         start = _start_of_format_1(problem, x0) if first_format(options.get("checkpoint")) == 1 else x0
         chosen_solver = default_solver(problem) if solver is None else solver
         point = begin(problem, start, checked_key)
@@ -130,14 +130,14 @@ def recover(
         if structure is None or type(structure) is Vector:
             return with_even_columns(op, lambda even: solve(even, y, options), options)
         if has_defaults and type(structure) is TwoFactors:
-            op, y = with_small_mean(op, as_floats("y", y, "a real floating array", finite=False))
+            op, y = with_small_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
             return with_even_sides(op, lambda even: solve(even, y, options), options)
         return solve(op, y, options)
 
     # A solver, point or stopping rule that the user chose refers to the user's units, so these must then stay.
     is_start_from_data = isinstance(x0, str) or (has_defaults and getattr(x0, "__module__", None) == starts.__name__)
     may_rescale = (solver is None or has_defaults) and is_start_from_data and isinstance(stop, str)
-    if may_rescale and not began_in_release(options.get("checkpoint")):
+    if may_rescale and not is_legacy_checkpoint(options.get("checkpoint")):
         return with_even_gains(as_operator(op), y, solve_with_scaling, options, is_phaseless=as_loss(loss).phaseless)
     return solve(op, y, options)
 
@@ -228,7 +228,7 @@ def begin(problem: Recovery, x0: str | starts.Start | PyTree, key: Array) -> PyT
     It uses a new key derived from `key`. If the operator was drawn with the same `key`, the initial point would
     otherwise equal one of its rows.
     """
-    key = folded_key(key, _START_KEY_INDEX)
+    key = fold_into_key(key, _START_KEY_INDEX)
     if isinstance(x0, str):
         return _find_start(problem, x0)(problem, key)
     point = as_arrays(x0(problem, key) if callable(x0) else x0)
@@ -240,8 +240,8 @@ def begin(problem: Recovery, x0: str | starts.Start | PyTree, key: Array) -> PyT
     leaves = jax.tree.leaves(point)
     template_leaves = jax.tree.leaves(template)
     if [np.shape(leaf) for leaf in leaves] != [leaf.shape for leaf in template_leaves]:
-        got = ", ".join(map(trees.describe, leaves)) or repr(point)
-        expected = ", ".join(map(trees.describe, template_leaves))
+        got = ", ".join(map(trees.describe_array, leaves)) or repr(point)
+        expected = ", ".join(map(trees.describe_array, template_leaves))
         raise InputError("x0", got, f"a name, a function or a point, {expected}")
     return jax.tree.unflatten(jax.tree.structure(template), leaves)
 

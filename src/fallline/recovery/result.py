@@ -11,8 +11,8 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
-from ..core.errors import first_names, is_traced, warn
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import is_traced, join_first_names, warn_user
 from ..core.results.result import Quality
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
@@ -142,14 +142,16 @@ def with_undetermined(result: R, name: str, is_undetermined: np.ndarray, reason:
         return result
     labels = [str(index) for index in indices[:_MAX_NAMED].tolist()]
     labels += [""] * (len(indices) - _MAX_NAMED)  # the others are only counted
-    message = f"the data do not determine {len(indices)} of the {name} ({first_names(labels, _MAX_NAMED)}): {reason}"
+    message = (
+        f"the data do not determine {len(indices)} of the {name} ({join_first_names(labels, _MAX_NAMED)}): {reason}"
+    )
     if aloud:
-        warn(message)
+        warn_user(message)
     undetermined = {**result.undetermined, name: indices}
     return dataclasses.replace(result, undetermined=undetermined, warnings=(*result.warnings, message))
 
 
-@one_off
+@jit_run_once
 def _misfits(problem: Any, x: PyTree) -> tuple[Array, ...]:
     """Return the misfit of `x`, that of the data's mean, the first divided by the second, and the norm of `x`."""
     misfit = problem.misfit(x)

@@ -34,9 +34,9 @@ import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_positive, is_traced
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from ..parts._number_types import Count, Scalar
 from ..parts.linalg import leading_eigenpairs, leading_eigenvector, leading_svd
 from .losses import robust_radius, times
@@ -123,7 +123,7 @@ def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int
     return begin
 
 
-@one_off
+@jit_run_once
 def _compute_leading_vector(
     problem: Recovery, key: Array, alpha: Scalar, weigh: Weights, real: bool, steps: int
 ) -> Array:
@@ -179,7 +179,7 @@ def _real_view(x: Array) -> tuple[Array, Callable[[Array], Array]]:
 def spectral(problem: Recovery, key: Array) -> PyTree:
     """Return the spectral initial point: low-rank factors of A*(y) / gain, or for intensities a leading eigenvector."""
     check_problem(problem)
-    key = check_key(key, "the initial point")
+    key = as_random_key(key, "the initial point")
     if problem.loss.phaseless:
         return start("spectral")(problem, key)
     return _compute_leading_factors(problem, problem.y / problem.gain, key)
@@ -194,7 +194,7 @@ def signs(problem: Recovery, key: Array) -> PyTree:
     the data.
     """
     check_problem(problem)
-    key = check_key(key, "the initial point")
+    key = as_random_key(key, "the initial point")
     y = jnp.asarray(problem.y)
     count = problem.op.count
     entry_size = jnp.sqrt(problem.gain / count)  # the standard deviation of an entry of the operator
@@ -202,7 +202,7 @@ def signs(problem: Recovery, key: Array) -> PyTree:
     return _compute_leading_factors(problem, jnp.sign(y) * (size / problem.gain).astype(y.dtype), key)
 
 
-@one_off
+@jit_run_once
 def _compute_leading_factors(problem: Recovery, measurements: Array, key: Array) -> PyTree:
     """Return balanced factors of the best low-rank approximation to the matrix A*(measurements).
 

@@ -19,15 +19,15 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import trees
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_count, check_nonnegative
 from ..parts._number_types import Scalar
 from ..parts.linalg import leading_svd
 from .operators import Operator
 
 __all__ = [
-    "Factors",
     "PSD",
+    "Factors",
     "Structure",
     "TwoFactors",
     "Vector",
@@ -117,7 +117,7 @@ class _LowRank(Structure):
             raise InputError("rank", self.rank, f"at most the smaller dimension, {min(op.shape)}")
 
 
-@one_off
+@jit_run_once
 def _largest_singular_value(op: Operator, y: Array) -> Float[Array, ""]:
     """Estimate the largest singular value of the matrix with the measurements `y`, as that of A*(y) / gain."""
     multiply, multiply_transposed = op.backproject(y / op.gain)
@@ -211,7 +211,7 @@ def as_structure(structure: object) -> Structure:
     if structure is None:
         return Vector()
     if not isinstance(structure, Structure):
-        got = repr(structure) if isinstance(structure, str) else trees.describe(structure)
+        got = repr(structure) if isinstance(structure, str) else trees.describe_array(structure)
         raise InputError("structure", got, "None for a vector, PSD(rank) or TwoFactors(rank)")
     return structure
 

@@ -18,10 +18,10 @@ from scipy.linalg import solve_triangular
 
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
-from ..core.errors import is_traced, warn
-from ..core.running._job import map_points
+from ..core.errors import is_traced, warn_user
+from ..core.running._job import using_point_transform
 from ..parts._power_iteration import power_iteration
-from ..parts.released_runs import began_in_release
+from ..parts.released_runs import is_legacy_checkpoint
 from ._unmeasured import with_unmeasured
 from .operators import Dense, Operator
 from .result import Recovered
@@ -60,7 +60,7 @@ def with_even_columns(op: Operator, solve: Callable[[Operator], Recovered], opti
     user's variables x. `options` are those of `minimize`: a run whose checkpoint comes from an earlier release keeps
     the variables in which it began.
     """
-    if began_in_release(options.get("checkpoint")) or not isinstance(op, Dense) or op.is_complex or is_traced(op):
+    if is_legacy_checkpoint(options.get("checkpoint")) or not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
 
     # R⁻¹ is None if the columns are even already, or dependent.
@@ -83,7 +83,7 @@ def _solve_and_restore(
     solve: Callable[[Operator], Recovered], op: Operator, restore: Callable[[PyTree], PyTree]
 ) -> Recovered:
     """Call `solve(op)`, and map the points that it reports and returns back to the user's variables by `restore`."""
-    with map_points(restore):
+    with using_point_transform(restore):
         result = solve(op)
     return dataclasses.replace(result, x=restore(result.x))
 
@@ -153,7 +153,7 @@ def with_even_sides(op: Operator, solve: Callable[[Operator], Recovered], option
     The scaling keeps the rank, and the factors in the result are scaled back. `options` are those of `minimize`: a run
     whose checkpoint comes from an earlier release is not scaled.
     """
-    if began_in_release(options.get("checkpoint")):
+    if is_legacy_checkpoint(options.get("checkpoint")):
         return solve(op)
 
     # The new operator measures diag(row_scales) X diag(column_scales). The scales are None if none are needed.
@@ -234,7 +234,7 @@ def warn_if_uneven(op: Operator) -> tuple[str, ...]:
         return ()
     largest = [int(k) for k in np.unravel_index(np.argmax(norms), op.shape)]
     message = f"op: by its units or an outlier, entry {largest} hides others, which a small misfit says little about"
-    warn(message)
+    warn_user(message)
     return (message,)
 
 

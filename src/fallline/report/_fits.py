@@ -10,73 +10,73 @@ from typing import NamedTuple
 import numpy as np
 
 from ..core.results.records import write_json
-from ..problems.instance import Output
-from ._staging import writes_whole
-from .figures import INK, MOST_DRAWN, hide_frame, literal, new_figure, to_svg
-from .fit import decades, describe_inputs_and_files
+from ..problems.instance import OutputFile
+from ._staging import writes_atomically
+from .figures import LINE_COLORS, MAX_DRAWN_POINTS, escape_math_text, hide_frame, new_figure, to_svg
+from .fit import describe_inputs_and_files, find_log_axis_range
 from .outputs import write_outputs
 from .page import JsonObject, Section, describe_environment, fit_to_page_width, write_page
 
-__all__ = ["Panel", "write_fits"]
+__all__ = ["FitPanel", "write_fits"]
 
-_COLUMNS = 4
+_PANELS_PER_ROW = 4
 _MAX_PANELS = 96  # the wells of a microplate; each panel takes about 50 ms
 _MAX_TITLE_LENGTH = 24  # characters that fit above a panel
 
 
-class Panel(NamedTuple):
-    """The data of one fit over `x`, and its curve over `line`."""
+class FitPanel(NamedTuple):
+    """The data of one fit over `x`, and its curve over `curve_x`."""
 
     label: str
     x: np.ndarray
     targets: np.ndarray
-    line: np.ndarray
-    curve: np.ndarray
+    curve_x: np.ndarray
+    curve_y: np.ndarray
     has_warning: bool
 
 
-@writes_whole
+@writes_atomically
 def write_fits(
     folder: Path,
-    about: JsonObject,
+    record: JsonObject,
     summary: str,
-    grid: Sequence[Sequence[str]],
+    parameter_table: Sequence[Sequence[str]],
     warnings: Sequence[str],
-    panels: Sequence[Panel],
-    labels: tuple[str, str],
-    outputs: Mapping[str, Output],
+    panels: Sequence[FitPanel],
+    axis_labels: tuple[str, str],
+    outputs: Mapping[str, OutputFile],
 ) -> None:
     """Write the report on fits of one formula to several data sets into an empty folder.
 
-    `about` is the JSON record for `fit.json`, and `summary` the page's first sentence. `grid` is the table of
-    parameters, as rows of text. `panels` has the plot of each data set, and `labels` the labels of the x and y axes.
+    `record` is the JSON record for `fit.json`, and `summary` the page's first sentence. `parameter_table` is the table of
+    parameters, as rows of text. `panels` has the plot of each data set, and `axis_labels` the labels of the x and y axes.
     `outputs` are further files to write, by name.
     """
-    write_json(folder / "fit.json", about)
+    write_json(folder / "fit.json", record)
     write_outputs(folder, outputs)
-    svg = _draw_panels(panels[:_MAX_PANELS], labels)
+    svg = _draw_panels(panels[:_MAX_PANELS], axis_labels)
     (folder / "fit.svg").write_text(svg, encoding="utf-8")
 
     caption = "The data and the fitted curves"
     if len(panels) > _MAX_PANELS:
         caption += f" of the first {_MAX_PANELS} data sets"
 
-    sections = [Section("Parameters", grid=grid)]
+    sections = [Section("Parameters", grid=parameter_table)]
     if warnings:
         sections.append(Section("Warnings", code="\n".join(warnings)))
     sections.append(Section("Data and curves", figures=[(fit_to_page_width(svg), f"{caption}.")]))
-    sections += describe_inputs_and_files(about, outputs)
+    sections += describe_inputs_and_files(record, outputs)
 
-    footer = describe_environment(about)
-    write_page(folder / "index.html", title=about["formula"], lead=f"{summary}.", sections=sections, footer=footer)
+    footer = describe_environment(record)
+    write_page(folder / "index.html", title=record["formula"], lead=f"{summary}.", sections=sections, footer=footer)
 
 
-def _draw_panels(panels: Sequence[Panel], labels: tuple[str, str]) -> str:
+def _draw_panels(panels: Sequence[FitPanel], axis_labels: tuple[str, str]) -> str:
     """Draw a grid of small plots, each with the data and the fitted curve of one data set, and return it as SVG.
 
-    `labels` are those of the x and y axes, which all plots share.
+    `axis_labels` are those of the x and y axes, which all plots share.
     """
-    columns = min(len(panels), _COLUMNS)
+    columns = min(len(panels), _PANELS_PER_ROW)
     rows = math.ceil(len(panels) / columns)
     figure = new_figure(max(2.0 * columns, 4.0), 1.6 * rows + 0.8)
     for number, panel in enumerate(panels, start=1):
@@ -84,21 +84,21 @@ def _draw_panels(panels: Sequence[Panel], labels: tuple[str, str]) -> str:
 
         # Many dots are embedded as a bitmap, to keep the SVG small. Without error bars, four times the usual number
         # fit.
-        has_many_points = len(panel.x) * len(panels) > 4 * MOST_DRAWN
-        axes.plot(panel.x, panel.targets, "o", color=INK[0], markersize=2, rasterized=has_many_points)
-        axes.plot(panel.line, panel.curve, color=INK[1], linewidth=1.2)
+        has_many_points = len(panel.x) * len(panels) > 4 * MAX_DRAWN_POINTS
+        axes.plot(panel.x, panel.targets, "o", color=LINE_COLORS[0], markersize=2, rasterized=has_many_points)
+        axes.plot(panel.curve_x, panel.curve_y, color=LINE_COLORS[1], linewidth=1.2)
 
-        # `decades` is not None if the values span several orders of magnitude.
-        if np.all(panel.x > 0) and decades(panel.x) is not None:
+        # `find_log_axis_range` is not None if the values span several orders of magnitude.
+        if np.all(panel.x > 0) and find_log_axis_range(panel.x) is not None:
             axes.set_xscale("log")
 
         title = panel.label[:_MAX_TITLE_LENGTH]
         if panel.has_warning:
             title += " (warning)"
-        axes.set_title(literal(title), fontsize="small")
+        axes.set_title(escape_math_text(title), fontsize="small")
         axes.tick_params(labelsize="x-small")
         hide_frame(axes)
 
-    figure.supxlabel(literal(labels[0]), fontsize="medium")
-    figure.supylabel(literal(labels[1]), fontsize="medium")
+    figure.supxlabel(escape_math_text(axis_labels[0]), fontsize="medium")
+    figure.supylabel(escape_math_text(axis_labels[1]), fontsize="medium")
     return to_svg(figure)

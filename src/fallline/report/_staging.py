@@ -10,11 +10,11 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Concatenate, ParamSpec
 
-__all__ = ["staged_folder", "writes_whole"]
+__all__ = ["staged_folder", "writes_atomically"]
 
 _P = ParamSpec("_P")
-_SUFFIX = ".fallline-part"
-_MARKER = "run.json"  # by which `resume` recognizes its own report
+_STAGING_SUFFIX = ".fallline-part"
+_REPORT_MARKER_FILE = "run.json"  # by which `resume` recognizes its own report
 
 
 @contextlib.contextmanager
@@ -26,7 +26,7 @@ def staged_folder(folder: Path) -> Generator[Path]:
     stage can be made, `folder` itself is yielded.
     """
     folder = folder.resolve()
-    stage = _make_stage(folder)
+    stage = _make_staging_folder(folder)
     if stage is None:
         yield folder
         return
@@ -42,7 +42,7 @@ def staged_folder(folder: Path) -> Generator[Path]:
         shutil.rmtree(stage, ignore_errors=True)
 
 
-def writes_whole(write: Callable[Concatenate[Path, _P], None]) -> Callable[Concatenate[Path, _P], None]:
+def writes_atomically(write: Callable[Concatenate[Path, _P], None]) -> Callable[Concatenate[Path, _P], None]:
     """Let a function whose first argument is a report folder write it through `staged_folder`."""
 
     @functools.wraps(write)
@@ -53,11 +53,11 @@ def writes_whole(write: Callable[Concatenate[Path, _P], None]) -> Callable[Conca
     return write_whole
 
 
-def _make_stage(folder: Path) -> Path | None:
+def _make_staging_folder(folder: Path) -> Path | None:
     """Create an empty folder beside this one. Return None if that is impossible, or if it is a stage itself."""
-    if folder.name.endswith(_SUFFIX) or os.path.ismount(folder) or not folder.is_dir():
+    if folder.name.endswith(_STAGING_SUFFIX) or os.path.ismount(folder) or not folder.is_dir():
         return None
-    stage = folder.with_name(f".{folder.name}{_SUFFIX}")
+    stage = folder.with_name(f".{folder.name}{_STAGING_SUFFIX}")
     shutil.rmtree(stage, ignore_errors=True)  # left by a process that was killed
     try:
         stage.mkdir()
@@ -67,22 +67,22 @@ def _make_stage(folder: Path) -> Path | None:
     return stage
 
 
-def _replace_empty_folder(stage: Path, folder: Path) -> bool:
+def _replace_empty_folder(staging_folder: Path, folder: Path) -> bool:
     """Rename the stage to the folder, and return whether that was possible: only an empty one is replaced."""
     if folder == Path.cwd():  # the user's shell would stay in the removed one
         return False
     try:
-        stage.rename(folder)
+        staging_folder.rename(folder)
     except OSError:
         return False
     return True
 
 
-def _move_changes(stage: Path, folder: Path, modified_at: dict[str, int]) -> None:
+def _move_changes(staging_folder: Path, folder: Path, modified_at: dict[str, int]) -> None:
     """Move the new and the changed files into the folder, and remove those whose copies were removed."""
-    staged = {path.name: path for path in stage.iterdir()}
+    staged = {path.name: path for path in staging_folder.iterdir()}
     for name in modified_at.keys() - staged.keys():
         (folder / name).unlink(missing_ok=True)
-    for name in sorted(staged, key=lambda name: name != _MARKER):
+    for name in sorted(staged, key=lambda name: name != _REPORT_MARKER_FILE):
         if staged[name].stat().st_mtime_ns != modified_at.get(name):
             staged[name].replace(folder / name)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ..core.results.records import environment, write_json
-from ..diagnosis._inspection.signs import SOURCE
+from ..diagnosis._inspection.signs import INSPECTION_SOURCE
 from ..diagnosis._watch.watch import Watch
 from ..diagnosis.result import Diagnosis, Finding, Trial
-from ._staging import writes_whole
-from .figures import GRID_COLOR, INK, hide_frame, new_figure, to_svg
-from .folder import check_folder
+from ._staging import writes_atomically
+from .figures import GRID_COLOR, LINE_COLORS, hide_frame, new_figure, to_svg
+from .folder import check_report_folder
 from .page import Section, capitalize_first, describe_environment, write_page
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ __all__ = ["write_diagnosis"]
 
 _MAX_LOSS = 1e30  # Matplotlib's axes overflow beyond it
 _MAX_DRAWN_LOSSES = 2000  # keeps the page small
-_DRAWN_MEANS = 50  # few enough for a smooth line
-_UNCHANGED = "as it is"  # the name of the trial that changes nothing
+_NUM_DRAWN_MEANS = 50  # few enough for a smooth line
+_BASELINE_TRIAL_NAME = "as it is"  # the name of the trial that changes nothing
 
 
 def write_diagnosis(folder: str | Path, found: Diagnosis | Watch) -> None:
@@ -34,11 +34,11 @@ def write_diagnosis(folder: str | Path, found: Diagnosis | Watch) -> None:
     **Raises:** `InputError` for a folder with files in it.
     """
     folder = Path(folder)
-    check_folder(folder, "folder")
+    check_report_folder(folder, "folder")
     _write_files(folder, found)
 
 
-@writes_whole
+@writes_atomically
 def _write_files(folder: Path, result: Diagnosis | Watch) -> None:
     """Write `diagnosis.json`, and the page `index.html` with a section for each finding and each kind of measurement.
 
@@ -66,7 +66,7 @@ def _write_files(folder: Path, result: Diagnosis | Watch) -> None:
 
 def _describe_finding(finding: Finding) -> Section:
     rows = [("evidence", finding.sentence), ("where", finding.place), ("trial", finding.trial), ("fix", finding.advice)]
-    if finding.source != SOURCE:  # the inspection tests properties, without thresholds
+    if finding.source != INSPECTION_SOURCE:  # the inspection tests properties, without thresholds
         rows.append(("what decided", f"{finding.value:.3g}"))
         rows.append(("threshold", f"{finding.threshold:g}: {finding.source}"))
     return Section(capitalize_first(finding.name), table=[(name, text) for name, text in rows if text])
@@ -104,7 +104,7 @@ def _describe_measurements(diagnosis: Diagnosis) -> list[Section]:
         rows = [
             (layer.name, f"from {layer.smallest} to {layer.largest}") for layer in diagnosis.layers if layer.largest
         ]
-        sections.append(Section("Curvature by layer", table=rows, figures=[(_draw_traces(diagnosis), caption)]))
+        sections.append(Section("Curvature by layer", table=rows, figures=[(_draw_hessian_traces(diagnosis), caption)]))
     return sections
 
 
@@ -116,9 +116,9 @@ def _draw_losses(losses: np.ndarray) -> str:
     axes = figure.subplots()
 
     stride = max(len(losses) // _MAX_DRAWN_LOSSES, 1)
-    axes.plot(passes[::stride], losses[::stride], color=INK[0], linewidth=0.6, alpha=0.35)
-    window = max(len(losses) // _DRAWN_MEANS, 1)
-    axes.plot(_average_windows(passes, window), _average_windows(losses, window), color=INK[0], linewidth=1.6)
+    axes.plot(passes[::stride], losses[::stride], color=LINE_COLORS[0], linewidth=0.6, alpha=0.35)
+    window = max(len(losses) // _NUM_DRAWN_MEANS, 1)
+    axes.plot(_average_windows(passes, window), _average_windows(losses, window), color=LINE_COLORS[0], linewidth=1.6)
 
     # Use a logarithmic axis if the losses are positive and vary by more than a factor of 20.
     if _spans_ratio(losses[np.isfinite(losses)], 20):
@@ -154,11 +154,11 @@ def _draw_trials(trials: Mapping[str, Trial]) -> str:
     # The first trial is at the top.
     row_positions = np.arange(len(names))[::-1]
     for name, row_position, loss, error in zip(names, row_positions, losses, errors, strict=True):
-        is_baseline = name == "now" or name.endswith(_UNCHANGED)
-        color = INK[0] if is_baseline else INK[1]
+        is_baseline = name == "now" or name.endswith(_BASELINE_TRIAL_NAME)
+        color = LINE_COLORS[0] if is_baseline else LINE_COLORS[1]
         axes.errorbar(loss, row_position, xerr=error, fmt="o", color=color, markersize=6, elinewidth=1.5)
-    if _UNCHANGED in names:
-        axes.axvline(losses[names.index(_UNCHANGED)], color=INK[0], linewidth=0.8, linestyle=":")
+    if _BASELINE_TRIAL_NAME in names:
+        axes.axvline(losses[names.index(_BASELINE_TRIAL_NAME)], color=LINE_COLORS[0], linewidth=0.8, linestyle=":")
 
     axes.set_yticks(row_positions, names)
     if _spans_ratio(losses, 5):
@@ -167,7 +167,7 @@ def _draw_trials(trials: Mapping[str, Trial]) -> str:
     return to_svg(figure)
 
 
-def _draw_traces(diagnosis: Diagnosis) -> str:
+def _draw_hessian_traces(diagnosis: Diagnosis) -> str:
     """Draw the trace of each layer's block of the Hessian as a bar, with its standard error."""
     layers = [layer for layer in diagnosis.layers if layer.trace]
     traces, errors = np.array([layer.trace for layer in layers]).T
@@ -175,7 +175,9 @@ def _draw_traces(diagnosis: Diagnosis) -> str:
     axes = figure.subplots()
 
     heights = np.arange(len(layers))[::-1]
-    axes.barh(heights, traces, xerr=errors, color=INK[0], height=0.6, error_kw={"elinewidth": 1, "ecolor": "#555"})
+    axes.barh(
+        heights, traces, xerr=errors, color=LINE_COLORS[0], height=0.6, error_kw={"elinewidth": 1, "ecolor": "#555"}
+    )
     axes.set_yticks(heights, [layer.name for layer in layers])
     _style_named_rows(axes, "trace")
     return to_svg(figure)

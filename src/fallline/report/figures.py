@@ -12,21 +12,31 @@ from typing import TYPE_CHECKING, Literal, cast
 import numpy as np
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core._warning_filters import recorded_warnings
-from ..data.reading import printable
-from ..problems.instance import Classes, Fan
+from ..data.reading import escape_control_characters
+from ..problems.instance import ClassMap, FanChart
 from ..solvers.race import Race, Row
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-__all__ = ["INK", "MOST_DRAWN", "history", "images", "literal", "new_figure", "race", "to_svg"]
+__all__ = [
+    "LINE_COLORS",
+    "MAX_DRAWN_POINTS",
+    "draw_history",
+    "draw_images",
+    "draw_race",
+    "escape_math_text",
+    "new_figure",
+    "to_svg",
+]
 
-INK = ("#1f5fa8", "#c2571a", "#2f7d4f", "#7a4fa3")
+LINE_COLORS = ("#1f5fa8", "#c2571a", "#2f7d4f", "#7a4fa3")
 """Colors of lines, in order."""
 
-MOST_DRAWN = 1500
+MAX_DRAWN_POINTS = 1500
 """More points are drawn as an image, whose size does not grow with their number."""
 
 GRID_COLOR = "#e3e3e3"
@@ -58,9 +68,9 @@ def add_grid(axes: Axes) -> None:
     hide_frame(axes)
 
 
-def literal(text: str) -> str:
+def escape_math_text(text: str) -> str:
     """Escape text so that Matplotlib shows it as it is. It would read what is between dollar signs as mathematics."""
-    return printable(text).replace("$", r"\$")
+    return escape_control_characters(text).replace("$", r"\$")
 
 
 def to_svg(figure: Figure) -> str:
@@ -89,7 +99,7 @@ def _render_svg(figure: Figure, font_type: Literal["path", "none"]) -> str:
     return document[document.index("<svg") :]
 
 
-def history(record: Mapping[str, ArrayLike], lower_bound: float | None) -> str:
+def draw_history(record: Mapping[str, ArrayLike], lower_bound: float | None) -> str:
     """Plot each quantity in a run's history against the steps, one panel each, and return SVG.
 
     `record` maps "step" and the name of each quantity to an array. If the objective has a known `lower_bound`, the
@@ -108,8 +118,8 @@ def history(record: Mapping[str, ArrayLike], lower_bound: float | None) -> str:
         if name == "value" and lower_bound is not None:
             series = series - lower_bound
             label = "value − lower bound"
-        _draw_series(axes, steps, series, color=INK[index % len(INK)])
-        axes.set_ylabel(literal(label))
+        _draw_series(axes, steps, series, color=LINE_COLORS[index % len(LINE_COLORS)])
+        axes.set_ylabel(escape_math_text(label))
         add_grid(axes)
 
     panels[-1].set_xlabel("step")
@@ -127,14 +137,14 @@ def _draw_series(axes: Axes, steps: np.ndarray, series: np.ndarray, color: str) 
     if _suits_log_axis(series[np.isfinite(series)]):
         axes.set_yscale("log")
         series = np.where(series > 0, series, np.nan)
-    indices = _find_outline(series)
+    indices = _find_outline_indices(series)
     marker = "." if len(steps) < 3 else None  # so few points would hardly show as a line
     axes.plot(steps[indices], series[indices], color=color, linewidth=1.4, marker=marker)
 
 
-def _find_outline(series: np.ndarray) -> np.ndarray:
+def _find_outline_indices(series: np.ndarray) -> np.ndarray:
     """Return the indices of the points that shape a long curve: its ends, and the extremes of each short window."""
-    window = math.ceil(len(series) / MOST_DRAWN)
+    window = math.ceil(len(series) / MAX_DRAWN_POINTS)
     if window <= 2:
         return np.arange(len(series))
     windows = np.pad(series, (0, -len(series) % window), constant_values=np.nan).reshape(-1, window)
@@ -151,7 +161,7 @@ def _suits_log_axis(values: np.ndarray) -> bool:
     return len(positive) > 0.9 * len(values) and positive.max() > 10 * positive.min()
 
 
-def race(result: Race, lower_bound: float | None) -> str:
+def draw_race(result: Race, lower_bound: float | None) -> str:
     """Plot, for each solver of a race, the lowest objective value so far against the cost, and return SVG.
 
     A line shows the median over the random seeds, and a band their range. A dot marks where a solver stopped by itself;
@@ -205,11 +215,16 @@ def _draw_solver(axes: Axes, row: Row, rank: int, costs: np.ndarray, values: np.
     values = values[:, has_value]
     median = np.nanmedian(values, axis=0)
 
-    color = INK[rank % len(INK)]
-    style = _LINE_STYLES[rank // len(INK) % len(_LINE_STYLES)]
+    color = LINE_COLORS[rank % len(LINE_COLORS)]
+    style = _LINE_STYLES[rank // len(LINE_COLORS) % len(_LINE_STYLES)]
     is_running = costs <= row.cost
     axes.plot(
-        costs[is_running], median[is_running], linestyle=style, label=literal(row.name), color=color, linewidth=1.5
+        costs[is_running],
+        median[is_running],
+        linestyle=style,
+        label=escape_math_text(row.name),
+        color=color,
+        linewidth=1.5,
     )
 
     # If the solver stopped before the budget was spent, mark that point and continue with a dotted line.
@@ -237,7 +252,7 @@ def _choose_costs(result: Race) -> np.ndarray:
     return costs[np.unique(np.concatenate([even, geometric]).astype(int))]
 
 
-def images(pictures: Mapping[str, ArrayLike] | Sequence[tuple[str, ArrayLike]]) -> str:
+def draw_images(pictures: Mapping[str, ArrayLike] | Sequence[tuple[str, ArrayLike]]) -> str:
     """Draw images side by side with their titles. Zero is in the middle of the color scale."""
     titled_images = list(pictures.items()) if isinstance(pictures, Mapping) else list(pictures)
     figure = new_figure(2.7 * len(titled_images), 2.9)
@@ -247,18 +262,18 @@ def images(pictures: Mapping[str, ArrayLike] | Sequence[tuple[str, ArrayLike]]) 
     return to_svg(figure)
 
 
-def views(pictures: Mapping[str, Fan | Classes | ArrayLike]) -> str:
+def draw_views(pictures: Mapping[str, FanChart | ClassMap | ArrayLike]) -> str:
     """Draw what a problem shows of a point, by title: either fan charts of forecasts, or photographs."""
-    if not isinstance(next(iter(pictures.values())), Fan):
-        return photographs(cast("Mapping[str, Classes | ArrayLike]", pictures))
+    if not isinstance(next(iter(pictures.values())), FanChart):
+        return draw_photographs(cast("Mapping[str, Classes | ArrayLike]", pictures))
     figure = new_figure(7.2, 3.2 * len(pictures))
     panels = figure.subplots(len(pictures), squeeze=False)[:, 0]
     for axes, (title, fan) in zip(panels, pictures.items(), strict=True):
-        _draw_fan(axes, title, cast(Fan, fan))
+        _draw_fan_chart(axes, title, cast(FanChart, fan))
     return to_svg(figure)
 
 
-def _draw_fan(axes: Axes, title: str, fan: Fan) -> None:
+def _draw_fan_chart(axes: Axes, title: str, fan: FanChart) -> None:
     """Draw a fan chart: the end of an observed time series, followed by the median and the intervals of its forecast.
 
     `fan.record` is the observed series, `fan.medians` the forecast, and `fan.intervals` maps a label to the lower and
@@ -272,7 +287,7 @@ def _draw_fan(axes: Axes, title: str, fan: Fan) -> None:
 
     # Show five horizons of the record, and at least 40 values.
     shown_past = slice(max(record_length - max(40, 5 * horizon), 0), record_length)
-    has_many_points = 5 * horizon > MOST_DRAWN
+    has_many_points = 5 * horizon > MAX_DRAWN_POINTS
     axes.plot(
         times[shown_past],
         fan.record[shown_past],
@@ -286,37 +301,42 @@ def _draw_fan(axes: Axes, title: str, fan: Fan) -> None:
     # The forecast starts from the last recorded value. Its first interval is filled, and the others are outlined.
     future_times = times[record_length - 1 :]
     last_value = fan.record[-1]
-    axes.plot(future_times, [last_value, *fan.medians], color=INK[0], label="median")
+    axes.plot(future_times, [last_value, *fan.medians], color=LINE_COLORS[0], label="median")
     for index, (name, (low, high)) in enumerate(fan.intervals.items()):
         band = axes.fill_between(
-            future_times, [last_value, *low], [last_value, *high], edgecolor=INK[index], facecolor="none", label=name
+            future_times,
+            [last_value, *low],
+            [last_value, *high],
+            edgecolor=LINE_COLORS[index],
+            facecolor="none",
+            label=name,
         )
-        style = {"facecolor": INK[0], "alpha": 0.2} if index == 0 else {"linestyle": "--"}
+        style = {"facecolor": LINE_COLORS[0], "alpha": 0.2} if index == 0 else {"linestyle": "--"}
         band.update({"rasterized": has_many_points, **style})
 
-    axes.set(title=literal(title), xlabel=literal(fan.time))
+    axes.set(title=escape_math_text(title), xlabel=escape_math_text(fan.time))
     if times.dtype.kind == "M":  # dates
         axes.xaxis.set_major_formatter(ConciseDateFormatter(axes.xaxis.get_major_locator()))
     axes.legend(frameon=False, fontsize="small", loc="center left", bbox_to_anchor=(1, 0.5))
 
 
-def photographs(pictures: Mapping[str, Classes | ArrayLike]) -> str:
+def draw_photographs(pictures: Mapping[str, ClassMap | ArrayLike]) -> str:
     """Draw images in a grid of two columns, and return SVG.
 
     `pictures` maps each title to a gray image (height, width), a color image (height, width, 3) with values from 0 to
-    1, or a map of `Classes`, whose array `numbers` has the class of each pixel.
+    1, or a map of `ClassMap`, whose array `numbers` has the class of each pixel.
     """
     # All panels get the aspect ratio of the first image, within limits.
     first_image = next(iter(pictures.values()))
-    height, width = np.shape(first_image.numbers if isinstance(first_image, Classes) else first_image)[:2]
+    height, width = np.shape(first_image.numbers if isinstance(first_image, ClassMap) else first_image)[:2]
     aspect_ratio = float(np.clip(height / width, 0.2, 1.5))
     rows = math.ceil(len(pictures) / 2)
     figure = new_figure(8.0, rows * (4.0 * aspect_ratio + 0.4))
     panels = figure.subplots(rows, 2, squeeze=False).reshape(-1)
 
     for axes, (title, image) in zip(panels, pictures.items(), strict=False):
-        axes.set_title(literal(title), fontsize=9)
-        if isinstance(image, Classes):
+        axes.set_title(escape_math_text(title), fontsize=9)
+        if isinstance(image, ClassMap):
             _show_classes(axes, image)
         elif np.ndim(image) == 3:
             axes.imshow(_subsample(image), interpolation="antialiased")
@@ -345,7 +365,7 @@ def _show_gray(axes: Axes, image: np.ndarray) -> None:
     colorbar.ax.tick_params(labelsize=7)
 
 
-def _show_classes(axes: Axes, image: Classes) -> None:
+def _show_classes(axes: Axes, image: ClassMap) -> None:
     """Draw a map of classes, each in a color of its own, with a legend below.
 
     `image.numbers` has the class of each pixel, counted from 1, or 0 for none, which is drawn white.
@@ -365,7 +385,9 @@ def _show_classes(axes: Axes, image: Classes) -> None:
         class_numbers, cmap=ListedColormap(["white", *colors]), vmin=0, vmax=len(colors), interpolation=interpolation
     )
 
-    patches = [Patch(color=color, label=literal(name)) for color, name in zip(colors, image.names, strict=True)]
+    patches = [
+        Patch(color=color, label=escape_math_text(name)) for color, name in zip(colors, image.names, strict=True)
+    ]
     axes.legend(handles=patches, loc="upper center", bbox_to_anchor=(0.5, 0), ncols=3, fontsize=7, frameon=False)
 
 
@@ -373,7 +395,10 @@ def show_image(axis: Axes, title: str, image: ArrayLike) -> None:
     """Draw an image without ticks, with zero in the middle of the color scale."""
     limit = float(np.max(np.abs(image))) or 1.0
     axis.imshow(image, cmap="RdBu_r", vmin=-limit, vmax=limit, interpolation="nearest")
-    axis.set_title(literal(title), fontsize=9)
+    axis.set_title(escape_math_text(title), fontsize=9)
     axis.set_xticks([])
     axis.set_yticks([])
     axis.spines[:].set_visible(False)
+
+
+serve_old_names(__name__)

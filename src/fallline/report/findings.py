@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from .._deprecated import serve_old_names
 from ..claims.evidence import claims_of
 from ..claims.labels import label, outcome
 from ..claims.registry import Entry
 from ..core.results.records import write_json
-from ._staging import writes_whole
+from ._staging import writes_atomically
 from .figures import hide_frame, new_figure, to_svg
 from .page import JsonObject, Section, capitalize_first, describe_environment, write_page
 
-__all__ = ["check_in_words", "effect_in_words", "figure_of", "revision_in_words", "write_findings"]
+__all__ = ["describe_check", "describe_effect", "describe_revision", "draw_claim_figure", "write_findings"]
 
 _RELATION_SIGNS = {"<=": "≤", ">=": "≥"}
 _CHECK_OUTCOMES = {True: "met", False: "missed", None: "open"}
@@ -22,46 +23,46 @@ _EFFECT_OUTCOMES = {True: "seen", False: "the opposite is seen", None: "undecide
 _CHECK_GROUPS = {"hypothesis": "hypotheses", "measured": "checks", "control": "control_checks"}
 
 
-def figure_of(row: Entry, found: JsonObject) -> str | None:
-    """Draw the figure of one claim as SVG, from its part `found` of the evidence. Return None if it has no figure."""
-    claim = next((claim for claim in claims_of(row) if claim.name == found["name"]), None)
-    if claim is None or claim.draw is None or not found["measured"]:
+def draw_claim_figure(method: Entry, claim_evidence: JsonObject) -> str | None:
+    """Draw the figure of one claim as SVG, from its part `claim_evidence` of the evidence. Return None if it has no figure."""
+    claim = next((claim for claim in claims_of(method) if claim.name == claim_evidence["name"]), None)
+    if claim is None or claim.draw is None or not claim_evidence["measured"]:
         return None
     figure = new_figure(4.6 * claim.panels, 3.2)
     panels = figure.subplots(1, claim.panels, squeeze=False)[0]
-    claim.draw(found["measured"], *panels)
+    claim.draw(claim_evidence["measured"], *panels)
     for axes in panels:
         hide_frame(axes)
     return to_svg(figure)
 
 
-@writes_whole
-def write_findings(folder: Path, row: Entry, evidence: JsonObject, command: str) -> None:
+@writes_atomically
+def write_findings(folder: Path, method: Entry, evidence: JsonObject, command: str) -> None:
     """Write the report on a method's tested claims: `evidence.json`, the claims' figures, and the page.
 
-    `row` is the method's entry in the catalog, `evidence` the JSON record of its experiments, and `command` the command
+    `method` is the method's entry in the catalog, `evidence` the JSON record of its experiments, and `command` the command
     line that repeats them.
     """
     write_json(folder / "evidence.json", evidence)
 
     sections: list[Section] = []
     for claim in evidence["claims"]:
-        svg = figure_of(row, claim)
+        svg = draw_claim_figure(method, claim)
         if svg is not None:
             (folder / f"{claim['name']}.svg").write_text(svg, encoding="utf-8")
-        sections.append(_describe_claim(row, claim, svg))
-    sections.append(Section("The paper", text=f"{row.source}."))
+        sections.append(_describe_claim(method, claim, svg))
+    sections.append(Section("The paper", text=f"{method.source}."))
     sections.append(Section("To repeat it", code=command))
 
     # The headline is the paper's main result, with the problem sizes at which the paper and we have tested it.
-    headline = row.headline
+    headline = method.headline
     lead = (
         f"The paper's headline: {headline.statement} Its scale: {headline.paper_scale}. "
         f"Ours: {headline.our_scale}. This run is at the scale {evidence['scale']}."
     )
     write_page(
         folder / "index.html",
-        title=f"{row.title}: {label(row, evidence)}",
+        title=f"{method.title}: {label(method, evidence)}",
         lead=lead,
         sections=sections,
         footer=f"{describe_environment(evidence)}; sources {evidence['sources']}",
@@ -75,14 +76,14 @@ def _describe_claim(method: Entry, claim: JsonObject, svg: str | None) -> Sectio
     """
     summary_rows = [
         ("the statement", claim["statement"]),
-        *(("effect", effect_in_words(effect)) for effect in claim.get("effects", ())),
+        *(("effect", describe_effect(effect)) for effect in claim.get("effects", ())),
         ("its source", claim["source"]),
         ("would refute it", claim["refuted_by"]),
         ("the thresholds", claim["tolerance"]),
         ("the control", claim["control"]),
         ("seeds, precision, time", f"{claim['seeds']}, {claim['precision']} bits, {claim['seconds']} s"),
         ("what we found", claim["finding"]),
-        ("confirmation", revision_in_words(method, claim)),
+        ("confirmation", describe_revision(method, claim)),
     ]
 
     # The first row is the header. The columns are group, name, value, threshold and outcome.
@@ -114,13 +115,13 @@ def _format_check(check: JsonObject) -> tuple[str, str, str, str]:
     return check["name"], value, threshold, _CHECK_OUTCOMES[check["met"]]
 
 
-def check_in_words(check: JsonObject) -> str:
+def describe_check(check: JsonObject) -> str:
     """Format a check of the evidence as one line of text."""
     name, value, threshold, result = _format_check(check)
     return f"{name}: {value} {threshold}, {result}"
 
 
-def effect_in_words(effect: JsonObject) -> str:
+def describe_effect(effect: JsonObject) -> str:
     """Format an effect of the evidence, with its confidence interval, as one line of text."""
     interval = "no interval"
     if effect["interval"]:
@@ -131,13 +132,16 @@ def effect_in_words(effect: JsonObject) -> str:
     return f"{effect['name']}: {value} ({interval}), claimed {claimed}: {_EFFECT_OUTCOMES[effect['seen']]}"
 
 
-def revision_in_words(row: Entry, claim: JsonObject) -> str:
+def describe_revision(method: Entry, claim: JsonObject) -> str:
     """Say what fresh seeds gave for a claim that was revised after a first run. For any other claim, return ""."""
-    if claim["name"] not in row.revised:
+    if claim["name"] not in method.revised:
         return ""
     confirmation = claim.get("confirmation")
     if not confirmation:
         return "Revised after a first run, and not yet repeated on fresh seeds."
-    result = outcome(row, {**confirmation, "name": claim["name"]})
-    details = "; ".join(map(effect_in_words, confirmation["effects"])) or confirmation["reason"]
+    result = outcome(method, {**confirmation, "name": claim["name"]})
+    details = "; ".join(map(describe_effect, confirmation["effects"])) or confirmation["reason"]
     return f"Revised after a first run. On fresh seeds: {result} ({details})."
+
+
+serve_old_names(__name__)

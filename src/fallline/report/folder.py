@@ -25,21 +25,22 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..certification.certify import escape
 from ..core.errors import InputError
-from ..core.results.calls import COST
+from ..core.results.calls import DEFAULT_ORACLE_COSTS
 from ..core.results.certificate import Certificate, Verdict
-from ..core.results.records import environment, has_form, write_json
+from ..core.results.records import environment, matches_schema, write_json
 from ..core.results.solution import Solution
 from . import figures
-from ._staging import writes_whole
-from .page import Section, what_was_read, write_page
+from ._staging import writes_atomically
+from .page import Section, input_files_section, write_page
 from .points import save_point
 
-__all__ = ["check_folder", "read_run", "summary", "write_certificate", "write_run"]
+__all__ = ["check_report_folder", "read_run", "summarize_solution", "write_certificate", "write_run"]
 
 _CERTIFICATE_FILES = ("certificate.json", "direction.npz", "escape.npz", "direction.svg")
-_NUMBER = (int, float)
+_NUMBER_TYPES = (int, float)
 _RUN_FIELD_TYPES = {
     "command": str,
     "problem": {"name": str, "options": dict, "description": (str, None), "answer": (str, None)},
@@ -48,15 +49,15 @@ _RUN_FIELD_TYPES = {
     "precision": (32, 64),
     "measure": dict,
     "calls": dict,
-    "cost": _NUMBER,
-    "seconds": _NUMBER,
-    "compile_seconds": _NUMBER,
+    "cost": _NUMBER_TYPES,
+    "seconds": _NUMBER_TYPES,
+    "compile_seconds": _NUMBER_TYPES,
     "versions": dict,
     "device": str,
 }
 
 
-def check_folder(folder: Path, argument: str = "--out", *, checkpoint: Path | None = None) -> None:
+def check_report_folder(folder: Path, argument: str = "--out", *, checkpoint: Path | None = None) -> None:
     """Refuse a folder that is not empty or cannot be created, so that no run is overwritten.
 
     An exception is the report of the same run before it was resumed from `checkpoint`.
@@ -68,11 +69,11 @@ def check_folder(folder: Path, argument: str = "--out", *, checkpoint: Path | No
     if checkpoint is not None and (_checkpoint_of_report(folder) == str(checkpoint) or _is_unfinished_run(folder)):
         return
     if folder.exists():
-        raise InputError(argument, folder, "a new or an empty folder")
+        raise InputError(argument, got=folder, expected="a new or an empty folder")
     try:
         folder.mkdir(parents=True)
     except OSError as error:
-        raise InputError(argument, folder, f"a folder that can be created ({error.strerror})") from None
+        raise InputError(argument, got=folder, expected=f"a folder that can be created ({error.strerror})") from None
 
 
 def _is_unfinished_run(folder: Path) -> bool:
@@ -88,32 +89,32 @@ def _checkpoint_of_report(folder: Path) -> object:
         return None
 
 
-def summary(solution: Solution, prices: Mapping[str, float] = COST) -> dict[str, Any]:
-    """How a run ended, as plain values; `prices` are those of the problem."""
+def summarize_solution(solution: Solution, oracle_costs: Mapping[str, float] = DEFAULT_ORACLE_COSTS) -> dict[str, Any]:
+    """How a run ended, as plain values; `oracle_costs` are those of the problem."""
     status = solution.status
     return {
         "status": {"name": status.name, "by": status.met, "step": int(status.step), "advice": status.advice},
         **{name: float(scalar) for name, scalar in solution.measures.items()},
         "calls": solution.calls.as_dict(),
-        "cost": float(solution.calls.cost(prices)),
+        "cost": float(solution.calls.cost(oracle_costs)),
         "seconds": solution.seconds,
         "compile_seconds": solution.compile_seconds,
     }
 
 
-@writes_whole
+@writes_atomically
 def write_run(
     folder: Path,
     solution: Solution,
     start: PyTree,
-    about: Mapping[str, Any],
+    record: Mapping[str, Any],
     pictures: Mapping[str, Any] = MappingProxyType({}),
-    prices: Mapping[str, float] = COST,
+    oracle_costs: Mapping[str, float] = DEFAULT_ORACLE_COSTS,
 ) -> None:
     """Write the report of a run into an empty folder, or over its own report from before it was resumed.
 
-    `start` is the initial point, and `about` the JSON record of the settings (`problem`, `solver`, `command`, …).
-    `pictures` maps titles to images that the problem has drawn of the run. `prices` has the cost of each kind of oracle
+    `start` is the initial point, and `record` the JSON record of the settings (`problem`, `solver`, `command`, …).
+    `pictures` maps titles to images that the problem has drawn of the run. `oracle_costs` has the cost of each kind of oracle
     call, in gradients.
     """
     # A certificate from before the run was resumed describes an outdated point.
@@ -125,12 +126,12 @@ def write_run(
     _write_history(folder / "history.csv", solution.history)
 
     if len(solution.history["step"]) > 1:
-        figure = figures.history(solution.history, about["problem"].get("lower_bound"))
+        figure = figures.draw_history(solution.history, record["problem"].get("lower_bound"))
         (folder / "history.svg").write_text(figure, encoding="utf-8")
     if pictures:
-        (folder / "pictures.svg").write_text(figures.views(pictures), encoding="utf-8")
+        (folder / "pictures.svg").write_text(figures.draw_views(pictures), encoding="utf-8")
 
-    write_json(folder / "run.json", {**about, **summary(solution, prices), **environment()})
+    write_json(folder / "run.json", {**record, **summarize_solution(solution, oracle_costs), **environment()})
     _write_folder_page(folder)
 
 
@@ -144,15 +145,15 @@ def _write_history(path: Path, history: Mapping[str, ArrayLike]) -> None:
         writer.writerows(zip(*columns, strict=True))
 
 
-@writes_whole
-def write_certificate(folder: Path, certificate: Certificate, about: Mapping[str, Any], pictures: Mapping) -> None:
+@writes_atomically
+def write_certificate(folder: Path, certificate: Certificate, record: Mapping[str, Any], pictures: Mapping) -> None:
     """Write a certificate beside a run, or alone; `pictures` are images of its direction by title."""
     if certificate.verdict is Verdict.STRICT_SADDLE:
         save_point(folder / "direction.npz", certificate.direction)
         save_point(folder / "escape.npz", escape(certificate))
     if pictures:
-        (folder / "direction.svg").write_text(figures.images(pictures), encoding="utf-8")
-    write_json(folder / "certificate.json", {**about, **certificate.evidence(), "text": str(certificate)})
+        (folder / "direction.svg").write_text(figures.draw_images(pictures), encoding="utf-8")
+    write_json(folder / "certificate.json", {**record, **certificate.evidence(), "text": str(certificate)})
     _write_folder_page(folder)
 
 
@@ -163,12 +164,14 @@ def read_run(folder: Path) -> dict[str, Any]:
     """
     try:
         run = json.loads((folder / "run.json").read_text(encoding="utf-8"))
-        if has_form(run, _RUN_FIELD_TYPES):
+        if matches_schema(run, _RUN_FIELD_TYPES):
             return run
         reason = "its run.json is no run's"
     except (OSError, ValueError, RecursionError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-    raise InputError("PROBLEM", folder, f"a folder with the run.json that `fallline solve --out` wrote ({reason})")
+    raise InputError(
+        "PROBLEM", got=folder, expected=f"a folder with the run.json that `fallline solve --out` wrote ({reason})"
+    )
 
 
 def _write_folder_page(folder: Path) -> None:
@@ -179,7 +182,7 @@ def _write_folder_page(folder: Path) -> None:
     about = run or certificate
 
     sections = _result_sections(folder, run, certificate)
-    sections += what_was_read(certificate or run)
+    sections += input_files_section(certificate or run)
     sections.append(_settings_section(about))
     sections.append(_files_section(folder, run.get("outputs")))
     commands = [record["command"] for record in (run, certificate) if record]
@@ -217,7 +220,7 @@ def _result_sections(folder: Path, run: Mapping[str, Any], certificate: Mapping[
     """
     sections = []
     if run:
-        sections.append(_ending_section(run))
+        sections.append(_termination_section(run))
         sections += _figure_sections(folder, "Pictures", "pictures.svg", "The problem, and what the run made of it.")
         sections += _figure_sections(folder, "History", "history.svg", "Every record of the run, by step.")
     if certificate:
@@ -246,7 +249,7 @@ def _format_number(value: float | None, number_format: str) -> str:
     return "not finite" if value is None else format(value, number_format)
 
 
-def _ending_section(run: Mapping[str, Any]) -> Section:
+def _termination_section(run: Mapping[str, Any]) -> Section:
     """Build the page's section on how a run ended: final value, oracle calls, time, the problem's metrics, and advice.
 
     `run` is the content of `run.json`. Its "cost" is the total of all oracle calls, in units of one gradient.
@@ -283,17 +286,17 @@ def _metric_rows(record: Mapping[str, Any]) -> list[tuple[str, str]]:
     ]
 
 
-def _settings_section(about: Mapping[str, Any]) -> Section:
+def _settings_section(record: Mapping[str, Any]) -> Section:
     """Build the section that lists the problem, the solver and the settings, as far as they have values."""
-    problem = about["problem"]
+    problem = record["problem"]
     rows = [("problem", problem["description"]), ("what is known", problem["answer"])]
     rows += [(f"problem: {name}", str(value)) for name, value in problem["options"].items()]
-    if "solver" in about:
-        rows.append(("solver", about["solver"]["name"]))
-        rows += [(f"solver: {name}", str(value)) for name, value in about["solver"]["options"].items()]
+    if "solver" in record:
+        rows.append(("solver", record["solver"]["name"]))
+        rows += [(f"solver: {name}", str(value)) for name, value in record["solver"]["options"].items()]
     settings = ("init", "steps", "tolerance", "seed", "checkpoint")
-    rows += [(name, str(about[name])) for name in settings if about.get(name) is not None]
-    rows.append(("precision", f"{about['precision']} bits"))
+    rows += [(name, str(record[name])) for name in settings if record.get(name) is not None]
+    rows.append(("precision", f"{record['precision']} bits"))
     return Section("What was run", table=[(name, value) for name, value in rows if value])
 
 
@@ -316,3 +319,6 @@ def _files_section(folder: Path, outputs: object) -> Section:
     }
     rows = [(name, description) for name, description in descriptions.items() if (folder / name).exists()]
     return Section("Files", table=rows)
+
+
+serve_old_names(__name__)

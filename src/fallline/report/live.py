@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 
 from ..core.errors import InputError
-from ..core.results.records import plain
-from .figures import INK
+from ..core.results.records import to_json_values
+from .figures import LINE_COLORS
 from .page import Section, write_page
 
 __all__ = ["live_page"]
@@ -54,11 +54,11 @@ def live_page(folder: str | Path) -> Callable[[Mapping[str, float]], None]:
             file.seek(0)
             rows = [json.loads(line) for line in file if line.endswith("}\n")]  # a crash may have cut off a line
     except OSError as error:
-        raise InputError("folder", folder, f"a folder that can be written ({error.strerror})") from None
+        raise InputError("folder", got=folder, expected=f"a folder that can be written ({error.strerror})") from None
 
     def log(row: Mapping[str, float]) -> None:
         """Append one measurement to the log file and to `rows`, and rewrite the page."""
-        record = plain(row)
+        record = to_json_values(row)
         rows.append(record)
         with log_file.open("a", encoding="utf-8") as file:
             file.write(json.dumps(record) + "\n")
@@ -84,7 +84,7 @@ def _draw_curves(rows: Sequence[Mapping[str, float | None]]) -> str:
         values = np.array([row.get(name) for row in sample], float)
         is_finite = np.isfinite(values)
         if is_finite.any():
-            panel = _draw_panel(name, steps[is_finite], values[is_finite], color=INK[len(panels)])
+            panel = _draw_panel(name, steps[is_finite], values[is_finite], color=LINE_COLORS[len(panels)])
             panels.append(f'<g transform="translate(0 {_HEIGHT * len(panels)})">{panel}</g>')
 
     # The panels share the step axis, which is labeled only at its two ends.

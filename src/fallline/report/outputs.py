@@ -9,35 +9,36 @@ from pathlib import Path
 
 import numpy as np
 
-from ..problems.instance import Output, Sheet
+from .._deprecated import serve_old_names
+from ..problems.instance import OutputFile, OutputTable
 
-__all__ = ["as_text", "write_outputs", "write_sheet"]
+__all__ = ["escape_spreadsheet_formula", "write_outputs", "write_sheet"]
 
 _FORMULA_START = re.compile(r"\s*[=+\-@]|[\t\r]")  # a spreadsheet runs a cell that begins like this
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")
 _CELLS_PER_BLOCK = 500_000  # are converted to Python objects at once, which takes some tens of megabytes
 
 
-def write_outputs(folder: Path, outputs: Mapping[str, Output]) -> None:
+def write_outputs(folder: Path, outputs: Mapping[str, OutputFile]) -> None:
     """Write each output into a file of its name: a table as CSV, and an array as an image."""
     for name, (_, content) in outputs.items():
-        if isinstance(content, Sheet):
+        if isinstance(content, OutputTable):
             write_sheet(folder / name, content)
         else:
             _write_image(folder / name, content)
 
 
-def as_text(cell: str) -> str:
+def escape_spreadsheet_formula(cell: str) -> str:
     """Put an apostrophe in front of a cell that a spreadsheet would run as a formula."""
     if _FORMULA_START.match(cell) and not _NUMBER.fullmatch(cell):
         return f"'{cell}"
     return cell
 
 
-def write_sheet(path: Path, sheet: Sheet) -> None:
+def write_sheet(path: Path, sheet: OutputTable) -> None:
     """Write a table as CSV, with numbers in full precision and NaN as an empty cell.
 
-    Text that a spreadsheet would run as a formula is escaped by `as_text`.
+    Text that a spreadsheet would run as a formula is escaped by `escape_spreadsheet_formula`.
     """
     columns = [_as_array(column) for column in sheet.columns]
     text_columns = [column for column in columns if _holds_text(column)]
@@ -49,7 +50,7 @@ def write_sheet(path: Path, sheet: Sheet) -> None:
     with path.open("w", newline="", encoding=encoding) as file:
         writer = csv.writer(file)
         if sheet.header is not None:
-            writer.writerow(map(as_text, sheet.header))
+            writer.writerow(map(escape_spreadsheet_formula, sheet.header))
 
         # Convert the cells to Python objects in blocks of rows, to limit the memory.
         block_rows = max(_CELLS_PER_BLOCK // len(columns), 1)
@@ -70,7 +71,7 @@ def _holds_text(column: np.ndarray) -> bool:
 def _convert_cells(column: np.ndarray) -> list[object]:
     """Convert a column to what the CSV writer takes: safe text, numbers, and an empty string for NaN."""
     if _holds_text(column):
-        return [as_text(str(cell)) for cell in column.tolist()]
+        return [escape_spreadsheet_formula(str(cell)) for cell in column.tolist()]
     if column.dtype.kind == "f" and np.isnan(column).any():
         return np.where(np.isnan(column), np.array("", object), column.astype(object)).tolist()
     return column.tolist()
@@ -85,3 +86,6 @@ def _write_image(path: Path, pixels: np.ndarray) -> None:
     levels = np.nan_to_num(np.clip(pixels, 0, 1, dtype=np.float32), copy=False)
     levels *= np.iinfo(dtype).max
     Image.fromarray(np.rint(levels, out=levels).astype(dtype)).save(path, compress_level=3)
+
+
+serve_old_names(__name__)

@@ -9,12 +9,13 @@ from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from ..core.results.records import has_form
+from .._deprecated import serve_old_names
+from ..core.results.records import matches_schema
 
 if TYPE_CHECKING:
     from jinja2 import Template
 
-__all__ = ["Section", "what_was_read", "write_page"]
+__all__ = ["Section", "input_files_section", "write_page"]
 
 JsonObject: TypeAlias = Mapping[str, Any]
 """The content of a JSON file, or a part of it."""
@@ -35,11 +36,11 @@ class Section:
     code: str = ""
 
 
-def what_was_read(about: JsonObject) -> list[Section]:
+def input_files_section(record: JsonObject) -> list[Section]:
     """Return the section on the files that a command read, or no section if it read none."""
-    if not has_form(dict(about), {"read": [{"text": [str]}]}):
+    if not matches_schema(dict(record), {"read": [{"text": [str]}]}):
         return []
-    lines = [line for file in about["read"] for line in file["text"]]
+    lines = [line for file in record["read"] for line in file["text"]]
     return [Section("What was read", code="\n".join(lines))]
 
 
@@ -71,3 +72,6 @@ def write_page(path: Path, *, title: str, lead: str, sections: Sequence[Section]
     """Write an HTML page. `lead` is a sentence under the title with the main result."""
     page = _load_template().render(title=title, lead=lead, sections=sections, footer=footer)
     path.write_text(page, encoding="utf-8")
+
+
+serve_old_names(__name__)

@@ -10,7 +10,7 @@ from jaxtyping import Float
 
 from ..core.errors import InputError
 from ..recovery.phase_diagram import PhaseDiagram
-from .figures import INK, new_figure, to_svg
+from .figures import LINE_COLORS, new_figure, to_svg
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -27,7 +27,7 @@ def draw_phase_diagram(diagram: PhaseDiagram, axes: Axes, *, rate: float | None 
     from matplotlib.colors import LinearSegmentedColormap
 
     # Color each cell by its success rate. `rates` is indexed by (first, second), and Matplotlib expects (y, x).
-    colormap = LinearSegmentedColormap.from_list("success", ["#10243d", INK[0], "#f4f6f8"])
+    colormap = LinearSegmentedColormap.from_list("success", ["#10243d", LINE_COLORS[0], "#f4f6f8"])
     x_edges = _find_cell_edges(diagram.first)
     y_edges = _find_cell_edges(diagram.second)
     mesh = axes.pcolormesh(
@@ -52,9 +52,9 @@ def draw_phase_diagram(diagram: PhaseDiagram, axes: Axes, *, rate: float | None 
     threshold_column = np.searchsorted(diagram.first, diagram.threshold(rate))
     is_reached = threshold_column < len(diagram.first)
     boundary_x = np.where(is_reached, x_edges[threshold_column], np.nan)
-    axes.stairs(boundary_x, y_edges, orientation="horizontal", baseline=None, color=INK[1], linewidth=1.8)
+    axes.stairs(boundary_x, y_edges, orientation="horizontal", baseline=None, color=LINE_COLORS[1], linewidth=1.8)
     if is_reached.any():
-        colorbar.ax.axhline(rate, color=INK[1], linewidth=1.8)
+        colorbar.ax.axhline(rate, color=LINE_COLORS[1], linewidth=1.8)
 
 
 def _find_cell_edges(centers: Float[np.ndarray, " k"]) -> Float[np.ndarray, " k+1"]:
@@ -72,9 +72,9 @@ def save_phase_diagram(diagram: PhaseDiagram, path: str | Path, *, rate: float |
     """
     path = Path(path)
     if path.suffix not in (".png", ".svg"):
-        raise InputError("path", path, "a name that ends in .png or .svg")
+        raise InputError("path", got=path, expected="a name that ends in .png or .svg")
     if not path.parent.is_dir():
-        raise InputError("path", path, f"a file in a folder that exists: there is no {path.parent}")
+        raise InputError("path", got=path, expected=f"a file in a folder that exists: there is no {path.parent}")
     figure = new_figure(5.6, 4.0)
     draw_phase_diagram(diagram, figure.subplots(), rate=rate)
     if path.suffix == ".svg":

@@ -15,14 +15,15 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError
 from ..data.arrays import read_arrays
 
-__all__ = ["load_point", "names", "save_point"]
+__all__ = ["load_point", "name_leaves", "save_point"]
 
 
-def names(x: PyTree) -> list[str]:
+def name_leaves(x: PyTree) -> list[str]:
     """Name each leaf by its path, such as `layers/0/weight`. A bare array is called `x`."""
     paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(x)]
     return [jax.tree_util.keystr(path, simple=True, separator="/") or "x" for path in paths]
@@ -33,10 +34,10 @@ def save_point(path: Path, x: PyTree) -> None:
 
     An existing file is replaced atomically.
     """
-    # `inputs.split` separates the floating-point leaves from the rest of a model.
-    point, _ = inputs.split(x)
+    # `inputs.split_parameters` separates the floating-point leaves from the rest of a model.
+    point, _ = inputs.split_parameters(x)
     arrays = {}
-    for name, leaf in zip(names(point), jax.tree.leaves(point), strict=True):
+    for name, leaf in zip(name_leaves(point), jax.tree.leaves(point), strict=True):
         array = np.asarray(leaf)
         is_known_to_numpy = array.dtype.kind in "fc"  # real or complex; bfloat16 is neither, and is saved as float32
         arrays[name] = array if is_known_to_numpy else array.astype(np.float32)
@@ -50,35 +51,45 @@ def save_point(path: Path, x: PyTree) -> None:
     os.replace(partial_file, path)
 
 
-def load_point(path: Path, like: PyTree | None = None, *, argument: str = "point") -> PyTree:
+def load_point(path: Path, like: PyTree | None = None, *, argument_name: str = "point") -> PyTree:
     """Read a point from a `.npz` or `.npy` file, with the structure, shapes and dtypes of the example `like`.
 
-    Without `like`, the structure comes from the arrays' names: nested dictionaries, or one array. `argument` is the
+    Without `like`, the structure comes from the arrays' names: nested dictionaries, or one array. `argument_name` is the
     name by which error messages refer to the file.
 
     **Raises:** `InputError` where the file cannot be read, or does not fit `like`.
     """
     # The single array of a `.npy` file is named "x". All must be float, complex, integer or unsigned ("fciu").
-    arrays = read_arrays(path, argument, "a .npz or .npy file of arrays", "x")
+    arrays = read_arrays(path, argument_name, "a .npz or .npy file of arrays", "x")
     for name, array in arrays.items():
         if array.dtype.kind not in "fciu":
-            raise InputError(argument, f"{path} with {name} of {trees.describe(array)}", "arrays of numbers")
+            raise InputError(
+                argument_name, got=f"{path} with {name} of {trees.describe_array(array)}", expected="arrays of numbers"
+            )
     if like is None:
         return _nest_by_name(arrays)
 
     # `template` has the floating-point leaves of `like`, and `rebuild` puts such leaves back into the full model.
-    template, rebuild = inputs.split(like)
-    leaf_names = names(template)
+    template, rebuild = inputs.split_parameters(like)
+    leaf_names = name_leaves(template)
     if set(arrays) != set(leaf_names):
-        raise InputError(argument, f"{path} with {_join_names(arrays)}", f"the arrays {_join_names(leaf_names)}")
+        raise InputError(
+            argument_name, got=f"{path} with {_join_names(arrays)}", expected=f"the arrays {_join_names(leaf_names)}"
+        )
 
     leaves = []
     for name, template_leaf in zip(leaf_names, jax.tree.leaves(template), strict=True):
         array = arrays[name]
         if array.shape != template_leaf.shape:
-            raise InputError(argument, f"{path} with {name} of shape {array.shape}", f"shape {template_leaf.shape}")
+            raise InputError(
+                argument_name, got=f"{path} with {name} of shape {array.shape}", expected=f"shape {template_leaf.shape}"
+            )
         if array.dtype.kind == "c" and template_leaf.dtype.kind != "c":
-            raise InputError(argument, f"{path} with {name} of {array.dtype}", f"real numbers, {template_leaf.dtype}")
+            raise InputError(
+                argument_name,
+                got=f"{path} with {name} of {array.dtype}",
+                expected=f"real numbers, {template_leaf.dtype}",
+            )
         leaves.append(array.astype(template_leaf.dtype))
     return rebuild(jax.tree.unflatten(jax.tree.structure(template), leaves))
 
@@ -99,3 +110,6 @@ def _nest_by_name(arrays: dict[str, np.ndarray]) -> PyTree:
             subtree = subtree.setdefault(parent, {})
         subtree[key] = array
     return tree
+
+
+serve_old_names(__name__)

@@ -7,50 +7,51 @@ from pathlib import Path
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.results.records import environment, write_json
 from ..solvers.race import Race, Row
 from . import figures
-from ._staging import writes_whole
-from .outputs import as_text
-from .page import JsonObject, Section, describe_environment, what_was_read, write_page
+from ._staging import writes_atomically
+from .outputs import escape_spreadsheet_formula
+from .page import JsonObject, Section, describe_environment, input_files_section, write_page
 
-__all__ = ["row_of", "write_race"]
+__all__ = ["row_as_json", "write_race"]
 
-_FILES = [
+_FILE_DESCRIPTIONS = [
     ("race.json", "all of this as JSON"),
     ("curves.csv", "every record of every run: the calls that the solver made itself, their cost, and the value"),
     ("race.svg", "the picture"),
 ]
 
 
-def row_of(row: Row) -> dict[str, object]:
+def row_as_json(row: Row) -> dict[str, object]:
     """Convert a row of a race's table to plain values."""
     return {**row._asdict(), "calls": row.calls.as_dict()}
 
 
-@writes_whole
-def write_race(folder: Path, result: Race, about: JsonObject) -> None:
+@writes_atomically
+def write_race(folder: Path, result: Race, record: JsonObject) -> None:
     """Write the report of a race between solvers into an empty folder: the page, a figure, the curves as CSV, and JSON.
 
-    `about` is the JSON record of the race's settings (`problem`, `solvers`, `seeds`, `command`, …).
+    `record` is the JSON record of the race's settings (`problem`, `solvers`, `seeds`, `command`, …).
     """
     rows = result.table()
     _write_curves(folder / "curves.csv", result)
-    write_json(folder / "race.json", {**about, "table": [row_of(row) for row in rows], **environment()})
-    svg = figures.race(result, about["problem"]["lower_bound"])
+    write_json(folder / "race.json", {**record, "table": [row_as_json(row) for row in rows], **environment()})
+    svg = figures.draw_race(result, record["problem"]["lower_bound"])
     (folder / "race.svg").write_text(svg, encoding="utf-8")
 
     write_page(
         folder / "index.html",
-        title=f"{about['problem']['name']}: {', '.join(about['solvers'])} at equal cost",
-        lead=_announce_winners(result, about["seeds"]),
+        title=f"{record['problem']['name']}: {', '.join(record['solvers'])} at equal cost",
+        lead=_describe_winners(result, record["seeds"]),
         sections=[
-            Section("Value against cost", figures=[(svg, _write_caption(about["seeds"]))]),
+            Section("Value against cost", figures=[(svg, _figure_caption(record["seeds"]))]),
             Section("Where they ended", grid=[result.columns, *(row.in_words() for row in rows)]),
-            *what_was_read(about),
-            _describe_settings(result, about),
-            Section("Files", table=_FILES),
-            Section("To repeat it", code=about["command"]),
+            *input_files_section(record),
+            _describe_settings(result, record),
+            Section("Files", table=_FILE_DESCRIPTIONS),
+            Section("To repeat it", code=record["command"]),
         ],
         footer=describe_environment(environment()),
     )
@@ -62,14 +63,14 @@ def _write_curves(path: Path, result: Race) -> None:
         writer = csv.writer(file)
         writer.writerow(["solver", "key", "step", *(f"calls.{oracle}" for oracle in result.oracles), "cost", "value"])
         for solver, curves in result.curves.items():
-            label = as_text(solver)
+            label = escape_spreadsheet_formula(solver)
             for key, curve in zip(result.keys, curves, strict=False):
                 calls = [curve.calls.get(oracle, np.zeros_like(curve.step)) for oracle in result.oracles]
                 columns = [column.tolist() for column in (curve.step, *calls, curve.cost, curve.value)]
                 writer.writerows([label, key, *record] for record in zip(*columns, strict=True))
 
 
-def _announce_winners(result: Race, seeds: int) -> str:
+def _describe_winners(result: Race, seeds: int) -> str:
     """Say in one sentence which solvers have reached the lowest value."""
     rows = result.table()
     lowest = rows[0].value
@@ -84,23 +85,23 @@ def _announce_winners(result: Race, seeds: int) -> str:
     return f"Interrupted. {sentence}." if result.interrupted else f"{sentence}."
 
 
-def _write_caption(seeds: int) -> str:
+def _figure_caption(seeds: int) -> str:
     subject = "The lowest value reached within a cost"
     if seeds > 1:
         subject += f", the median of {seeds} seeds and a band from the lowest to the highest"
     return f"{subject}. A dot marks where a solver ended by itself. The cost counts only the solver's own oracle calls."
 
 
-def _describe_settings(result: Race, about: JsonObject) -> Section:
+def _describe_settings(result: Race, record: JsonObject) -> Section:
     """Build the page's section on a race's settings: the problem, the solvers with their options, and the budget.
 
-    `about` is the JSON record of the settings. Rows without a value are left out.
+    `record` is the JSON record of the settings. Rows without a value are left out.
     """
-    problem = about["problem"]
+    problem = record["problem"]
     rows = [("problem", problem["description"]), ("what is known", problem["answer"])]
     rows += [(f"problem: {name}", str(value)) for name, value in problem["options"].items()]
 
-    for label, solver in about["solvers"].items():
+    for label, solver in record["solvers"].items():
         description = ", ".join(f"{name} {value}" for name, value in solver["options"].items()) or "default options"
         if solver["name"] != label:
             description = f"{solver['name']}: {description}"
@@ -113,8 +114,11 @@ def _describe_settings(result: Race, about: JsonObject) -> Section:
     rows += [
         ("prices", ", ".join(prices)),
         ("cost", f"{result.cost:g}"),
-        ("seeds", str(about["seeds"])),
-        ("init", about["init"]),
-        ("precision", f"{about['precision']} bits"),
+        ("seeds", str(record["seeds"])),
+        ("init", record["init"]),
+        ("precision", f"{record['precision']} bits"),
     ]
     return Section("What was run", table=[(name, value) for name, value in rows if value])
+
+
+serve_old_names(__name__)

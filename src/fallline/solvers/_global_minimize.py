@@ -15,23 +15,30 @@ from jaxtyping import Array, PyTree
 
 from .._engine.global_minimum.forms import is_compiled
 from .._engine.global_minimum.run import GlobalOptions, solve_globally
-from .._engine.global_minimum.tolerance import GAP
+from .._engine.global_minimum.tolerance import DEFAULT_GAP
 from .._engine.problem.problem import HostProblem
-from .._engine.problem.specification import ProblemSpec, hosted
+from .._engine.problem.specification import ProblemSpec, open_host_problem
 from .._engine.solver import DefaultSolver
-from .._global.batches import Batches, Workers, called_with, parallel_map
-from .._global.meter import Meter
+from .._global.batches import BatchedFunction, Workers, call_with_args, make_parallel_map
+from .._global.meter import CountedFunction
 from .._global.unit_cube import Points, Values
 from ..core.arrays import inputs, trees
-from ..core.arrays._keys import seed_of
+from ..core.arrays._keys import numpy_seed_from_key
 from ..core.compilation.debugging import allows_nonfinite
-from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_transformed
+from ..core.errors import (
+    InputError,
+    check_count,
+    check_flag,
+    check_nonnegative,
+    check_positive,
+    is_inside_jax_transform,
+)
 from ..core.objectives.host_functions import Flattener
 from ..core.objectives.problem import Problem
-from ..core.results.result import trial_runs
+from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
-from ..core.running.progress import check_progress, compile_clock
-from ._results import finalize_solution, solution_of
+from ..core.running.progress import check_progress_option, compile_clock
+from ._results import build_solution, finalize_solution
 
 __all__ = ["global_minimize"]
 
@@ -49,7 +56,7 @@ def global_minimize(
     args: tuple = (),
     seconds: float | None = 60,
     calls: int | None = None,
-    gap: float = GAP,
+    gap: float = DEFAULT_GAP,
     absolute_gap: float | None = None,
     key: Array | int = 0,
     workers: Workers = 1,
@@ -100,21 +107,23 @@ def global_minimize(
     """
     start_time = time.perf_counter()
     compile_seconds_before = compile_clock.seconds
-    if is_transformed():
-        raise InputError("problem", "a call inside jit, vmap or a derivative", "one outside; minimize works inside")
+    if is_inside_jax_transform():
+        raise InputError(
+            "problem", got="a call inside jit, vmap or a derivative", expected="one outside; minimize works inside"
+        )
     options = _check_options(seconds, calls, gap, absolute_gap, key, progress)
-    lower, upper = _as_box(lower, upper)
+    lower, upper = _as_finite_bounds(lower, upper)
     check_flag("vectorized", vectorized)
 
     # A plain function is wrapped in a meter, which counts its calls.
-    is_batched = vectorized or parallel_map(workers) is not None
+    is_batched = vectorized or make_parallel_map(workers) is not None
     meter = None
     if callable(problem) and not isinstance(problem, Problem):
-        meter = Meter(problem, vectorized=vectorized)
+        meter = CountedFunction(problem, vectorized=vectorized)
     elif is_batched:
-        raise InputError("problem", type(problem).__name__, "a plain function, with workers or vectorized")
+        raise InputError("problem", got=type(problem).__name__, expected="a plain function, with workers or vectorized")
 
-    with contextlib.ExitStack() as stack, trial_runs():
+    with contextlib.ExitStack() as stack, suppress_divergence_warnings():
         # `hosted` problems are functions of one NumPy vector. Preparing one needs a point, which is drawn from the box.
         spec = ProblemSpec(meter or problem, None, args, constraints=constraints, lower=lower, upper=upper)
         host = _prepare_at_random_point(stack, spec, options.seed)
@@ -122,14 +131,14 @@ def global_minimize(
         # The search calls the user's function on batches of points, unless it can use compiled code for that.
         batch_objective = None
         if meter is not None and (is_batched or not is_compiled(host)):
-            function = functools.partial(called_with, meter.function, args) if args else meter.function
+            function = functools.partial(call_with_args, meter.function, args) if args else meter.function
             batch_objective = _make_batch_objective(function, host, workers, vectorized)
 
         # The limit on `calls` covers the local solver's calls only for a function that is not compiled.
         options = dataclasses.replace(options, meter=None if is_compiled(host) else meter)
 
         outcome = solve_globally(host, options, start_time, objective=batch_objective)
-        solution = solution_of(DefaultSolver(host), outcome.solved, outcome.minima)
+        solution = build_solution(DefaultSolver(host), outcome.solved, outcome.minima)
 
     solution = dataclasses.replace(solution, proof=outcome.proof)
     return finalize_solution(solution, host, start_time, compile_seconds_before)
@@ -152,14 +161,14 @@ def _check_options(
     check_nonnegative("gap", gap)
     if absolute_gap is not None:
         check_nonnegative("absolute_gap", absolute_gap)
-    check_progress(progress)
+    check_progress_option(progress)
 
     max_seconds = math.inf if seconds is None else float(seconds)
     max_calls = None if calls is None else int(calls)
-    return GlobalOptions(max_seconds, max_calls, float(gap), absolute_gap, seed_of(key), progress)
+    return GlobalOptions(max_seconds, max_calls, float(gap), absolute_gap, numpy_seed_from_key(key), progress)
 
 
-def _as_box(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
+def _as_finite_bounds(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
     """Convert both bounds to pytrees of finite float64 arrays, with the same structure and shapes.
 
     Labeled pandas bounds are first put in the same order. Raise an `InputError` if the two do not fit together.
@@ -179,16 +188,18 @@ def _as_box(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
         with contextlib.suppress(ValueError):  # raised for shapes that do not broadcast
             zeros = jax.tree.map(lambda a, b: np.zeros(np.broadcast_shapes(a.shape, b.shape)), lower, upper)
             return jax.tree.map(np.add, lower, zeros), jax.tree.map(np.add, upper, zeros)
-    raise InputError("upper", trees.describe(upper), f"the form of lower, {trees.describe(lower)}")
+    raise InputError(
+        "upper", got=trees.describe_array(upper), expected=f"the form of lower, {trees.describe_array(lower)}"
+    )
 
 
-def _as_finite_bound(argument: str, bound: PyTree) -> PyTree:
-    """Convert each leaf of a bound to a finite float64 array. An error names the `argument`."""
+def _as_finite_bound(argument_name: str, bound: PyTree) -> PyTree:
+    """Convert each leaf of a bound to a finite float64 array. An error names the `argument_name`."""
     expected = "finite numbers: a global search needs a box (SciPy's pairs become `*np.transpose(bounds)`)"
     arrays = inputs.as_unrounded_arrays(bound)
     if not jax.tree.leaves(arrays):
-        raise InputError(argument, repr(bound), expected)
-    convert = functools.partial(inputs.as_float64, argument, expected=expected)
+        raise InputError(argument_name, got=repr(bound), expected=expected)
+    convert = functools.partial(inputs.as_float64, argument_name, expected=expected)
     return jax.tree.map(convert, arrays, is_leaf=lambda leaf: leaf is None)
 
 
@@ -197,14 +208,16 @@ def _align_labels(lower: PyTree, upper: PyTree) -> PyTree:
     if not (hasattr(lower, "reindex_like") and type(upper) is type(lower)):
         return upper
     if any(set(first) != set(second) for first, second in zip(lower.axes, upper.axes, strict=True)):
-        raise InputError("upper", f"the labels {list(upper.index)}", f"those of lower, {list(lower.index)}")
+        raise InputError(
+            "upper", got=f"the labels {list(upper.index)}", expected=f"those of lower, {list(lower.index)}"
+        )
     return upper.reindex_like(lower)
 
 
-def _prepare_at_random_point(stack: contextlib.ExitStack, spec: ProblemSpec, seed: int) -> HostProblem:
+def _prepare_at_random_point(exit_stack: contextlib.ExitStack, spec: ProblemSpec, seed: int) -> HostProblem:
     """Convert the problem to functions of one NumPy vector, with a random point of its box as the initial one.
 
-    The result stays valid until `stack` is closed. The center of the box is avoided because it is often a special
+    The result stays valid until `exit_stack` is closed. The center of the box is avoided because it is often a special
     point, such as a pole. If the constraints have no value at the point, another is drawn, a limited number of times.
     """
     flattener = Flattener(spec.lower)
@@ -217,7 +230,7 @@ def _prepare_at_random_point(stack: contextlib.ExitStack, spec: ProblemSpec, see
         fractions = generator.random(len(lower))
         x0 = flattener.unflatten((1 - fractions) * lower + fractions * upper)
         try:
-            return stack.enter_context(hosted(dataclasses.replace(spec, x0=x0)))
+            return exit_stack.enter_context(open_host_problem(dataclasses.replace(spec, x0=x0)))
         except InputError as error:
             attempts_left -= 1
             if attempts_left == 0 or error.argument != "constraints":
@@ -225,13 +238,13 @@ def _prepare_at_random_point(stack: contextlib.ExitStack, spec: ProblemSpec, see
 
 
 def _make_batch_objective(
-    function: Callable[[PyTree], object], host: HostProblem, workers: Workers, vectorized: bool
+    function: Callable[[PyTree], object], host_problem: HostProblem, workers: Workers, vectorized: bool
 ) -> Callable[[Points, Callable[[], bool]], Values]:
     """Wrap the user's function so that it evaluates the rows of a matrix of flat points, until `stop()` is true."""
-    batches = Batches(function, "problem", host.form.unflatten, workers=workers, vectorized=vectorized)
+    batches = BatchedFunction(function, "problem", host_problem.form.unflatten, workers=workers, vectorized=vectorized)
 
     def evaluate_rows(points: Points, stop: Callable[[], bool]) -> Values:
-        batches.stop = stop
+        batches.should_stop = stop
         return batches(points)
 
     return evaluate_rows

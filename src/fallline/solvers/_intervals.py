@@ -11,12 +11,12 @@ import numpy as np
 from .._engine.problem.objectives import Squares
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import full_precision
-from .._engine.solver import SEARCH_STEPS, DefaultSolver
+from .._engine.solver import SHORT_RUN_STEPS, DefaultSolver
 from ..core.errors import InputError, check_fraction, check_positive
-from .covariance import MAX_PROFILED, Uncertainty
-from .profile import profile_end
+from .covariance import MAX_PROFILED_PARAMETERS, Uncertainty
+from .profile import find_profile_endpoint
 
-__all__ = ["Profiler", "intervals_at_bounds", "confidence_interval", "quantile_of", "refit"]
+__all__ = ["Profiler", "confidence_interval", "intervals_at_bounds", "refit_with_fixed_variable", "two_sided_quantile"]
 
 
 # A refit is feasible if it violates the constraints by at most the larger of a number and so many rounding errors.
@@ -29,7 +29,9 @@ _MAX_RELATIVE_STEP = 10  # limits the first step where the objective is nearly f
 _LIKELIHOOD_RISE = 0.5  # how much a negative log-likelihood rises at one standard error
 
 
-def refit(problem: HostProblem, starts: np.ndarray, index: int, value: float) -> tuple[np.ndarray, float]:
+def refit_with_fixed_variable(
+    problem: HostProblem, starts: np.ndarray, index: int, value: float
+) -> tuple[np.ndarray, float]:
     """Minimize with the variable `index` fixed at `value`, from the best of the rows of `starts`.
 
     Return the minimizer and its objective value, which is infinite if no feasible point was found.
@@ -37,7 +39,7 @@ def refit(problem: HostProblem, starts: np.ndarray, index: int, value: float) ->
     restricted = problem.holding(index, value)
     starts_in_bounds = [restricted.inside(start) for start in starts]
     best_start = min(starts_in_bounds, key=lambda x: np.nan_to_num(restricted.objective.value(x), nan=np.inf))
-    run = DefaultSolver(restricted).run(best_start, SEARCH_STEPS)
+    run = DefaultSolver(restricted).run_algorithm(best_start, SHORT_RUN_STEPS)
 
     tolerance = max(_FEASIBILITY_TOLERANCE, _FEASIBILITY_ROUNDINGS * restricted.rounding)
     is_feasible = restricted.constraints is None or restricted.infeasibility(run.x) <= tolerance
@@ -46,19 +48,19 @@ def refit(problem: HostProblem, starts: np.ndarray, index: int, value: float) ->
     return run.x, np.inf
 
 
-def quantile_of(level: float, freedom: int | None) -> float:
+def two_sided_quantile(level: float, degrees_of_freedom: int | None) -> float:
     """Return the half-width, in standard errors, of a two-sided confidence interval at this `level`.
 
-    It is the quantile of Student's distribution with `freedom` degrees of freedom, or for None of the normal one.
+    It is the quantile of Student's distribution with `degrees_of_freedom` degrees of freedom, or for None of the normal one.
     """
     from scipy import special
 
     check_positive("level", level)
     check_fraction("level", level)
     probability = (1 + level) / 2
-    if freedom is None:
+    if degrees_of_freedom is None:
         return float(special.ndtri(probability))
-    return float(special.stdtrit(freedom, probability))
+    return float(special.stdtrit(degrees_of_freedom, probability))
 
 
 def confidence_interval(
@@ -91,16 +93,16 @@ def confidence_interval(
             step = quantile * np.nan_to_num(uncertainty.determined[i]) / error
         else:
             step = np.zeros(len(x))
-            step[i] = _estimate_step(problem, x, i, rise) or _FALLBACK_RELATIVE_STEP * (abs(x[i]) or 1)
+            step[i] = _estimate_profile_step(problem, x, i, rise) or _FALLBACK_RELATIVE_STEP * (abs(x[i]) or 1)
 
         min_value = problem.objective.uncounted_value(x)
-        refit_problem = functools.partial(refit, problem)
-        lower_end = profile_end(refit_problem, x, min_value, i, -step, rise, problem.lower[i])
-        upper_end = profile_end(refit_problem, x, min_value, i, step, rise, problem.upper[i])
+        refit_problem = functools.partial(refit_with_fixed_variable, problem)
+        lower_end = find_profile_endpoint(refit_problem, x, min_value, i, -step, rise, problem.lower[i])
+        upper_end = find_profile_endpoint(refit_problem, x, min_value, i, step, rise, problem.upper[i])
     return float(lower_end), float(upper_end)
 
 
-def _estimate_step(problem: HostProblem, x: np.ndarray, i: int, rise: float) -> float:
+def _estimate_profile_step(problem: HostProblem, x: np.ndarray, i: int, rise: float) -> float:
     """Estimate the change of parameter `i` alone that raises the objective by `rise`. Return 0 if none is found."""
     objective = problem.objective
     unit_vector = np.eye(1, len(x), i)[0]
@@ -128,7 +130,7 @@ def intervals_at_bounds(problem: HostProblem, uncertainty: Uncertainty) -> dict[
         uncertainty.names[i]: confidence_interval(
             problem, uncertainty, int(i), quantile=1.0, default_rise=_LIKELIHOOD_RISE, method="profile"
         )
-        for i in np.flatnonzero(is_at_bound)[:MAX_PROFILED]
+        for i in np.flatnonzero(is_at_bound)[:MAX_PROFILED_PARAMETERS]
     }
 
 
@@ -146,10 +148,10 @@ class Profiler:
         # Unless the errors of the data are known, their variance was estimated from the residuals.
         statistics = self.problem.statistics
         if statistics is None or statistics.is_likelihood or statistics.is_absolute:
-            quantile = quantile_of(level, None)
+            quantile = two_sided_quantile(level, None)
             variance = 1
         else:
-            quantile = quantile_of(level, uncertainty.freedom)
+            quantile = two_sided_quantile(level, uncertainty.freedom)
             variance = uncertainty.variance or 0
         return confidence_interval(self.problem, uncertainty, i, quantile, _LIKELIHOOD_RISE * variance, method)
 
@@ -162,4 +164,6 @@ class Profiler:
             value = problem.objective.uncounted_value(x)
         is_unchanged = abs(value - self.value) <= problem.rounding**0.5 * abs(self.value)
         if not is_unchanged:
-            raise InputError("solution", "one whose data have changed since the run", "unchanged data, or a new run")
+            raise InputError(
+                "solution", got="one whose data have changed since the run", expected="unchanged data, or a new run"
+            )

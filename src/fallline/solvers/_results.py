@@ -11,7 +11,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._engine.loop import HostState
-from .._engine.problem.active_set import ActiveSet
+from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
@@ -19,13 +19,13 @@ from ..core.results.certificate import Certificate
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.progress import compile_clock
-from ._intervals import Profiler, intervals_at_bounds, refit
-from .covariance import Uncertainty, uncertainty
+from ._intervals import Profiler, intervals_at_bounds, refit_with_fixed_variable
+from .covariance import Uncertainty, estimate_uncertainty
 
-__all__ = ["finalize_solution", "solution_of"]
+__all__ = ["build_solution", "finalize_solution"]
 
 
-def solution_of(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
+def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
     """Build the user's `Solution` from a finished run of the default solver, with standard errors and warnings.
 
     `solved` has the run, whose point is a flat vector, and its certificate. `minima` are the certificates of the
@@ -66,12 +66,12 @@ def solution_of(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate
 
 def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """Estimate the uncertainty of the parameters of a converged fit, with warnings. Other runs have none."""
-    if solved.ending is not Ending.CONVERGED or problem.statistics is None:
+    if solved.termination is not Ending.CONVERGED or problem.statistics is None:
         return None, ()
 
     run, _, active_set = solved
-    active_set = active_set or ActiveSet(problem, run.x, _multipliers(problem, solved))
-    estimate, warnings = uncertainty(active_set, functools.partial(refit, problem))
+    active_set = active_set or ActiveSetModel(problem, run.x, _choose_multipliers(problem, solved))
+    estimate, warnings = estimate_uncertainty(active_set, functools.partial(refit_with_fixed_variable, problem))
     if estimate is None:
         return None, warnings
 
@@ -101,7 +101,7 @@ def _to_default_precision(leaf: PyTree) -> PyTree:
     return jax.device_put(np.asarray(leaf)) if is_numeric else leaf
 
 
-def _multipliers(problem: HostProblem, solved: Solved) -> np.ndarray | None:
+def _choose_multipliers(problem: HostProblem, solved: Solved) -> np.ndarray | None:
     """Return the Lagrange multipliers of the constraints: those of the method, or else those of the certificate."""
     if problem.constraints is None or solved.run.multipliers is not None or solved.certificate is None:
         return solved.run.multipliers
@@ -114,7 +114,7 @@ def _noise_warnings(problem: HostProblem, x: np.ndarray) -> tuple[str, ...]:
     advice = "fix its random seed, or use a method for noisy functions, such as blackbox.search"
     for subject, function in zip(("the objective", "a constraint"), problem.functions, strict=False):
         for part, part_x in function.parts_at(x):
-            difference = part.scatter(part_x) if isinstance(part, Numerical) else 0
+            difference = part.measure_nondeterminism(part_x) if isinstance(part, Numerical) else 0
             if difference:
                 return (f"{subject} is noisy: two calls at the same point differ by {difference:.1e}; {advice}",)
     return ()

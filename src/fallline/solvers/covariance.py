@@ -16,20 +16,21 @@ from typing import Literal, NamedTuple, cast
 
 import numpy as np
 
-from .._engine.problem.active_set import ActiveSet
+from .._deprecated import serve_old_names
+from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.factor import Factor
-from .._engine.problem.functions import MAX_DENSE
+from .._engine.problem.functions import MAX_DENSE_VARIABLES
 from .._engine.problem.matrices import dense, plus_diagonal, saddle_matrix, scaled, submatrix
 from .._engine.problem.objectives import Squares
 from ..core.errors import InputError, check_choice
-from .identifiability import combinations
-from .profile import Refit, profile_end
+from .identifiability import find_determined_combinations
+from .profile import Refit, find_profile_endpoint
 
-__all__ = ["MAX_PROFILED", "Uncertainty", "inverse_curvature", "rounded", "uncertainty"]
+__all__ = ["MAX_PROFILED_PARAMETERS", "Uncertainty", "estimate_uncertainty", "format_to_error", "invert_curvature"]
 
 _MAX_PARAMETERS = 5000  # their covariance matrix takes 200 MB
 
-MAX_PROFILED = 12  # up to so many parameters get an interval from the profile
+MAX_PROFILED_PARAMETERS = 12  # up to so many parameters get an interval from the profile
 _PARABOLA_TOLERANCE = 0.2  # the relative difference allowed between the rise at one standard error and a parabola's
 _MIN_RISE_TO_NOISE = 100  # a smaller rise cannot be compared with a parabola's
 _MIN_RELATIVE_ERROR = 1e-12  # a step of a smaller standard error is lost in rounding
@@ -40,7 +41,9 @@ _MIN_DATA_ROUNDINGS = 1e3
 _MIN_ROUNDING_FRACTION = 0.03
 _EXACT_FIT_FRACTION = 1e-9
 
-_AVERAGED_PAIRS = 16  # averaging residuals over so many pairs of points leaves 1/30 of the rounding errors' variance
+_NUM_AVERAGED_PAIRS = (
+    16  # averaging residuals over so many pairs of points leaves 1/30 of the rounding errors' variance
+)
 _MAX_PERTURBATION = 1000  # in units of the last place; so many change every rounding
 
 # The shifts of the diagonal let a singular sparse system be factorized. Its inverse then has entries above the limit.
@@ -102,7 +105,7 @@ class Uncertainty:
         check_choice("name", name, self.names)
         if self.profiler is None:
             got = "one that was loaded or unpickled, or that belongs to a Fit"
-            raise InputError("solution", got, "the result of minimize itself; a Fit has its own interval")
+            raise InputError("solution", got, expected="the result of minimize itself; a Fit has its own interval")
         return self.profiler(self, self.names.index(name), level, method)
 
     def times(self, units: np.ndarray) -> Uncertainty:
@@ -156,12 +159,12 @@ class Uncertainty:
         """Return a line for each parameter: its value with its standard error, its interval, or why it has neither.
 
         A standard error of NaN means that the parameter is fixed or at a bound, and an infinite one that it is
-        undetermined. `rounded(number, error)` formats a number to two significant digits of the error.
+        undetermined. `format_to_error(number, error)` formats a number to two significant digits of the error.
         """
         lines = []
         for name, value, error in zip(self.names, self.values, self.standard_errors, strict=True):
             if name in self.intervals:
-                lower, upper = (rounded(end, abs(end - value)) for end in self.intervals[name])
+                lower, upper = (format_to_error(end, abs(end - value)) for end in self.intervals[name])
                 reason = "at a bound" if np.isnan(error) else "the objective is no parabola here"
                 error_text = f"from {lower} to {upper}: {reason}"
             elif np.isnan(error):
@@ -169,12 +172,12 @@ class Uncertainty:
             elif np.isinf(error):
                 error_text = "not determined by the data"
             else:
-                error_text = f"± {rounded(error, error)}"
-            lines.append(f"{rounded(value, error)}  {error_text}")
+                error_text = f"± {format_to_error(error, error)}"
+            lines.append(f"{format_to_error(value, error)}  {error_text}")
         return lines
 
 
-def rounded(number: float, error: float) -> str:
+def format_to_error(number: float, error: float) -> str:
     """Format a number down to the second significant digit of its error, or to six digits without a usable error."""
     if not (np.isfinite(number) and np.isfinite(error) and error > 0):
         return f"{number:.6g}"
@@ -190,58 +193,60 @@ def rounded(number: float, error: float) -> str:
     return f"{number:.{mantissa_decimals}e}"
 
 
-class _Inverse(NamedTuple):
-    """The pseudoinverse of a curvature matrix, and the directions of zero curvature as the rows of `flat`."""
+class _InverseCurvature(NamedTuple):
+    """The pseudoinverse of a curvature matrix, and the directions of zero curvature as the rows of `flat_directions`."""
 
     matrix: np.ndarray
-    flat: np.ndarray
+    flat_directions: np.ndarray
 
 
-def uncertainty(at: ActiveSet, refit: Refit) -> tuple[Uncertainty | None, tuple[str, ...]]:
+def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """Estimate the uncertainty of the parameters at a minimum. Return it, or None if it is unknown, with warnings.
 
-    `at` is the quadratic model at the minimum, in the variables that no bound holds (`num_free`). `refit` minimizes
+    `model` is the quadratic model at the minimum, in the variables that no bound holds (`num_free`). `refit` minimizes
     with one parameter fixed, for the profile intervals of parameters whose standard errors would mislead.
     """
-    problem = at.problem
+    problem = model.problem
     objective = problem.objective
-    n = len(at.x)
-    if problem.statistics is None or not at.is_finite:  # neither a fit nor a likelihood, or no derivatives
+    n = len(model.x)
+    if problem.statistics is None or not model.is_finite:  # neither a fit nor a likelihood, or no derivatives
         return None, ()
     if n > _MAX_PARAMETERS:
         return None, (f"no standard errors: they are computed for at most {_MAX_PARAMETERS} parameters",)
-    if not at.num_free:
-        return Uncertainty(problem.names, at.x, np.full((n, n), np.nan), intervals={}, rise=np.full(n, np.nan)), ()
+    if not model.num_free:
+        return Uncertainty(problem.names, model.x, np.full((n, n), np.nan), intervals={}, rise=np.full(n, np.nan)), ()
 
     # The covariance of a likelihood is its inverse Hessian. That of a least-squares fit also needs the residuals, and
     # uses JᵀJ unless its loss is robust.
     squares = objective if isinstance(objective, Squares) and not problem.statistics.is_likelihood else None
-    inverse = inverse_curvature(at, is_linear=squares is not None and squares.loss is None)
+    inverse = invert_curvature(model, uses_gauss_newton=squares is not None and squares.loss is None)
     if inverse is None:
         return None, ("no standard errors: the data do not determine all parameters",)
 
     if squares is None:
-        estimate = _expand_to_all_parameters(at, inverse, inverse.matrix)
+        estimate = _expand_to_all_parameters(model, inverse, inverse.matrix)
     else:
-        estimate = _least_squares_uncertainty(at, squares, inverse, is_absolute=problem.statistics.is_absolute)
+        estimate = _least_squares_uncertainty(
+            model, squares, inverse, has_absolute_errors=problem.statistics.is_absolute
+        )
     if estimate is None:
         return None, ()
 
     # Only a small problem gets profile intervals. `flat` has the directions that the data do not determine, if any.
-    if n <= MAX_DENSE:
-        estimate = dataclasses.replace(estimate, intervals=_profile_intervals(at, estimate, inverse.matrix, refit))
+    if n <= MAX_DENSE_VARIABLES:
+        estimate = dataclasses.replace(estimate, intervals=_profile_intervals(model, estimate, inverse.matrix, refit))
     if estimate.flat is None:
-        return estimate, _rounding_warnings(at)
-    return estimate, (_describe_undetermined(at, inverse),)
+        return estimate, _rounding_warnings(model)
+    return estimate, (_describe_undetermined(model, inverse),)
 
 
 def _least_squares_uncertainty(
-    model: ActiveSet, objective: Squares, inverse: _Inverse, *, is_absolute: bool
+    model: ActiveSetModel, objective: Squares, inverse: _InverseCurvature, *, has_absolute_errors: bool
 ) -> Uncertainty | None:
     """Compute the covariance of a least-squares fit from its inverse curvature and its residuals.
 
-    `model` is the quadratic model at the minimum, and `inverse.flat` has the undetermined directions as rows.
-    `is_absolute` says that the errors of the data are known. Otherwise their variance is estimated from the residuals,
+    `model` is the quadratic model at the minimum, and `inverse.flat_directions` has the undetermined directions as rows.
+    `has_absolute_errors` says that the errors of the data are known. Otherwise their variance is estimated from the residuals,
     and the result is None if no degree of freedom is left for that.
     """
     # If rounding errors are a notable part of the residuals, average them over nearby points.
@@ -249,18 +254,18 @@ def _least_squares_uncertainty(
 
     # The degrees of freedom are the residuals less the fitted directions: those along the active constraints, without
     # the undetermined ones.
-    has_tangent_basis = model.num_active and len(model.x) <= MAX_DENSE
-    tangent_dimension = model.tangents.shape[1] if has_tangent_basis else model.num_free - model.num_active
-    freedom = len(residuals) + len(inverse.flat) - tangent_dimension
-    if freedom < 1 and not is_absolute:
+    has_tangent_basis = model.num_active and len(model.x) <= MAX_DENSE_VARIABLES
+    tangent_dimension = model.tangent_basis.shape[1] if has_tangent_basis else model.num_free - model.num_active
+    freedom = len(residuals) + len(inverse.flat_directions) - tangent_dimension
+    if freedom < 1 and not has_absolute_errors:
         return None
     variance = float(residuals @ residuals) / max(freedom, 1)
 
     if objective.loss is None:
-        covariance = inverse.matrix * (1 if is_absolute else variance)
+        covariance = inverse.matrix * (1 if has_absolute_errors else variance)
     else:
         # Huber's sandwich estimate. Row i of `scores` is the gradient of the loss of residual i.
-        jacobian = submatrix(objective.function.jacobian(model.x), None, model.free)
+        jacobian = submatrix(objective.function.jacobian(model.x), None, model.is_free)
         scores = scaled(jacobian, objective.forces(model.x))
         covariance = inverse.matrix @ (scores.T @ scores @ inverse.matrix) * (len(residuals) / max(freedom, 1))
 
@@ -268,16 +273,18 @@ def _least_squares_uncertainty(
     return dataclasses.replace(estimate, freedom=freedom, variance=variance)
 
 
-def _expand_to_all_parameters(at: ActiveSet, inverse: _Inverse, free_covariance: np.ndarray) -> Uncertainty:
+def _expand_to_all_parameters(
+    model: ActiveSetModel, inverse: _InverseCurvature, free_covariance: np.ndarray
+) -> Uncertainty:
     """Build the uncertainty of all parameters from the covariance of the free ones, which are not fixed or at a bound.
 
-    `at` is the quadratic model at the minimum, with the mask `at.free`. `inverse.matrix` is the pseudoinverse of its
-    curvature, and `inverse.flat` has the directions of zero curvature as rows. A parameter that is not free gets NaN,
+    `model` is the quadratic model at the minimum, with the mask `model.is_free`. `inverse.matrix` is the pseudoinverse of its
+    curvature, and `inverse.flat_directions` has the directions of zero curvature as rows. A parameter that is not free gets NaN,
     and one that takes part in such a direction an infinite variance.
     """
-    n = len(at.x)
-    free = np.flatnonzero(at.free)
-    if at.num_free == n:
+    n = len(model.x)
+    free = np.flatnonzero(model.is_free)
+    if model.num_free == n:
         covariance = free_covariance.copy()
     else:
         covariance = np.full((n, n), np.nan)
@@ -287,50 +294,54 @@ def _expand_to_all_parameters(at: ActiveSet, inverse: _Inverse, free_covariance:
     rise = np.full(n, np.nan)
     rise[free] = 0.5 * np.diagonal(free_covariance) / np.diagonal(inverse.matrix)
 
-    undetermined = free[inverse.flat.any(axis=0)]
+    undetermined = free[inverse.flat_directions.any(axis=0)]
     if not len(undetermined):
-        return Uncertainty(at.problem.names, at.x, covariance, intervals={}, rise=rise)
+        return Uncertainty(model.problem.names, model.x, covariance, intervals={}, rise=rise)
 
-    flat = np.zeros((len(inverse.flat), n))
-    flat[:, free] = inverse.flat
+    flat = np.zeros((len(inverse.flat_directions), n))
+    flat[:, free] = inverse.flat_directions
     finite_covariance = covariance.copy()
     covariance[undetermined, undetermined] = np.inf  # only these diagonal entries
-    return Uncertainty(at.problem.names, at.x, covariance, intervals={}, rise=rise, flat=flat, rest=finite_covariance)
+    return Uncertainty(
+        model.problem.names, model.x, covariance, intervals={}, rise=rise, flat=flat, rest=finite_covariance
+    )
 
 
-def _describe_undetermined(at: ActiveSet, inverse: _Inverse) -> str:
+def _describe_undetermined(model: ActiveSetModel, inverse: _InverseCurvature) -> str:
     """Write the warning that names the undetermined parameters, and the combinations of them that are determined."""
-    is_undetermined = inverse.flat.any(axis=0)
-    indices = np.flatnonzero(at.free)[is_undetermined]
-    names = [at.problem.names[i] for i in indices]
+    is_undetermined = inverse.flat_directions.any(axis=0)
+    indices = np.flatnonzero(model.is_free)[is_undetermined]
+    names = [model.problem.names[i] for i in indices]
     message = f"the data do not determine {', '.join(names)}"
 
-    determined = combinations(names, at.x[indices], inverse.flat[:, is_undetermined])
+    determined = find_determined_combinations(names, model.x[indices], inverse.flat_directions[:, is_undetermined])
     if determined:
         message += f", only {' and '.join(determined)}"
     return message
 
 
-def _cancellation_error(at: ActiveSet) -> float:
+def _cancellation_error(model: ActiveSetModel) -> float:
     """Estimate the norm of the rounding errors in the residuals that arise where large terms of the model cancel."""
-    if at.root is None:
+    if model.gram_factor is None:
         return 0.0
-    return at.problem.rounding * float(np.linalg.norm(at.root * at.x[at.free]))
+    return model.problem.rounding * float(np.linalg.norm(model.gram_factor * model.x[model.is_free]))
 
 
-def _averaged_residuals(at: ActiveSet) -> np.ndarray:
+def _averaged_residuals(model: ActiveSetModel) -> np.ndarray:
     """Average the residuals over pairs of points very near the minimum, which reduces their rounding errors.
 
     The solver ends where these errors happen to lower the sum of squares, which would understate the variance.
     """
-    function = at.problem.objective.function
-    last_place = np.spacing(at.x.astype(at.problem.dtype)) * at.free
+    function = model.problem.objective.function
+    last_place = np.spacing(model.x.astype(model.problem.dtype)) * model.is_free
     generator = np.random.default_rng(0)
-    steps = last_place * generator.integers(-_MAX_PERTURBATION, _MAX_PERTURBATION + 1, (_AVERAGED_PAIRS, len(at.x)))
-    return np.mean([function.probe(at.problem.inside(at.x + step)) for step in (*steps, *-steps)], axis=0)
+    steps = last_place * generator.integers(
+        -_MAX_PERTURBATION, _MAX_PERTURBATION + 1, (_NUM_AVERAGED_PAIRS, len(model.x))
+    )
+    return np.mean([function.probe(model.problem.inside(model.x + step)) for step in (*steps, *-steps)], axis=0)
 
 
-def _rounding_warnings(model: ActiveSet) -> tuple[str, ...]:
+def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
     """Return a warning if cancellation in a fit's model makes rounding errors a notable part of the residuals.
 
     `model` is the quadratic model at the minimum, whose value is ½‖r‖². The result is a tuple with one message, or
@@ -352,45 +363,47 @@ def _rounding_warnings(model: ActiveSet) -> tuple[str, ...]:
     return (f"rounding errors of the model are about {fraction:.0%} of the residuals: {advice}",)
 
 
-def inverse_curvature(at: ActiveSet, *, is_linear: bool) -> _Inverse | None:
-    """Invert the curvature of the free variables along the active constraints, for the quadratic model `at`.
+def invert_curvature(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
+    """Invert the curvature of the free variables along the active constraints, for the quadratic model `model`.
 
-    The curvature is the Gauss–Newton matrix JᵀJ if `is_linear`, and otherwise the Hessian H. Return its pseudoinverse
+    The curvature is the Gauss–Newton matrix JᵀJ if `uses_gauss_newton`, and otherwise the Hessian H. Return its pseudoinverse
     with the directions of zero curvature, or None for a large problem whose matrix is singular. A small one is inverted
-    from a root R, a matrix with RᵀR equal to the curvature. `at.root` is that of JᵀJ.
+    from a root R, a matrix with RᵀR equal to the curvature. `model.gram_factor` is that of JᵀJ.
     """
-    if len(at.x) > MAX_DENSE:
-        return _invert_by_factorization(at, is_linear=is_linear)
+    if len(model.x) > MAX_DENSE_VARIABLES:
+        return _invert_by_factorization(model, uses_gauss_newton=uses_gauss_newton)
 
-    rounding_error = at.num_free * at.problem.rounding
-    if is_linear:
-        assert at.root is not None
-        return _invert_from_root(at, at.root, rounding_error + 3 * at.jacobian_error)
+    rounding_error = model.num_free * model.problem.rounding
+    if uses_gauss_newton:
+        assert model.gram_factor is not None
+        return _invert_from_gram_factor(model, model.gram_factor, rounding_error + 3 * model.jacobian_error)
 
     # With A the Jacobian of the active constraints, adding AᵀA changes nothing along them and adds curvature across.
-    eigenvalues, eigenvectors = np.linalg.eigh(dense(at.hessian + at.jacobian.T @ at.jacobian))
+    eigenvalues, eigenvectors = np.linalg.eigh(dense(model.hessian + model.jacobian.T @ model.jacobian))
 
     # Eigenvalues within the Hessian's errors count as 0. The root is then taken back from the model's scaled, and
     # perhaps whitened, coordinates to the user's.
-    is_curved = eigenvalues > rounding_error * eigenvalues[-1] + at.error
-    curvature_root = np.sqrt(np.where(is_curved, eigenvalues, 0))[:, None] * eigenvectors.T / at.scales
-    if at.basis is not None:
-        curvature_root = curvature_root @ np.linalg.inv(at.basis[at.free])
+    is_curved = eigenvalues > rounding_error * eigenvalues[-1] + model.eigenvalue_error
+    curvature_root = np.sqrt(np.where(is_curved, eigenvalues, 0))[:, None] * eigenvectors.T / model.scales
+    if model.whitening_basis is not None:
+        curvature_root = curvature_root @ np.linalg.inv(model.whitening_basis[model.is_free])
 
     # Curvature that errors hide in one direction couples it to the others by up to its square root.
-    coupling = min(at.error**0.5, _MAX_COUPLING) if at.problem.objective.function.is_approximate else 0.0
-    return _invert_from_root(at, curvature_root, rounding_error, coupling)
+    coupling = (
+        min(model.eigenvalue_error**0.5, _MAX_COUPLING) if model.problem.objective.function.is_approximate else 0.0
+    )
+    return _invert_from_gram_factor(model, curvature_root, rounding_error, coupling)
 
 
-def _invert_by_factorization(model: ActiveSet, *, is_linear: bool) -> _Inverse | None:
+def _invert_by_factorization(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
     """Invert the curvature of a large problem along its active constraints, by factorizing its KKT matrix.
 
     `model` is the quadratic model, whose matrices are in the free variables divided by `model.scales`. The curvature is
-    JᵀJ if `is_linear`, and otherwise the Hessian. Return None if it is singular or not positive along the constraints.
+    JᵀJ if `uses_gauss_newton`, and otherwise the Hessian. Return None if it is singular or not positive along the constraints.
     """
-    if is_linear:
+    if uses_gauss_newton:
         gauss_newton = cast(Squares, model.problem.objective).gauss_newton(model.x)
-        curvature = model.scaled(submatrix(gauss_newton, model.free, model.free))
+        curvature = model.scale_matrix(submatrix(gauss_newton, model.is_free, model.is_free))
     else:
         curvature = model.hessian
 
@@ -406,68 +419,82 @@ def _invert_by_factorization(model: ActiveSet, *, is_linear: bool) -> _Inverse |
     leading_block = factor.solve(unit_columns)[: model.num_free]
     if np.max(np.diagonal(leading_block)) > _MAX_INVERSE_DIAGONAL:
         return None
-    return _Inverse(matrix=leading_block * model.scales * model.scales[:, None], flat=np.zeros((0, model.num_free)))
+    return _InverseCurvature(
+        matrix=leading_block * model.scales * model.scales[:, None], flat_directions=np.zeros((0, model.num_free))
+    )
 
 
-def _invert_from_root(at: ActiveSet, root: np.ndarray, tolerance: float, coupling: float = 0.0) -> _Inverse:
-    """Compute the pseudoinverse of RᵀR along the active constraints, from the SVD of R = `root`.
+def _invert_from_gram_factor(
+    model: ActiveSetModel, gram_factor: np.ndarray, tolerance: float, coupling: float = 0.0
+) -> _InverseCurvature:
+    """Compute the pseudoinverse of RᵀR along the active constraints, from the SVD of R = `gram_factor`.
 
     Singular values below `tolerance` times the largest count as zero, and their directions are flat. A parameter is
     still determined if its component in these directions is below about `tolerance` + `coupling`.
     """
-    tangents = at.tangents if at.num_active else np.eye(at.num_free)
-    _, singular_values, right_vectors = np.linalg.svd((root * at.sizes) @ tangents, full_matrices=True)
+    tangents = model.tangent_basis if model.num_active else np.eye(model.num_free)
+    _, singular_values, right_vectors = np.linalg.svd(
+        (gram_factor * model.balanced_sizes) @ tangents, full_matrices=True
+    )
     singular_values = np.concatenate([singular_values, np.zeros(len(right_vectors) - len(singular_values))])
     is_curved = singular_values > tolerance * np.max(singular_values, initial=0)
 
     directions = right_vectors @ tangents.T
-    inverse_root = directions[is_curved].T / singular_values[is_curved] * at.sizes[:, None]
+    inverse_root = directions[is_curved].T / singular_values[is_curved] * model.balanced_sizes[:, None]
     flat_directions = directions[~is_curved]
     is_undetermined = np.linalg.norm(flat_directions, axis=0) > _MIN_FLAT_COMPONENT + tolerance + coupling
-    return _Inverse(matrix=inverse_root @ inverse_root.T, flat=np.where(is_undetermined, flat_directions, 0) * at.sizes)
+    return _InverseCurvature(
+        matrix=inverse_root @ inverse_root.T,
+        flat_directions=np.where(is_undetermined, flat_directions, 0) * model.balanced_sizes,
+    )
 
 
 def _profile_intervals(
-    at: ActiveSet, estimate: Uncertainty, inverse: np.ndarray, refit: Refit
+    model: ActiveSetModel, estimate: Uncertainty, inverse: np.ndarray, refit: Refit
 ) -> dict[str, tuple[float, float]]:
     """Return 68% profile intervals, by name, for the parameters whose standard errors would mislead.
 
     That is the case if one standard error away the objective does not rise as a parabola would, by `estimate.rise`.
-    `at` is the quadratic model at the minimum, and `inverse` the inverse curvature of its free variables. `refit`
-    minimizes with one parameter fixed. At most `MAX_PROFILED` intervals are computed.
+    `model` is the quadratic model at the minimum, and `inverse` the inverse curvature of its free variables. `refit`
+    minimizes with one parameter fixed. At most `MAX_PROFILED_PARAMETERS` intervals are computed.
     """
     assert estimate.rise is not None
-    problem = at.problem
+    problem = model.problem
     errors = estimate.standard_errors
-    noise = _objective_noise(at, estimate.freedom)
-    min_lagrangian = at.lagrangian(at.x)
+    noise = _objective_noise(model, estimate.freedom)
+    min_lagrangian = model.lagrangian(model.x)
 
     intervals = {}
-    for free_index, i in enumerate(np.flatnonzero(at.free).tolist()):
+    for free_index, i in enumerate(np.flatnonzero(model.is_free).tolist()):
         rise = float(estimate.rise[i])
-        has_usable_error = _MIN_RELATIVE_ERROR * abs(at.x[i]) < errors[i] < np.inf
+        has_usable_error = _MIN_RELATIVE_ERROR * abs(model.x[i]) < errors[i] < np.inf
         is_measurable = has_usable_error and rise > _MIN_RISE_TO_NOISE * noise
-        if len(intervals) == MAX_PROFILED or not is_measurable:
+        if len(intervals) == MAX_PROFILED_PARAMETERS or not is_measurable:
             continue
 
         # Step by one standard error, while the other parameters follow as the quadratic model predicts.
-        step = np.zeros(len(at.x))
-        step[at.free] = errors[i] * inverse[free_index] / inverse[free_index, free_index]
+        step = np.zeros(len(model.x))
+        step[model.is_free] = errors[i] * inverse[free_index] / inverse[free_index, free_index]
 
         # Test only the sides that are within the bounds.
-        sides = [x for x in (at.x - step, at.x + step) if np.array_equal(x, np.clip(x, problem.lower, problem.upper))]
-        is_parabola = all(abs((at.lagrangian(x) - min_lagrangian) / rise - 1) <= _PARABOLA_TOLERANCE for x in sides)
+        sides = [
+            x for x in (model.x - step, model.x + step) if np.array_equal(x, np.clip(x, problem.lower, problem.upper))
+        ]
+        is_parabola = all(abs((model.lagrangian(x) - min_lagrangian) / rise - 1) <= _PARABOLA_TOLERANCE for x in sides)
 
         if not is_parabola:
-            lower_end = profile_end(refit, at.x, at.value, i, -step, rise, problem.lower[i])
-            upper_end = profile_end(refit, at.x, at.value, i, step, rise, problem.upper[i])
+            lower_end = find_profile_endpoint(refit, model.x, model.value, i, -step, rise, problem.lower[i])
+            upper_end = find_profile_endpoint(refit, model.x, model.value, i, step, rise, problem.upper[i])
             intervals[estimate.names[i]] = lower_end, upper_end
     return intervals
 
 
-def _objective_noise(at: ActiveSet, freedom: int | None) -> float:
+def _objective_noise(model: ActiveSetModel, degrees_of_freedom: int | None) -> float:
     """Estimate the error of a value of the objective near the minimum: its noise, rounding, and cancellation."""
-    noise = at.problem.objective.noise(at.x) + at.problem.rounding * abs(at.value)
-    cancellation = _cancellation_error(at)
-    typical_residual = np.sqrt(2 * abs(at.value) / ((freedom or 0) + at.num_free))
+    noise = model.problem.objective.noise(model.x) + model.problem.rounding * abs(model.value)
+    cancellation = _cancellation_error(model)
+    typical_residual = np.sqrt(2 * abs(model.value) / ((degrees_of_freedom or 0) + model.num_free))
     return noise + cancellation * (cancellation + typical_residual)
+
+
+serve_old_names(__name__)

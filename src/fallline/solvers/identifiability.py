@@ -7,7 +7,9 @@ from fractions import Fraction
 
 import numpy as np
 
-__all__ = ["combinations"]
+from .._deprecated import serve_old_names
+
+__all__ = ["find_determined_combinations"]
 
 _MAX_PARAMETERS = 8  # a formula with more would not help the reader
 _TOLERANCE = 1e-4  # numbers of order 1 that differ by less count as equal
@@ -18,17 +20,17 @@ _MAX_DENOMINATOR = 3
 _MAX_RATIO = 4
 
 
-def combinations(names: Sequence[str], values: np.ndarray, flat: np.ndarray) -> list[str]:
-    """Return sums or products of parameters, such as `a + b` or `a/b`, that are constant along the rows of `flat`.
+def find_determined_combinations(names: Sequence[str], values: np.ndarray, flat_directions: np.ndarray) -> list[str]:
+    """Return sums or products of parameters, such as `a + b` or `a/b`, that are constant along the rows of `flat_directions`.
 
-    The rows of `flat` are the directions that the data do not determine, at the parameters' `values`.
+    The rows of `flat_directions` are the directions that the data do not determine, at the parameters' `values`.
     """
     if len(names) > _MAX_PARAMETERS:
         return []
 
-    # The gradients of the combinations span the null space of `flat`.
-    column_scales = np.max(np.abs(flat), axis=0)
-    _, singular_values, right_vectors = np.linalg.svd(flat / column_scales)
+    # The gradients of the combinations span the null space of `flat_directions`.
+    column_scales = np.max(np.abs(flat_directions), axis=0)
+    _, singular_values, right_vectors = np.linalg.svd(flat_directions / column_scales)
     rank = np.count_nonzero(singular_values > _RANK_TOLERANCE * singular_values[0])
     null_space = _row_reduce(right_vectors[rank:])
 
@@ -103,3 +105,6 @@ def _format_sum(names: Sequence[str], coefficients: np.ndarray) -> str:
         factor = "" if abs(abs(coefficient) - 1) < _TOLERANCE else f"{abs(coefficient):.4g}*"
         text += f" {sign} {factor}{name}"
     return text.removeprefix(" + ")
+
+
+serve_old_names(__name__)

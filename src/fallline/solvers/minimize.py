@@ -14,41 +14,41 @@ from jaxtyping import Array, PyTree
 
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.loop import RunOptions
-from .._engine.multistart import drawn_starts, flat_starts, multistart
+from .._engine.multistart import draw_starts, flatten_starts, solve_from_starts
 from .._engine.problem.problem import HostProblem
-from .._engine.problem.programs import NO_DERIVATIVE
-from .._engine.problem.specification import ProblemSpec, full_precision, hosted
-from .._engine.solver import STEPS, DefaultSolver
+from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
+from .._engine.problem.specification import ProblemSpec, full_precision, open_host_problem
+from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from ..core.algorithms.solver import Solver
-from ..core.arrays._keys import seed_of
+from ..core.arrays._keys import numpy_seed_from_key
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_checkpoint
-from ..core.compilation.debugging import allows_nonfinite, debug
-from ..core.errors import InputError, check_flag, is_traced, is_transformed
+from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugging
+from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
 from ..core.objectives._sparse_arguments import trace_with_sparse
 from ..core.objectives.binding import check_against_plain_call
 from ..core.objectives.constrained import Constrained
-from ..core.objectives.constraint_forms import listed
-from ..core.objectives.prepared import Prepared, prepare_problem
+from ..core.objectives.constraint_forms import list_named_constraints
+from ..core.objectives.prepared import PreparedProblem, prepare_problem
 from ..core.objectives.problem import Problem
 from ..core.objectives.stream import Stream
-from ..core.results.result import trial_runs, warn_if_diverged
+from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._job import driver, mark_if_stopped
+from ..core.running._job import accepts_run_options, mark_if_stopped
 from ..core.running.hosts import is_sharded
 from ..core.running.progress import Progress, compile_clock
-from ..core.running.setup import prepare
+from ..core.running.setup import prepare_run
 from ..core.running.stopping import StoppingRule
-from ..parts.released_runs import began_in_release
+from ..parts.released_runs import is_legacy_checkpoint
 from ..parts.tuning.tuned import Tuned
-from ._results import finalize_solution, solution_of
-from .review import reviewed
+from ._results import build_solution, finalize_solution
+from .review import review_final_point
 
 __all__ = ["minimize"]
 
 
-@driver
+@accepts_run_options
 @allows_nonfinite
 def minimize(
     problem: Problem | Callable[..., PyTree],
@@ -157,13 +157,13 @@ def minimize(
 
     if solver is not None:
         _check_solver(solver, spec, starts)
-        max_steps = STEPS if steps is None else steps
+        max_steps = GIVEN_SOLVER_STEPS if steps is None else steps
         return _run_given_solver(spec, solver, max_steps, options, checkpoint, start_time, throw=throw)
 
     if starts is not None and checkpoint is not None:
-        raise InputError("checkpoint", checkpoint, "None with several starts")
+        raise InputError("checkpoint", got=checkpoint, expected="None with several starts")
     max_steps = DEFAULT_STEPS if steps is None else steps
-    if is_transformed():
+    if is_inside_jax_transform():
         solution = _run_default_compiled(spec, starts, max_steps, options, checkpoint)
         solution = _record_time(solution, start_time)
         can_raise = not is_traced(solution.status.code)
@@ -179,10 +179,12 @@ def minimize(
 def _check_solver(solver: Solver, spec: ProblemSpec, starts: PyTree) -> None:
     """Raise an `InputError` unless `solver` is one of this library, with no argument that only the default takes."""
     if not isinstance(solver, Solver):
-        raise InputError("solver", type(solver).__name__, "a fallline solver; wrap Optax ones in optimizer(...)")
+        raise InputError(
+            "solver", got=type(solver).__name__, expected="a fallline solver; wrap Optax ones in optimizer(...)"
+        )
     if any(argument is not None for argument in (spec.lower, spec.upper, spec.fixed, starts)):
         expected = "None with lower, upper, fixed or starts, which only the default solver takes"
-        raise InputError("solver", solver.name, expected)
+        raise InputError("solver", got=solver.name, expected=expected)
 
 
 def _run_given_solver(
@@ -202,29 +204,31 @@ def _run_given_solver(
     """
     needs = solver.needs  # the names of the oracles that it calls
 
-    def prepare_with(args: tuple) -> Prepared:
+    def prepare_with(args: tuple) -> PreparedProblem:
         return prepare_problem(
-            spec.problem, spec.x0, args=args, has_aux=spec.has_aux, constraints=spec.constraints, needs=needs
+            spec.problem, spec.x0, args=args, has_aux=spec.has_aux, constraints=spec.constraints, required_oracles=needs
         )
 
     # Trace the problem, with SciPy's sparse matrices among the arguments converted where that is needed.
     prepared = trace_with_sparse(prepare_with, spec.args)
     has_constraints = spec.constraints is not None and isinstance(prepared.problem, Constrained)
     if has_constraints and "constraint" not in needs:
-        raise InputError("solver", solver.name, "None with constraints, or a solver that asks for them")
+        raise InputError("solver", got=solver.name, expected="None with constraints, or a solver that asks for them")
 
     # Refuse a function whose trace gives other values than a plain call.
     check_against_plain_call(prepared.declared, prepared.problem, prepared.x, prepared.rebuild)
 
     # Outside of JAX's transformations, the error must wait for the final tests, which may change the status.
-    throws_in_loop = throw and is_transformed()
+    throws_in_loop = throw and is_inside_jax_transform()
     solver = _tune_solver(solver, prepared, steps, options, checkpoint)
     solution = loop.run(
         prepared, prepared.x, solver, steps=steps, checkpoint=checkpoint, throw=throws_in_loop, **vars(options)
     )
 
     # The final tests run only with `stop="auto"`, the one string that it can be.
-    solution = reviewed(solution, prepared, spec.args, has_own_rule=isinstance(options.stop, str))
+    solution = review_final_point(
+        solution, prepared, spec.args, uses_solver_stopping_rule=isinstance(options.stop, str)
+    )
     solution = _record_time(solution, start_time)
     return solution.raise_for_status() if throw and not throws_in_loop else solution
 
@@ -239,38 +243,47 @@ def _run_default_on_host(
 ) -> Solution:
     """Run the default solver from Python, from the initial point or from several `starts`, and certify the result.
 
-    `spec` holds the arguments of `minimize` that state the problem. `hosted` converts it to functions of one NumPy
+    `spec` holds the arguments of `minimize` that state the problem. `open_host_problem` converts it to functions of one NumPy
     vector, in float64 unless the point or a checkpoint is in float32. The solution's time counts from `start_time`.
     """
     compile_seconds_before = compile_clock.seconds
-    with hosted(spec, widens=not _holds_float32(checkpoint)) as host, trial_runs():
+    with (
+        open_host_problem(spec, may_use_float64=not _is_float32_checkpoint(checkpoint)) as host,
+        suppress_divergence_warnings(),
+    ):
         solver = DefaultSolver(host, steps, options)
         if starts is None:
             flat_x0 = host.form.flatten(host.like).astype(np.float64)  # `like` is the initial point
-            solution = solution_of(solver, solver.solve(flat_x0, checkpoint))
+            solution = build_solution(solver, solver.solve(flat_x0, checkpoint))
         else:
-            best, minima = multistart(solver, _initial_points(host, starts, options.key))
-            solution = solution_of(solver, best, minima)
+            best, minima = solve_from_starts(solver, _initial_points(host, starts, options.key))
+            solution = build_solution(solver, best, minima)
 
         # If JAX's debugging of NaN is on, this evaluation raises at the operation that made the first one.
         if solution.status.ending is Ending.DIVERGED:
             prepared = host.traced()
             if prepared is not None:
-                debug(lambda: host.like, lambda x: prepared.declared.value_and_gradient(host.rebuild(x)))
+                rerun_with_nan_debugging(
+                    lambda: host.like, lambda x: prepared.declared.value_and_gradient(host.rebuild(x))
+                )
 
     # Outside of the block, the arrays get the precision that the user has set for JAX.
     return finalize_solution(mark_if_stopped(solution), host, start_time, compile_seconds_before)
 
 
-def _initial_points(host: HostProblem, starts: PyTree, key: Array | int | None) -> np.ndarray:
+def _initial_points(host_problem: HostProblem, starts: PyTree, key: Array | int | None) -> np.ndarray:
     """Return the flat initial points of a multistart. `starts` is their number, or a pytree that holds them."""
     if isinstance(starts, int | np.integer) and not isinstance(starts, bool):
-        return drawn_starts(host, int(starts), seed_of(0 if key is None else key))
-    return flat_starts(host.like, starts)
+        return draw_starts(host_problem, int(starts), numpy_seed_from_key(0 if key is None else key))
+    return flatten_starts(host_problem.like, starts)
 
 
 def _tune_solver(
-    solver: Solver, prepared: Prepared, steps: int, options: RunOptions, checkpoint: Checkpoint | str | Path | None
+    solver: Solver,
+    prepared: PreparedProblem,
+    steps: int,
+    options: RunOptions,
+    checkpoint: Checkpoint | str | Path | None,
 ) -> Solver:
     """Return the solver with default settings that it has measured on the problem, if it can measure them.
 
@@ -279,24 +292,24 @@ def _tune_solver(
     """
     # A solver overrides `as_released` if its defaults have changed since a release whose runs may be continued.
     has_older_defaults = type(solver).as_released is not Solver.as_released
-    if has_older_defaults and began_in_release(checkpoint):
+    if has_older_defaults and is_legacy_checkpoint(checkpoint):
         solver = solver.as_released()
 
     problem = prepared.problem
     x = prepared.x
     is_tunable = type(solver).tuned is not Solver.tuned
-    if not is_tunable or is_transformed() or isinstance(problem, Stream):
+    if not is_tunable or is_inside_jax_transform() or isinstance(problem, Stream):
         return solver
     if jax.process_count() > 1 or any(map(is_sharded, jax.tree.leaves((problem, x)))):
         return solver
 
     # This call only checks the arguments, so that bad ones raise before the measurement compiles anything.
-    prepare(prepared, x, solver, (), False, steps, options.stop, options.key, options.record, options.every)
+    prepare_run(prepared, x, solver, (), False, steps, options.stop, options.key, options.record, options.every)
     try:
         tuned_solver = solver.tuned(problem, x)
     except InputError:
         raise
-    except NO_DERIVATIVE:  # if the method needs that derivative too, the run says so
+    except NO_DERIVATIVE_ERRORS:  # if the method needs that derivative too, the run says so
         return solver
 
     # Take the earlier measurements from the checkpoint, if there is a usable one.
@@ -306,7 +319,7 @@ def _tune_solver(
     return tuned_solver
 
 
-def _holds_float32(checkpoint: Checkpoint | str | Path | None) -> bool:
+def _is_float32_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:
     """Whether a run was saved in float32, in which it must then continue."""
     if checkpoint is not None:
         with contextlib.suppress(CheckpointError, InputError):
@@ -320,14 +333,14 @@ def _run_default_compiled(
 ) -> Solution:
     """Run the compiled form of the default solver, which works inside `jit`, `vmap` and derivatives."""
     if starts is not None:
-        raise InputError("starts", "several starts", "None inside jit, vmap and derivatives")
-    for argument, constraint in listed(spec.constraints):
+        raise InputError("starts", got="several starts", expected="None inside jit, vmap and derivatives")
+    for argument, constraint in list_named_constraints(spec.constraints):
         if np.any(getattr(constraint, "keep_feasible", False)):
-            raise InputError(argument, "keep_feasible=True", "False inside jit, vmap and derivatives")
+            raise InputError(argument, got="keep_feasible=True", expected="False inside jit, vmap and derivatives")
     with full_precision():
-        prepared = spec.traced()
-        x, lower, upper = spec.bounded(prepared.x)
-        return CompiledSolver(prepared.at(x), lower, upper, steps, options).differentiable(checkpoint)
+        prepared = spec.prepare_for_jax()
+        x, lower, upper = spec.clipped_point_and_bounds(prepared.x)
+        return CompiledSolver(prepared.with_point(x), lower, upper, steps, options).solve_differentiably(checkpoint)
 
 
 def _record_time(solution: Solution, start_time: float) -> Solution:

@@ -13,7 +13,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["Nearby"]
+from .._deprecated import serve_old_names
+
+__all__ = ["NearbySearch"]
 
 _MAX_BASES = 4  # quadratic models that are built, each along the axes of the one before
 _INITIAL_RELATIVE_STEP = 1e-3
@@ -28,7 +30,7 @@ _SIMPLEX_EVALUATIONS_PER_VARIABLE = 200
 _SIMPLEX_TOLERANCE = 0.01  # the size of the final simplex, in steps of the basis
 
 
-class _Probe(NamedTuple):
+class _AxisProbe(NamedTuple):
     """A step, and how much the function rises along it and against it."""
 
     step: np.ndarray
@@ -36,10 +38,10 @@ class _Probe(NamedTuple):
     backward_rise: float
 
 
-class Nearby:
+class NearbySearch:
     """A search around `x`, where `function` has this `value`, for a point that is lower by more than `tolerance`.
 
-    `is_flat` says whether it has met a direction along which the function does not rise.
+    `has_flat_direction` says whether it has met a direction along which the function does not rise.
     """
 
     def __init__(self, function: Callable[[np.ndarray], float], x: np.ndarray, value: float, tolerance: float):
@@ -49,37 +51,37 @@ class Nearby:
         self._tolerance = tolerance
         self._min_rise = 0.0  # over all points that were tried
         self._target_rise = tolerance  # what the steps of a basis are sized for
-        self.is_flat = False
+        self.has_flat_direction = False
 
-    def is_least(self, most: float = 0.0) -> bool:
+    def finds_no_lower_point(self, max_rise: float = 0.0) -> bool:
         """Return whether no lower point was found, in a basis that leaves no direction out.
 
         Rounding errors may hide such a basis. It is then sought again with longer steps, provided that the rise which
-        they aim at is at most `most`.
+        they aim at is at most `max_rise`.
         """
-        if self._search():
+        if self._search_with_adapted_basis():
             return True
         self._target_rise = _STEP_FACTOR**2 * self._tolerance
-        may_retry = not self._has_found_lower and self._target_rise <= most
-        return may_retry and self._search()
+        may_retry = not self._has_found_lower and self._target_rise <= max_rise
+        return may_retry and self._search_with_adapted_basis()
 
-    def _search(self) -> bool:
+    def _search_with_adapted_basis(self) -> bool:
         """Search around `x` for a lower point, while adapting a basis until the function is well conditioned in it.
 
         Return True if that succeeds and no lower point is found. The rows of the basis are steps from `x`. Each round
         sizes them, fits a quadratic model by finite differences, and takes the model's axes as the next basis. Every
-        evaluation updates `_has_found_lower`. `is_flat` is set if some direction shows no rise.
+        evaluation updates `_has_found_lower`. `has_flat_direction` is set if some direction shows no rise.
         """
         basis = np.diag(_INITIAL_RELATIVE_STEP * np.where(self._x == 0, 1, np.abs(self._x)))
         with np.errstate(all="ignore"):
             for _ in range(_MAX_BASES):
-                attempts = [self._size_step(step) for step in basis if not self._has_found_lower]
+                attempts = [self._scale_step_to_target_rise(step) for step in basis if not self._has_found_lower]
                 if self._has_found_lower:
                     return False
 
                 # A step that could not be sized is None, and its direction is dropped as flat.
                 probes = [probe for probe in attempts if probe is not None]
-                self.is_flat |= len(probes) < len(attempts)
+                self.has_flat_direction |= len(probes) < len(attempts)
                 if not probes:
                     return True
 
@@ -95,16 +97,16 @@ class Nearby:
                     return not self._has_found_lower and self._survives_simplex_search(basis)
         return False
 
-    def _difference_hessian(self, probes: list[_Probe]) -> np.ndarray:
+    def _difference_hessian(self, probes: list[_AxisProbe]) -> np.ndarray:
         """Estimate the Hessian in the basis of the probes' steps, by central second differences."""
         hessian = np.diag([probe.forward_rise + probe.backward_rise for probe in probes])
         for i, j in itertools.combinations(range(len(probes)), 2):
             diagonal_step = probes[i].step + probes[j].step
-            second_difference = self._rise(diagonal_step) + self._rise(-diagonal_step)
+            second_difference = self._measure_rise(diagonal_step) + self._measure_rise(-diagonal_step)
             hessian[i, j] = hessian[j, i] = (second_difference - hessian[i, i] - hessian[j, j]) / 2
         return hessian
 
-    def _try_newton_steps(self, probes: list[_Probe], hessian: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _try_newton_steps(self, probes: list[_AxisProbe], hessian: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Evaluate the function along Newton's step of the quadratic model. Return the model's curvatures and axes.
 
         Each probe has a step and the rises along and against it, and `hessian` is in the basis of these steps. The
@@ -120,22 +122,22 @@ class Nearby:
         axes = change_of_basis @ steps
         gradient = change_of_basis @ first_differences / 2
 
-        # The results are not needed here: `_rise` itself records whether a point is lower.
+        # The results are not needed here: `_measure_rise` itself records whether a point is lower.
         for fraction in (1.0, 0.25):
-            self._rise(-fraction * gradient / np.maximum(np.abs(curvatures), _MIN_CURVATURE) @ axes)
+            self._measure_rise(-fraction * gradient / np.maximum(np.abs(curvatures), _MIN_CURVATURE) @ axes)
         return curvatures, axes
 
     def _survives_simplex_search(self, basis: np.ndarray) -> bool:
         """Return whether Nelder and Mead's method finds no point that is lower than `x` by more than the tolerance.
 
         Unlike a quadratic model, it follows a curved valley. It works in the coordinates of the rows of `basis`. Its
-        result is not needed, since `_rise` records every value and so updates `_has_found_lower`.
+        result is not needed, since `_measure_rise` records every value and so updates `_has_found_lower`.
         """
         import scipy.optimize
 
         def objective(coordinates: np.ndarray) -> float:
             # Once the answer is known, a constant ends the search without further evaluations.
-            return 0.0 if self._has_found_lower else self._rise(coordinates @ basis)
+            return 0.0 if self._has_found_lower else self._measure_rise(coordinates @ basis)
 
         dimension = len(basis)
         simplex = np.vstack([np.zeros(dimension), np.eye(dimension) / _STEP_FACTOR])
@@ -153,21 +155,21 @@ class Nearby:
     def _has_found_lower(self) -> bool:
         return self._min_rise < -self._tolerance
 
-    def _rise(self, step: np.ndarray) -> float:
+    def _measure_rise(self, step: np.ndarray) -> float:
         """Return how much higher the function is after `step`, or infinity where it is undefined. Track the minimum."""
         rise = float(np.nan_to_num(self._function(self._x + step) - self._value, nan=np.inf, posinf=np.inf))
         self._min_rise = min(self._min_rise, rise)
         return rise
 
-    def _size_step(self, step: np.ndarray) -> _Probe | None:
+    def _scale_step_to_target_rise(self, step: np.ndarray) -> _AxisProbe | None:
         """Scale a step until the function rises by about `_target_rise` on both sides. Return it with both rises.
 
         Return None if a lower point turns up, if the function is undefined, or if one side stays flat, as at a bound.
         """
         has_grown = False
         for _ in range(_MAX_RESIZINGS):
-            forward_rise = self._rise(step)
-            backward_rise = self._rise(-step)
+            forward_rise = self._measure_rise(step)
+            backward_rise = self._measure_rise(-step)
             if self._has_found_lower:
                 return None
 
@@ -179,7 +181,10 @@ class Nearby:
             elif is_too_long and not has_grown:  # never back after growing, which could cycle
                 step = step / _STEP_FACTOR
             elif np.isfinite(forward_rise + backward_rise):
-                return _Probe(step, forward_rise, backward_rise)
+                return _AxisProbe(step, forward_rise, backward_rise)
             else:
                 return None
         return None
+
+
+serve_old_names(__name__)

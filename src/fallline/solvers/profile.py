@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["Refit", "profile_end"]
+from .._deprecated import serve_old_names
+
+__all__ = ["Refit", "find_profile_endpoint"]
 
 Refit = Callable[[np.ndarray, int, float], tuple[np.ndarray, float]]
 """`refit(starts, i, value)`: the best flat point with coordinate i fixed at a value, and the objective there. The run
@@ -26,7 +28,7 @@ _MAX_SECANT_HEIGHT = 3  # if the outer end of the bracket is higher, the profile
 _MIN_LOGARITHMIC_RATE = 0.1  # a parameter whose relative change per step is larger may be a scale factor
 
 
-class _Trial(NamedTuple):
+class _ProfilePoint(NamedTuple):
     """A point of the profile.
 
     `distance` from the minimum is in multiples of the first step. `height` is the square root of the objective's rise,
@@ -37,12 +39,12 @@ class _Trial(NamedTuple):
     height: float
 
 
-def profile_end(
-    refit: Refit, x: np.ndarray, lowest: float, i: int, step: np.ndarray, rise: float, bound: float
+def find_profile_endpoint(
+    refit: Refit, x: np.ndarray, min_value: float, i: int, step: np.ndarray, rise: float, bound: float
 ) -> float:
     """Find the value of parameter `i` at which its profile has risen by `rise`, on one side of the minimum `x`.
 
-    The profile is the objective minimized over the other parameters, which `refit(starts, i, value)` does. `lowest` is
+    The profile is the objective minimized over the other parameters, which `refit(starts, i, value)` does. `min_value` is
     the objective at `x`, and `step` leads from `x` to where a parabola would put the answer. If the profile stays
     lower, the result is the parameter's `bound` on this side, which may be infinite.
 
@@ -54,8 +56,8 @@ def profile_end(
         return float(x[i])
 
     # The answer lies between `inner` and `outer`. Each refit starts near the parameters of `inner`.
-    inner = previous = _Trial(distance=0.0, height=0.0)
-    outer = _Trial(distance=np.inf, height=np.inf)
+    inner = previous = _ProfilePoint(distance=0.0, height=0.0)
+    outer = _ProfilePoint(distance=np.inf, height=np.inf)
     inner_point = x
     distance = min(1.0, bound_distance)
 
@@ -64,7 +66,7 @@ def profile_end(
         parameter = bound if is_at_bound else float(x[i] + distance * step[i])
         starts = _predict_starts(x, inner_point, step, distance - inner.distance, i, parameter)
         point, value = refit(starts, i, parameter)
-        trial = _Trial(distance, height=float(np.sqrt(max(value - lowest, 0.0) / rise)))
+        trial = _ProfilePoint(distance, height=float(np.sqrt(max(value - min_value, 0.0) / rise)))
         if abs(trial.height - 1) < _HEIGHT_TOLERANCE or (trial.height < 1 and is_at_bound):
             return parameter
 
@@ -85,7 +87,9 @@ def profile_end(
     return float(x[i] + distance * step[i])
 
 
-def _next_distance(previous: _Trial, latest: _Trial, inner: _Trial, outer: _Trial, bound_distance: float) -> float:
+def _next_distance(
+    previous: _ProfilePoint, latest: _ProfilePoint, inner: _ProfilePoint, outer: _ProfilePoint, bound_distance: float
+) -> float:
     """Choose where to seek the height 1 next: by the secant through the last two trials, or else by bisection.
 
     `inner` is below that height and `outer` above it. Until an `outer` is known, the distance grows by limited factors.
@@ -124,3 +128,6 @@ def _predict_starts(
         guesses.append(np.where(np.abs(rates) > _MIN_LOGARITHMIC_RATE, logarithmic_guess, linear_guess))
         guesses.append(linear_guess)
     return np.array(guesses)
+
+
+serve_old_names(__name__)

@@ -23,28 +23,28 @@ from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
 from ..core.algorithms.optimizer import optimizer
-from ..core.algorithms.solver import Solver, State, differences
+from ..core.algorithms.solver import Solver, State, label_solvers
 from ..core.arrays import inputs
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, check_positive, is_inside_jit, is_traced
 from ..core.objectives.problem import Problem
-from ..core.results.calls import Calls, cost_vector
-from ..core.results.records import aligned, in_words
+from ..core.results.calls import Calls, complete_oracle_costs
+from ..core.results.records import format_metrics, format_table
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running.chunk import state_measures
-from ..core.running.progress import Bar, Progress, check_progress, interruptible
-from ..core.running.setup import Setup, check_key, prepare, state_shapes
+from ..core.running.chunk import state_has_metrics
+from ..core.running.progress import Progress, ProgressBar, check_progress_option, deferring_interrupts
+from ..core.running.setup import RunSetup, as_random_key, prepare_run, state_shapes
 from ..core.running.stopping import OwnBudget, StoppingRule
-from ..core.running.sweep import check_metrics, draws_starts, metrics_at, minibatch_share
+from ..core.running.sweep import check_metrics, evaluate_user_metrics, is_start_sampler, minibatch_fraction
 from .trust_region import trust_region
 
 __all__ = ["COLUMNS", "Curve", "Race", "Row", "race"]
 
 _MIN_RECORDS = 20  # of a run over minibatches, if that is more than one for each pass over the data
 _COST_TOLERANCE = 1e-9  # relative rounding error allowed in sums of prices
-_BUDGET_INDEPENDENT_ENDINGS = (Ending.CONVERGED, Ending.DIVERGED, Ending.STALLED)
+_BUDGET_FREE_TERMINATIONS = (Ending.CONVERGED, Ending.DIVERGED, Ending.STALLED)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -108,7 +108,7 @@ class Race:
       the runs that had started.
     - `keys`: as passed to `race`.
     - `cost`: what each run could spend, in gradients.
-    - `weights`, `minibatch_share`: the cost of one call of each oracle; a minibatch costs its weight times its fraction
+    - `weights`, `minibatch_fraction`: the cost of one call of each oracle; a minibatch costs its weight times its fraction
       of the data.
     - `measure`: the name of what is compared, the problem's first measure.
     - `interrupted`: whether Ctrl-C or the limit on `seconds` ended the race early.
@@ -132,7 +132,7 @@ class Race:
     @functools.cached_property
     def curves(self) -> dict[str, tuple[Curve, ...]]:
         """For each solver and key, the value against the cost."""
-        return {name: tuple(self._curve(run) for run in runs) for name, runs in self.solutions.items()}
+        return {name: tuple(self._build_curve(run) for run in runs) for name, runs in self.solutions.items()}
 
     def at(self, cost: ArrayLike) -> dict[str, np.ndarray]:
         """The lowest value that each solver reached within a cost, for each key; NaN where there is none yet.
@@ -142,13 +142,13 @@ class Race:
         **Raises:** `InputError` for a cost beyond that of the race.
         """
         if not np.all(np.asarray(cost) <= self.cost * (1 + _COST_TOLERANCE)):
-            raise InputError("cost", cost, f"at most the cost of the benchmark, {self.cost:g}")
+            raise InputError("cost", got=cost, expected=f"at most the cost of the benchmark, {self.cost:g}")
         return {name: np.stack([curve.best(cost) for curve in curves]) for name, curves in self.curves.items()}
 
     def table(self) -> list[Row]:
         """A row for each solver, the lowest median first."""
         values = self.at(self.cost)
-        rows = [self._row(name, values[name]) for name in self.solutions]
+        rows = [self._summarize_solver(name, values[name]) for name in self.solutions]
         return sorted(rows, key=lambda row: (np.isnan(row.value), row.value))
 
     def with_weights(self, weights: Mapping[str, float]) -> Race:
@@ -158,15 +158,15 @@ class Race:
 
         **Raises:** `InputError` for an unknown oracle or a negative weight, and where all calls are free.
         """
-        reweighted = dataclasses.replace(self, weights=cost_vector(weights, self.weights))
+        reweighted = dataclasses.replace(self, weights=complete_oracle_costs(weights, self.weights))
         runs = [run for solver_runs in self.solutions.values() for run in solver_runs]
 
         # A run that ended by itself would not change with a larger budget. Any other run is known only up to its end.
-        cut_off_runs = [run for run in runs if run.status.ending not in _BUDGET_INDEPENDENT_ENDINGS]
+        cut_off_runs = [run for run in runs if run.status.ending not in _BUDGET_FREE_TERMINATIONS]
         if cut_off_runs:
-            cost = min(reweighted._spent(run) for run in cut_off_runs)
+            cost = min(reweighted._cost_of_run(run) for run in cut_off_runs)
         else:
-            cost = max(reweighted._spent(run) for run in runs)
+            cost = max(reweighted._cost_of_run(run) for run in runs)
         check_positive("cost of the benchmark under these weights", cost)
         return dataclasses.replace(reweighted, cost=cost)
 
@@ -177,13 +177,13 @@ class Race:
 
     @property
     def _prices(self) -> dict[str, float]:
-        return _prices(self.weights, self.minibatch_share)
+        return _oracle_prices(self.weights, self.minibatch_share)
 
-    def _spent(self, run: Solution) -> float:
+    def _cost_of_run(self, run: Solution) -> float:
         """Return the cost of the calls that the solver itself made in this run."""
         return float(run.state.calls.cost(self._prices))
 
-    def _curve(self, run: Solution) -> Curve:
+    def _build_curve(self, run: Solution) -> Curve:
         """Return a run's curve: at each record the step, the solver's calls so far, their cost, and the value.
 
         `run.state.calls` counts only the solver's own calls, and `self._prices` has the cost of one call of each
@@ -203,7 +203,7 @@ class Race:
         costs = sum((self._prices[oracle] * counts for oracle, counts in calls.items()), start=np.zeros(len(steps)))
         return Curve(steps, calls, costs, values)
 
-    def _row(self, name: str, values: Float[np.ndarray, " keys"]) -> Row:
+    def _summarize_solver(self, name: str, values: Float[np.ndarray, " keys"]) -> Row:
         """Summarize the runs of the solver `name` as a row of the table, mostly by medians over the random keys.
 
         `values` has the lowest value that each key's run has reached within the budget. The time of a run excludes
@@ -229,7 +229,7 @@ class Race:
             status=_summarize_statuses(runs),
             steps=_median_count(run.steps for run in runs),
             calls=Calls(**median_calls),
-            cost=float(np.median([self._spent(run) for run in runs])),
+            cost=float(np.median([self._cost_of_run(run) for run in runs])),
             seconds=float(np.median(run_seconds)),
             compile_seconds=sum(run.compile_seconds or 0.0 for run in distinct_runs),
             metrics={metric: float(np.median(by_key)) for metric, by_key in self.metrics.get(name, {}).items()},
@@ -249,15 +249,15 @@ class Race:
             heading += "; the benchmark was interrupted before all runs had ended"
 
         rows = [self.columns, *(row.in_words() for row in self.table())]
-        return "\n".join([heading, *aligned(rows, _LEFT_ALIGNED_COLUMNS)])
+        return "\n".join([heading, *format_table(rows, _LEFT_ALIGNED_COLUMNS)])
 
     def __repr__(self) -> str:
         return f"<Race: {', '.join(f'{row.name} {row.value:.6g}' for row in self.table())} at cost {self.cost:g}>"
 
 
-def _prices(weights: Mapping[str, float], minibatch_share: float) -> dict[str, float]:
+def _oracle_prices(weights: Mapping[str, float], minibatch_fraction: float) -> dict[str, float]:
     """Return the cost of one call of each oracle. That of a minibatch is scaled by its fraction of the data."""
-    return {**weights, "minibatch": weights["minibatch"] * minibatch_share}
+    return {**weights, "minibatch": weights["minibatch"] * minibatch_fraction}
 
 
 def _median_count(counts: Iterable[SupportsInt]) -> int:
@@ -332,31 +332,31 @@ def race(
     ```
     """
     if is_traced((x0, args)) or is_inside_jit():
-        raise InputError("race", "a traced value", "a call outside jit and vmap")
+        raise InputError("race", got="a traced value", expected="a call outside jit and vmap")
     check_positive("cost", cost)
-    check_progress(progress)
+    check_progress_option(progress)
     checked_keys = _check_keys(keys)
     if seconds is not None:
         check_positive("seconds", seconds)
     deadline = np.inf if seconds is None else time.perf_counter() + float(seconds)
     entrants, groups = _expand_solvers(_default_solvers() if solvers is None else solvers)
     if stop is not None and not isinstance(stop, StoppingRule):
-        raise InputError("stop", repr(stop), "a stopping rule, or None")
+        raise InputError("stop", got=repr(stop), expected="a stopping rule, or None")
 
     # All solvers are prepared before the first one runs, so that bad arguments raise before anything is compiled.
-    random_keys = [check_key(key, "the benchmark") for key in checked_keys]
-    starts: list[PyTree] = [x0(key) for key in random_keys] if draws_starts(x0) else [x0] * len(random_keys)
+    random_keys = [as_random_key(key, "the benchmark") for key in checked_keys]
+    starts: list[PyTree] = [x0(key) for key in random_keys] if is_start_sampler(x0) else [x0] * len(random_keys)
     setups = {
-        name: prepare(problem, starts[0], solver, args, has_aux, steps, stop, random_keys[0], None, None)
+        name: prepare_run(problem, starts[0], solver, args, has_aux, steps, stop, random_keys[0], None, None)
         for name, solver in entrants.items()
     }
     first_setup = next(iter(setups.values()))
     measures = first_setup.problem.measures
-    batch_fraction = minibatch_share(first_setup.problem)
-    weights = cost_vector(weights, first_setup.problem.prices)
+    batch_fraction = minibatch_fraction(first_setup.problem)
+    weights = complete_oracle_costs(weights, first_setup.problem.prices)
     states = {name: state_shapes(setup) for name, setup in setups.items()}
     check_metrics(metrics, first_setup)
-    prices = _prices(weights, batch_fraction)
+    prices = _oracle_prices(weights, batch_fraction)
     budget = OwnBudget(float(cost), prices)
 
     def run_once(name: str, key_index: int, callback: Callable[[Progress], bool]) -> Solution:
@@ -371,12 +371,15 @@ def race(
             stop=budget if stop is None else stop | budget,
             key=random_keys[key_index],
             record=(*measures, *(f"calls.{oracle}" for oracle in states[name].calls.counts)),
-            every=_record_interval(setups[name], states[name], float(cost), prices["minibatch"]),
+            every=_choose_record_interval(setups[name], states[name], float(cost), prices["minibatch"]),
             callback=callback,
             progress=False,
         )
 
-    with interruptible() as interrupted, closing(Bar("race", len(starts) * len(entrants), progress)) as bar:
+    with (
+        deferring_interrupts() as interrupted,
+        closing(ProgressBar("race", len(starts) * len(entrants), progress)) as bar,
+    ):
 
         def must_end() -> bool:
             return interrupted() or time.perf_counter() >= deadline
@@ -388,9 +391,9 @@ def race(
 
 def _run_all(
     run_once: Callable[[str, int, Callable[[Progress], bool]], Solution],
-    setups: Mapping[str, Setup],
+    setups: Mapping[str, RunSetup],
     starts: Sequence[PyTree],
-    bar: Bar,
+    progress_bar: ProgressBar,
     must_end: Callable[[], bool],
 ) -> tuple[dict[str, tuple[Solution, ...]], bool]:
     """Call `run_once(name, key_index, callback)` for each random key and solver, until `must_end()` is true.
@@ -405,7 +408,7 @@ def _run_all(
 
     def show_progress(finished_count: int, label: str, progress: Progress) -> bool:
         """Update the bar from within a run, and return whether that run must end."""
-        bar.update(finished_count, f"{label}: step {progress.step}, {in_words(progress.measures)}")
+        progress_bar.update(finished_count, f"{label}: step {progress.step}, {format_metrics(progress.measures)}")
         return must_end()
 
     for finished_count, (key_index, name) in enumerate(schedule):
@@ -413,7 +416,7 @@ def _run_all(
 
         # Without randomness, a run from the same initial point would repeat the first one, which is reused.
         is_deterministic = not setups[name].plan.random
-        if solver_runs and is_deterministic and _are_equal(starts[key_index], starts[0]):
+        if solver_runs and is_deterministic and _are_points_equal(starts[key_index], starts[0]):
             run = solver_runs[0]
         else:
             label = f"{name}, key {key_index + 1} of {len(starts)}"
@@ -445,7 +448,7 @@ def _add_metrics(result: Race, metrics: Mapping[str, Callable[[PyTree], ArrayLik
         return result
     by_solver = {}
     for name, runs in result.solutions.items():
-        by_run = [metrics_at(metrics, run.x) for run in runs]
+        by_run = [evaluate_user_metrics(metrics, run.x) for run in runs]
         by_solver[name] = {metric: tuple(values[metric] for values in by_run) for metric in metrics}
     return dataclasses.replace(result, metrics=by_solver)
 
@@ -460,15 +463,15 @@ def _check_keys(keys: Sequence[int] | Array) -> tuple[int | Array, ...]:
     """Check that `keys` is a nonempty sequence of distinct seeds or keys, and return it as a tuple."""
     is_scalar_array = getattr(keys, "shape", None) == ()
     if isinstance(keys, str) or not hasattr(keys, "__len__") or is_scalar_array:
-        raise InputError("keys", repr(keys), "a sequence of seeds or keys")
+        raise InputError("keys", got=repr(keys), expected="a sequence of seeds or keys")
     if len(keys) == 0:
-        raise InputError("keys", "none", "at least one seed or key")
+        raise InputError("keys", got="none", expected="at least one seed or key")
 
     earlier_keys: set[bytes] = set()
     for key in keys:
-        key_bytes = np.asarray(jax.random.key_data(check_key(key, "the benchmark"))).tobytes()
+        key_bytes = np.asarray(jax.random.key_data(as_random_key(key, "the benchmark"))).tobytes()
         if key_bytes in earlier_keys:
-            raise InputError("keys", f"{key} twice", "each key once")
+            raise InputError("keys", got=f"{key} twice", expected="each key once")
         earlier_keys.add(key_bytes)
     return tuple(keys)
 
@@ -480,13 +483,13 @@ def _expand_solvers(solvers: Mapping[str, Solver | Sequence[Solver]]) -> tuple[d
     single solver keeps its name. Raise an `InputError` for anything else.
     """
     if not isinstance(solvers, Mapping):
-        raise InputError("solvers", type(solvers).__name__, "a dictionary of solvers by name")
+        raise InputError("solvers", got=type(solvers).__name__, expected="a dictionary of solvers by name")
 
     expanded = {}
     groups = []
     for name, entry in solvers.items():
         if isinstance(entry, list | tuple) and entry and all(isinstance(solver, Solver) for solver in entry):
-            group = {f"{name}, {label}": solver for label, solver in zip(differences(entry), entry, strict=True)}
+            group = {f"{name}, {label}": solver for label, solver in zip(label_solvers(entry), entry, strict=True)}
         else:
             group = {name: entry}
         expanded.update(group)
@@ -498,22 +501,22 @@ def _expand_solvers(solvers: Mapping[str, Solver | Sequence[Solver]]) -> tuple[d
 def _check_solvers(solvers: Mapping[str, object]) -> None:
     """Raise an `InputError` unless there is at least one solver, each of this library and with text as its name."""
     if not solvers:
-        raise InputError("solvers", "none", "at least one solver")
+        raise InputError("solvers", got="none", expected="at least one solver")
     for name, solver in solvers.items():
         if not isinstance(name, str):
-            raise InputError("solvers", f"the name {name!r}", "names as text")
+            raise InputError("solvers", got=f"the name {name!r}", expected="names as text")
         if not isinstance(solver, Solver):
             expected = "a fallline solver; wrap Optax ones in optimizer(...)"
-            raise InputError(f"solvers[{name!r}]", type(solver).__name__, expected)
+            raise InputError(f"solvers[{name!r}]", got=type(solver).__name__, expected=expected)
 
 
-def _record_interval(setup: Setup, state: State, cost: float, minibatch_price: float) -> int:
+def _choose_record_interval(setup: RunSetup, state: State, cost: float, minibatch_price: float) -> int:
     """Choose the number of steps between two records of a run with this budget `cost`.
 
     It is 1 if the solver computes the metrics itself. Otherwise it is that of `minimize`, or less if the budget would
     end before there are enough records for a curve.
     """
-    if state_measures(setup.problem, state):
+    if state_has_metrics(setup.problem, state):
         return 1
     default_interval = int(setup.settings.every)
     if default_interval == 1 or minibatch_price == 0:
@@ -522,10 +525,10 @@ def _record_interval(setup: Setup, state: State, cost: float, minibatch_price: f
     return max(1, min(default_interval, max_interval))
 
 
-def _are_equal(first: PyTree, second: PyTree) -> bool:
+def _are_points_equal(first: PyTree, second: PyTree) -> bool:
     """Return whether two initial points have equal arrays."""
     if first is second:
         return True
-    first_leaves = jax.tree.leaves(inputs.split(first)[0])
-    second_leaves = jax.tree.leaves(inputs.split(second)[0])
+    first_leaves = jax.tree.leaves(inputs.split_parameters(first)[0])
+    second_leaves = jax.tree.leaves(inputs.split_parameters(second)[0])
     return all(np.array_equal(a, b) for a, b in zip(first_leaves, second_leaves, strict=True))

@@ -11,28 +11,29 @@ import jax
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.problem.conversion import host_problem
-from .._engine.problem.programs import NO_DERIVATIVE
+from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from ..core.arrays import inputs, trees
-from ..core.compilation.compiling import sized
+from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import FalllineError, is_traced
 from ..core.objectives.oracles import Oracles
-from ..core.objectives.prepared import Prepared
+from ..core.objectives.prepared import PreparedProblem
 from ..core.objectives.problem import Problem
 from ..core.objectives.stream import Stream
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
-from ..core.running._job import stopped_by
+from ..core.running._job import current_stop_reason
 from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
 from ..parts.tuning.variables import Variables
-from .nearby import Nearby
+from .nearby import NearbySearch
 
-__all__ = ["reviewed"]
+__all__ = ["review_final_point"]
 
 _MAX_VARIABLES = 100  # up to here the tests cost little beside the run
-_SAMPLED_ROWS = 1024  # so many suffice to tell the units of a column
+_MAX_SAMPLED_ROWS = 1024  # so many suffice to tell the units of a column
 _NEWTON_ROUNDINGS = 16  # a gain or a step of so many rounding errors counts as none
 
 _MAX_SEARCH_VARIABLES = 12  # up to here a search by values around the final point is reliable
@@ -49,15 +50,19 @@ _VALUE_WEIGHT = 1e-4
 # A bilevel problem solves its inner problem again for the search, which may change the value by this fraction.
 _MAX_RELATIVE_MISMATCH = 0.1
 
-_ADVICE = "the solver works in these units: standardize the columns"
-_PLATEAU = "the objective is flat along a direction: a plateau, or redundant variables; try another initial point"
+_STANDARDIZE_ADVICE = "the solver works in these units: standardize the columns"
+_PLATEAU_WARNING = (
+    "the objective is flat along a direction: a plateau, or redundant variables; try another initial point"
+)
 
 
-def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: bool) -> Solution:
+def review_final_point(
+    found: Solution, prepared: PreparedProblem, args: tuple, *, uses_solver_stopping_rule: bool
+) -> Solution:
     """Test the final point of the solution `found`, and warn of data columns whose units may have misled the solver.
 
     `prepared` is the traced problem with its initial point, and `args` are the function's further arguments. The point
-    is tested only with `has_own_rule`, which says that the user gave no stopping rule. A run that stalled at a minimum
+    is tested only with `uses_solver_stopping_rule`, which says that the user gave no stopping rule. A run that stalled at a minimum
     then gets the status "converged", and one that ended near a minimum gets `is_final`.
     """
     solution = found
@@ -71,7 +76,7 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
 
     # A function on the host, such as a simulation, may be costly: it gets no calls beyond those of the run.
     is_host_function = isinstance(getattr(prepared.declared, "inner", prepared.declared), Oracles)
-    may_evaluate = has_own_rule and not is_host_function
+    may_evaluate = uses_solver_stopping_rule and not is_host_function
     ending = solution.status.ending
     has_stalled = ending is Ending.STALLED
 
@@ -80,11 +85,11 @@ def reviewed(found: Solution, prepared: Prepared, args: tuple, *, has_own_rule: 
     if may_try_newton and _is_at_minimum(prepared.problem, solution.state.x):
         status = ended("a Newton step", Ending.CONVERGED, solution.steps, "what it would gain is lost in rounding")
         return dataclasses.replace(solution, status=status)
-    if ending is Ending.INTERRUPTED or stopped_by():  # the user or a limit of the call has stopped it
+    if ending is Ending.INTERRUPTED or current_stop_reason():  # the user or a limit of the call has stopped it
         return solution
 
     # The second test searches the values around the point. The data are examined in any case.
-    causes = _causes_in_columns((getattr(prepared.declared, "data", None), args), prepared)
+    causes = _diagnose_data_columns((getattr(prepared.declared, "data", None), args), prepared)
     is_long_run = ending is Ending.STEP_LIMIT and int(solution.steps) >= _MIN_STEPS_FOR_SEARCH
     if may_evaluate and (has_stalled or is_long_run):
         solution = _search_nearby(solution, prepared.problem, prepared.x)
@@ -100,7 +105,7 @@ def _add_column_warnings(solution: Solution, causes: Causes) -> Solution:
     warnings = [*solution.warnings, *causes.lasting]
     has_rescaled = isinstance(getattr(solution.state, "tuning", None), Variables)
     if causes.of_units and not (has_rescaled and solution.success):
-        warnings.append("; ".join([*causes.of_units, _ADVICE]))
+        warnings.append("; ".join([*causes.of_units, _STANDARDIZE_ADVICE]))
     return dataclasses.replace(solution, warnings=tuple(warnings))
 
 
@@ -128,15 +133,19 @@ def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
         # A bilevel problem solves its inner problem again here, so its value must be checked against the run's.
         value = evaluate(flat_x)
         matches_run = abs(value - final_value) <= _MAX_RELATIVE_MISMATCH * abs(value)
-        search = Nearby(evaluate, flat_x.astype(np.float64), value, tolerance)
-        is_final = tolerance > 0 and matches_run and search.is_least(max_gain)
-    except (*NO_DERIVATIVE, FalllineError, jax.errors.JaxRuntimeError):  # a function may fail where no step has been
+        search = NearbySearch(evaluate, flat_x.astype(np.float64), value, tolerance)
+        is_final = tolerance > 0 and matches_run and search.finds_no_lower_point(max_gain)
+    except (
+        *NO_DERIVATIVE_ERRORS,
+        FalllineError,
+        jax.errors.JaxRuntimeError,
+    ):  # a function may fail where no step has been
         return solution
 
     # A feasible set, or a limit of a bilevel problem such as a penalty of 0, makes a flat side at a true minimum.
     may_be_flat = hasattr(problem, "reduced") or "project" in problem.oracles
-    if is_final and search.is_flat and not may_be_flat:
-        return dataclasses.replace(solution, warnings=(*solution.warnings, _PLATEAU))
+    if is_final and search.has_flat_direction and not may_be_flat:
+        return dataclasses.replace(solution, warnings=(*solution.warnings, _PLATEAU_WARNING))
     return dataclasses.replace(solution, is_final=is_final)
 
 
@@ -176,10 +185,10 @@ def _projected_value(problem: Any, x: PyTree) -> Float[Array, ""]:
     return problem.value(problem.project(x) if "project" in problem.oracles else x)
 
 
-@sized
-def _evaluate_flat(function: Callable[[PyTree], Array], like: PyTree, flat: Any) -> Float[Array, ""]:
-    """Evaluate a function of a pytree at a flat vector, which is unflattened to the structure of `like`."""
-    return function(trees.unflatten(flat, like))
+@jit_adaptive_effort
+def _evaluate_flat(function: Callable[[PyTree], Array], template: PyTree, flat_point: Any) -> Float[Array, ""]:
+    """Evaluate a function of a pytree at a flat vector, which is unflattened to the structure of `template`."""
+    return function(trees.unflatten(flat_point, template))
 
 
 def _is_real(x: PyTree) -> bool:
@@ -200,11 +209,11 @@ def _is_at_minimum(problem: Problem, x: PyTree) -> bool:
     try:
         host = host_problem(problem, x, lambda x: x, -no_bound, no_bound)
         return is_factorized_minimum(host, flat_x.astype(np.float64), None, _NEWTON_ROUNDINGS * host.rounding)
-    except (*NO_DERIVATIVE, FalllineError):
+    except (*NO_DERIVATIVE_ERRORS, FalllineError):
         return False
 
 
-def _causes_in_columns(data: PyTree, prepared: Prepared) -> Causes:
+def _diagnose_data_columns(data: PyTree, prepared: PreparedProblem) -> Causes:
     """Look for causes of slow convergence, such as unequal units, in the columns of the first table in `data`."""
     for leaf in jax.tree.leaves(data):
         if _is_feature_table(leaf, trees.flat_size(prepared.x)):
@@ -214,7 +223,7 @@ def _causes_in_columns(data: PyTree, prepared: Prepared) -> Causes:
 
 def _is_feature_table(leaf: PyTree, parameter_count: int) -> bool:
     """Return whether `leaf` is a tall table on one device, or a stack of such, with a parameter for each column."""
-    is_host_array = isinstance(leaf, np.ndarray) or inputs.has_foreign_arrays(leaf)
+    is_host_array = isinstance(leaf, np.ndarray) or inputs.has_third_party_arrays(leaf)
     is_on_one_device = isinstance(leaf, jax.Array) and not is_traced(leaf) and len(leaf.devices()) == 1
     if not (is_host_array or is_on_one_device):
         return False
@@ -233,5 +242,8 @@ def _sample_rows(table: PyTree) -> PyTree:
     """
     if not hasattr(table, "columns"):
         table = np.asarray(table).reshape(-1, np.shape(table)[-1])
-    stride = math.ceil(len(table) / _SAMPLED_ROWS)
+    stride = math.ceil(len(table) / _MAX_SAMPLED_ROWS)
     return table[::stride]
+
+
+serve_old_names(__name__)

@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from ..core.checkpoints.array_file import decoding, read_arrays, require, write_arrays
+from .._deprecated import serve_old_names
+from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content, write_arrays
 from ..core.errors import InputError
 from ..core.results._proof import Proof
 from ..core.results.calls import Calls
@@ -20,11 +21,11 @@ from ..core.results.status import Status
 from ..core.running.sweep import Sweep
 from .covariance import Uncertainty
 
-__all__ = ["decode", "encode", "file_of", "load", "save"]
+__all__ = ["as_file_path", "decode", "encode", "load", "save"]
 
 _RECORD_TYPES = {cls.__name__: cls for cls in (Certificate, Proof, Solution, Status, Sweep, Uncertainty)}
 _JSON_SCALARS = (bool, int, float, str)
-_KIND = "solution"
+_FILE_KIND = "solution"
 
 
 def save(path: str | Path, solution: Solution) -> None:
@@ -46,14 +47,14 @@ def save(path: str | Path, solution: Solution) -> None:
     ```
     """
     if not isinstance(solution, Solution):
-        raise InputError("solution", type(solution).__name__, "a Solution")
-    file = file_of(path)
+        raise InputError("solution", got=type(solution).__name__, expected="a Solution")
+    file = as_file_path(path)
     arrays: list[np.ndarray] = []
     fields = encode(dataclasses.replace(solution, state=None, aux=None), arrays)
     try:
-        write_arrays(file, arrays, {"kind": _KIND, "fields": fields})
+        write_arrays(file, arrays, {"kind": _FILE_KIND, "fields": fields})
     except OSError as error:
-        raise InputError("path", path, f"a file that can be written ({error.strerror})") from None
+        raise InputError("path", got=path, expected=f"a file that can be written ({error.strerror})") from None
 
 
 def load(path: str | Path) -> Solution:
@@ -76,20 +77,20 @@ def load(path: str | Path) -> Solution:
 
     ```
     """
-    arrays, metadata = read_arrays(file_of(path))
-    if metadata.get("kind") != _KIND:
-        raise InputError("path", os.fspath(path), "a file written by save")
-    with decoding(Path(path)):
+    arrays, metadata = read_arrays(as_file_path(path))
+    if metadata.get("kind") != _FILE_KIND:
+        raise InputError("path", got=os.fspath(path), expected="a file written by save")
+    with reporting_damaged_file(Path(path)):
         solution = decode(metadata["fields"], list(arrays.values()))
-        require(isinstance(solution, Solution), "a solution")
+        require_content(isinstance(solution, Solution), "a solution")
         str(solution)  # reads most fields, so that one of a wrong type fails here and not in the user's code
     return solution
 
 
-def file_of(path: object) -> Path:
+def as_file_path(path: object) -> Path:
     """Check that the argument `path` is the name of a file, and return it as a `Path`."""
     if not isinstance(path, str | os.PathLike) or not str(path):
-        raise InputError("path", repr(path), "the name of a file")
+        raise InputError("path", got=repr(path), expected="the name of a file")
     return Path(path)
 
 
@@ -116,7 +117,9 @@ def encode(value: Any, arrays: list[np.ndarray]) -> Any:
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         fields.pop("profiler", None)  # that of an `Uncertainty` holds the user's function, which is not stored
         return {type(value).__name__: {name: encode(item, arrays) for name, item in fields.items()}}
-    raise InputError("solution", f"a point with a {type(value).__name__}", "arrays in dictionaries, lists and tuples")
+    raise InputError(
+        "solution", got=f"a point with a {type(value).__name__}", expected="arrays in dictionaries, lists and tuples"
+    )
 
 
 def decode(value: Any, arrays: list[np.ndarray]) -> Any:
@@ -125,7 +128,7 @@ def decode(value: Any, arrays: list[np.ndarray]) -> Any:
         return value
     ((kind, content),) = value.items()
     if kind == "array":
-        require(type(content) is int and content >= 0, "the number of an array")
+        require_content(type(content) is int and content >= 0, "the number of an array")
         return arrays[content]
     if kind == "Verdict":
         return Verdict(content)
@@ -142,3 +145,6 @@ def decode(value: Any, arrays: list[np.ndarray]) -> Any:
     record_type = _RECORD_TYPES[kind]
     field_names = {field.name for field in dataclasses.fields(record_type)}
     return record_type(**{name: item for name, item in fields.items() if name in field_names})
+
+
+serve_old_names(__name__)

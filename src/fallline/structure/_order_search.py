@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..core.running._host_loop import iterate
-from .cycles import admissible_edges, gradient_of, topological_order
+from ..core.running._host_loop import run_host_loop
+from .cycles import acyclicity_gradient, admissible_edges, topological_order
 from .order import Move, Order, OrderLoss
-from .scores import Fits
+from .scores import RegressionScore
 
-__all__ = ["MOVES", "Score", "search_by_insertions", "search_by_swaps"]
+__all__ = ["MOVE_KINDS", "Score", "search_by_insertions", "search_by_swaps"]
 
-Score = OrderLoss | Fits
+Score = OrderLoss | RegressionScore
 
-MOVES = ("swap", "after", "before")
+MOVE_KINDS = ("swap", "after", "before")
 
 
 class _Placing(NamedTuple):
@@ -62,13 +62,13 @@ def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -
     initial_state = _Placing(order=order, waiting=order[:0], has_moved=True, draw=rng)
 
     # The host loop adds progress, time limits and checkpoints to the iteration.
-    loop = iterate(
+    loop = run_host_loop(
         "notears_topo: initial order",
         initial_state,
         move_next_variable,
         steps=None,
         is_done=is_done,
-        point=lambda state: state.order,
+        get_point=lambda state: state.order,
     )
     return loop.state.order
 
@@ -112,14 +112,14 @@ def search_by_swaps(
     initial_state = _Swapping(order=order, loss=score.loss(order), steps=0, searches=large_searches)
 
     # The host loop adds progress, time limits and checkpoints, and records the loss of each step.
-    loop = iterate(
+    loop = run_host_loop(
         "notears_topo",
         initial_state,
         take_step,
         steps=None,
         count=lambda state: state.steps,
-        measures=lambda state: {"value": state.loss},
-        point=lambda state: state.order,
+        compute_metrics=lambda state: {"value": state.loss},
+        get_point=lambda state: state.order,
     )
     return loop.state.order, loop.history["value"].tolist()
 
@@ -131,7 +131,7 @@ def _rank_moves(score: Score, order: Order, move_kind: str, acyclicity: str, cou
     """
     magnitudes = np.abs(score.weights(order))[np.ix_(order, order)]
     earlier, later = np.triu_indices(len(order), 1)
-    path_strengths = gradient_of(magnitudes, acyclicity)[later, earlier]
+    path_strengths = acyclicity_gradient(magnitudes, acyclicity)[later, earlier]
     weakest_pairs = np.argsort(path_strengths, kind="stable")[:count]
     return [_make_move(move_kind, int(earlier[pair]), int(later[pair])) for pair in weakest_pairs]
 

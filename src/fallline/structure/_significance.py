@@ -10,7 +10,7 @@ from scipy.special import chdtrc, stdtrit
 
 from .order import Order
 
-__all__ = ["EXPECTED_FALSE_EDGES", "describe_unequal_errors", "significant_weights"]
+__all__ = ["EXPECTED_FALSE_EDGES", "describe_unequal_errors", "fit_significant_weights"]
 
 EXPECTED_FALSE_EDGES = 0.1  # in the whole graph; the level of each t test is this divided by the number of pairs
 _MAX_TEST_LEVEL = 0.05  # the customary level, for graphs with very few pairs
@@ -18,7 +18,7 @@ _BARTLETT_LEVEL = 1e-3  # a low level, since a rejection makes the result a fail
 _MAX_HARMLESS_RATIO = 1.25  # of standard deviations: a long table proves such a ratio, but it seldom reverses an edge
 
 
-def significant_weights(covariance: Float[np.ndarray, "d d"], order: Order, rows: int) -> Float[np.ndarray, "d d"]:
+def fit_significant_weights(covariance: Float[np.ndarray, "d d"], order: Order, rows: int) -> Float[np.ndarray, "d d"]:
     """Regress each variable on those of its predecessors in `order` that pass a t test, and return the weights.
 
     `covariance` was estimated from `rows` samples. A regression on all predecessors would have large errors where

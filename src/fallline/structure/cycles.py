@@ -24,13 +24,14 @@ from jaxtyping import Bool, Float, Int
 from numpy.typing import ArrayLike
 from scipy.linalg import expm
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite
 from ..core.errors import InputError, check_choice
 
-__all__ = ["Acyclicity", "Repaired", "acyclicity", "gradient_of", "kkt_residual", "repair"]
+__all__ = ["Acyclicity", "Repaired", "acyclicity", "acyclicity_gradient", "kkt_residual", "repair"]
 
-KINDS = ("exp", "logdet", "poly")
+ACYCLICITY_KINDS = ("exp", "logdet", "poly")
 
 
 class Acyclicity(NamedTuple):
@@ -57,7 +58,7 @@ def acyclicity(weights: ArrayLike, kind: str = "logdet") -> Acyclicity:
 
     **Raises:** `InputError` for other arguments, and with "logdet" if the spectral radius of |W| is 1 or more.
     """
-    check_choice("kind", kind, KINDS)
+    check_choice("kind", kind, ACYCLICITY_KINDS)
     magnitudes = np.abs(as_weights("weights", weights))
 
     # A graph has a topological order only if it has no cycle, and then h is exactly 0.
@@ -66,13 +67,15 @@ def acyclicity(weights: ArrayLike, kind: str = "logdet") -> Acyclicity:
         # In this order the matrix of a DAG is triangular, so that the gradient's zeros are exact.
         reordered = np.ix_(order, order)
         gradient = np.empty_like(magnitudes)
-        gradient[reordered] = gradient_of(magnitudes[reordered], kind)
+        gradient[reordered] = acyclicity_gradient(magnitudes[reordered], kind)
         return Acyclicity(0.0, gradient)
 
     value = _acyclicity_value(magnitudes, kind)
-    gradient = gradient_of(magnitudes, kind)
+    gradient = acyclicity_gradient(magnitudes, kind)
     if not np.isfinite(value) or not np.all(np.isfinite(gradient)):
-        raise InputError("weights", f"weights up to {magnitudes.max():.3g}", "smaller ones: h is not a finite number")
+        raise InputError(
+            "weights", got=f"weights up to {magnitudes.max():.3g}", expected="smaller ones: h is not a finite number"
+        )
     return Acyclicity(value, gradient)
 
 
@@ -91,23 +94,25 @@ def _acyclicity_value(magnitudes: Float[np.ndarray, "d d"], kind: str) -> float:
 
     radius = float(np.max(np.abs(np.linalg.eigvals(magnitudes))))
     if not radius < 1:
-        raise InputError("weights", f"a spectral radius of {radius:.3g}", "one below 1, or another kind than 'logdet'")
+        raise InputError(
+            "weights", got=f"a spectral radius of {radius:.3g}", expected="one below 1, or another kind than 'logdet'"
+        )
     _, log_determinant = np.linalg.slogdet(identity - magnitudes)
     return float(-log_determinant)
 
 
-def gradient_of(sizes: Float[np.ndarray, "d d"], kind: str) -> Float[np.ndarray, "d d"]:
-    """Compute the gradient of the acyclicity function at the absolute weights `sizes`.
+def acyclicity_gradient(magnitudes: Float[np.ndarray, "d d"], kind: str) -> Float[np.ndarray, "d d"]:
+    """Compute the gradient of the acyclicity function at the absolute weights `magnitudes`.
 
-    If `sizes` is triangular, entry (i, j) is exactly 0 wherever no path leads from j to i.
+    If `magnitudes` is triangular, entry (i, j) is exactly 0 wherever no path leads from j to i.
     """
-    d = len(sizes)
+    d = len(magnitudes)
     identity = np.eye(d)
     if kind == "logdet":
-        return np.linalg.inv(identity - sizes).T
+        return np.linalg.inv(identity - magnitudes).T
     if kind == "exp":
-        return expm(sizes).T
-    return np.linalg.matrix_power(identity + sizes / d, d - 1).T
+        return expm(magnitudes).T
+    return np.linalg.matrix_power(identity + magnitudes / d, d - 1).T
 
 
 def repair(weights: ArrayLike) -> Repaired:
@@ -152,11 +157,15 @@ def kkt_residual(weights: ArrayLike, gradient: ArrayLike) -> float:
     adjacency = as_weights("weights", weights) != 0
     absolute_gradient = np.abs(as_weights("gradient", gradient))
     if absolute_gradient.shape != adjacency.shape:
-        raise InputError("gradient", trees.describe(absolute_gradient), f"the shape of the weights, {adjacency.shape}")
+        raise InputError(
+            "gradient",
+            got=trees.describe_array(absolute_gradient),
+            expected=f"the shape of the weights, {adjacency.shape}",
+        )
 
     order = topological_order(adjacency)
     if order is None:
-        raise InputError("weights", "a graph with a cycle", "an acyclic graph; `repair` removes cycles")
+        raise InputError("weights", got="a graph with a cycle", expected="an acyclic graph; `repair` removes cycles")
     return float(np.max(absolute_gradient, where=admissible_edges(adjacency, order), initial=0.0))
 
 
@@ -194,11 +203,14 @@ def as_weights(argument: str, weights: ArrayLike) -> Float[np.ndarray, "d d"]:
     try:
         matrix = np.asarray(weights)
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
-        raise InputError(argument, trees.describe(weights), expected) from None
+        raise InputError(argument, got=trees.describe_array(weights), expected=expected) from None
 
     is_real = matrix.dtype.kind in "biuf"
     is_square = matrix.ndim == 2 and matrix.shape[0] == matrix.shape[1]
     if not (is_real and is_square and matrix.size > 0):
-        raise InputError(argument, trees.describe(matrix), expected)
+        raise InputError(argument, got=trees.describe_array(matrix), expected=expected)
     check_finite(argument, matrix)
     return matrix.astype(float)
+
+
+serve_old_names(__name__)

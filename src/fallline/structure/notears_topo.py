@@ -48,19 +48,19 @@ from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
 from .._deprecated import renamed_keywords
-from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, warn
+from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, warn_user
 from ..core.results.status import Ending
-from ..core.running._job import driver, stopped_by
+from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
-from ..core.running.setup import check_key
-from ..parts._ignored import warn_ignored
-from ._order_search import MOVES, Score, search_by_insertions, search_by_swaps
-from ._significance import EXPECTED_FALSE_EDGES, describe_unequal_errors, significant_weights
-from .cycles import KINDS, as_weights, kkt_residual, repair
+from ..core.running.setup import as_random_key
+from ..parts._ignored import warn_of_ignored_options
+from ._order_search import MOVE_KINDS, Score, search_by_insertions, search_by_swaps
+from ._significance import EXPECTED_FALSE_EDGES, describe_unequal_errors, fit_significant_weights
+from .cycles import ACYCLICITY_KINDS, as_weights, kkt_residual, repair
 from .graph import Graph, OrderFit
 from .order import Order, OrderLoss, as_order
-from .scores import Lasso, Logistic, Networks
-from .table import Table, as_table
+from .scores import LassoScore, LogisticScore, NetworkScore
+from .table import Table, read_table
 
 __all__ = ["notears_topo"]
 
@@ -79,7 +79,7 @@ _STANDARDIZED_TOLERANCE = 1e-4  # data count as standardized if their standard d
 
 
 @renamed_keywords(start="x0")
-@driver
+@accepts_run_options
 def notears_topo(
     X: ArrayLike,
     *,
@@ -135,21 +135,21 @@ def notears_topo(
     """
     check_options(options, WatchOptions)
     check_choice("score", score, SCORES)
-    check_choice("moves", moves, MOVES)
-    check_choice("acyclicity", acyclicity, KINDS)
+    check_choice("moves", moves, MOVE_KINDS)
+    check_choice("acyclicity", acyclicity, ACYCLICITY_KINDS)
     check_positive("penalty", penalty)
-    warn_ignored(f"with score={score!r}", penalty=score != "lasso" and penalty != _DEFAULT_PENALTY)
+    warn_of_ignored_options(f"with score={score!r}", penalty=score != "lasso" and penalty != _DEFAULT_PENALTY)
 
     tests_edges = threshold is None and score == "linear"
     if threshold is None:
         threshold = _DEFAULT_NETWORK_THRESHOLD if score == "networks" else _DEFAULT_THRESHOLD
     check_nonnegative("threshold", threshold)
 
-    table = as_table(X, independent=score == "linear", bits=score == "logistic")
+    table = read_table(X, require_independent=score == "linear", is_binary=score == "logistic")
     d = len(table.names)
     small, large = _choose_search_sizes(small, large, d)
     check_count("searches", searches, 0)
-    seed = np.asarray(jax.random.key_data(check_key(key, "notears_topo"))).tolist()
+    seed = np.asarray(jax.random.key_data(as_random_key(key, "notears_topo"))).tolist()
     rng = np.random.default_rng(seed)
 
     scorer = _make_scorer(table, score, float(penalty))
@@ -162,7 +162,7 @@ def notears_topo(
     order, losses = search_by_swaps(
         scorer, order, move_kind=moves, acyclicity=acyclicity, small=small, large=large, large_searches=int(searches)
     )
-    ending = stopped_by() or Ending.CONVERGED
+    ending = current_stop_reason() or Ending.CONVERGED
 
     # The table was divided by `table.unit`. Squared errors are reported in the user's units.
     loss_scale = 1.0 if score == "logistic" else table.unit**2
@@ -173,7 +173,7 @@ def notears_topo(
     errors = scorer.errors(order)
     warnings = _check_equal_errors(table, score, order, errors)
     for message in warnings:
-        warn(message)
+        warn_user(message)
 
     return Graph(
         weights=weights,
@@ -207,7 +207,7 @@ def _choose_search_sizes(small: int | None, large: int | None, d: int) -> tuple[
     check_count("small", small, 1)
 
     if not small <= large <= pair_count:
-        raise InputError("large", large, f"a number from small = {small} to d (d − 1) / 2 = {pair_count}")
+        raise InputError("large", got=large, expected=f"a number from small = {small} to d (d − 1) / 2 = {pair_count}")
     return int(small), int(large)
 
 
@@ -216,10 +216,10 @@ def _make_scorer(table: Table, score: str, penalty: float) -> Score:
     if score == "linear":
         return OrderLoss(table.covariance)
     if score == "lasso":
-        return Lasso(table.covariance, penalty)
+        return LassoScore(table.covariance, penalty)
     if score == "logistic":
-        return Logistic(table.values > 0)  # the columns are centered, so their ones are the positive entries
-    return Networks(table.values)
+        return LogisticScore(table.values > 0)  # the columns are centered, so their ones are the positive entries
+    return NetworkScore(table.values)
 
 
 def _read_initial_order(x0: ArrayLike, d: int) -> Order:
@@ -233,7 +233,7 @@ def _read_initial_order(x0: ArrayLike, d: int) -> Order:
 
     weights = as_weights("x0", x0)
     if len(weights) != d:
-        raise InputError("x0", f"weights of shape {weights.shape}", f"those of {d} columns")
+        raise InputError("x0", got=f"weights of shape {weights.shape}", expected=f"those of {d} columns")
     return repair(weights).order
 
 
@@ -248,7 +248,7 @@ def _select_edges(
     rows, columns = table.values.shape
     weights = fit.weights
     if tests_edges:
-        weights = significant_weights(table.covariance, fit.order, rows)
+        weights = fit_significant_weights(table.covariance, fit.order, rows)
     weights = np.where(np.abs(weights) >= threshold, weights, 0.0)
 
     if score not in _LINEAR_SCORES or rows <= columns:

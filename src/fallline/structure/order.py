@@ -27,11 +27,12 @@ from numpy.typing import ArrayLike
 from scipy.linalg import solve_triangular
 from scipy.special import stdtr
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite
 from ..core.errors import InputError
 
-__all__ = ["Move", "OrderLoss", "as_order", "dependent"]
+__all__ = ["Move", "OrderLoss", "as_order", "find_dependent_variables"]
 
 Order = Int[np.ndarray, " d"]
 
@@ -66,17 +67,19 @@ class OrderLoss:
         try:
             matrix = np.asarray(covariance, float)
         except Exception:  # NumPy refuses rows of different lengths, text, and JAX's tracers
-            raise InputError("covariance", trees.describe(covariance), expected) from None
+            raise InputError("covariance", got=trees.describe_array(covariance), expected=expected) from None
 
         is_square = matrix.ndim == 2 and matrix.shape[0] == matrix.shape[1]
         if not is_square or matrix.size == 0:
-            raise InputError("covariance", trees.describe(covariance), expected)
+            raise InputError("covariance", got=trees.describe_array(covariance), expected=expected)
         check_finite("covariance", matrix)
 
         is_symmetric = np.allclose(matrix, matrix.T)
         has_positive_variances = np.all(np.diagonal(matrix) > 0)
-        if not is_symmetric or not has_positive_variances or dependent(matrix):
-            raise InputError("covariance", "a matrix that is not symmetric and positive definite", expected)
+        if not is_symmetric or not has_positive_variances or find_dependent_variables(matrix):
+            raise InputError(
+                "covariance", got="a matrix that is not symmetric and positive definite", expected=expected
+            )
         self.covariance = matrix
 
     def factor(self, order: Order) -> Float[np.ndarray, "d d"]:
@@ -183,13 +186,13 @@ def as_order(argument: str, order: ArrayLike, d: int) -> Order:
         has_integers = indices.dtype.kind in "iu"
         is_permutation = has_integers and np.array_equal(np.sort(indices), np.arange(d))
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
-        raise InputError(argument, trees.describe(order), expected) from None
+        raise InputError(argument, got=trees.describe_array(order), expected=expected) from None
     if not is_permutation:
-        raise InputError(argument, trees.describe(indices), expected)
+        raise InputError(argument, got=trees.describe_array(indices), expected=expected)
     return indices
 
 
-def dependent(covariance: Float[np.ndarray, "d d"]) -> list[int]:
+def find_dependent_variables(covariance: Float[np.ndarray, "d d"]) -> list[int]:
     """List the variables of an exact linear relation. The list is empty if the variables are linearly independent."""
     deviations = np.sqrt(np.diagonal(covariance))
     correlations = covariance / deviations / deviations[:, None]
@@ -198,3 +201,6 @@ def dependent(covariance: Float[np.ndarray, "d d"]) -> list[int]:
         return []
     coefficients = np.abs(eigenvectors[:, 0])
     return np.flatnonzero(coefficients > _MIN_RELATIVE_COEFFICIENT * np.max(coefficients)).tolist()
+
+
+serve_old_names(__name__)

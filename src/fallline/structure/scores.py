@@ -2,9 +2,9 @@
 
 | score      | Q                                                                                       |
 |------------|-----------------------------------------------------------------------------------------|
-| `Lasso`    | (1/2n) ‖X − XW‖² + λ Σ |W_ij|                                                           |
-| `Logistic` | (1/n) Σ log(1 + e^u) − xu + (κ/2) ‖W‖² for bits x, with u = XW + c                      |
-| `Networks` | (1/2n) ‖X − f(X)‖² + (κ/2) ‖weights‖², a network for each variable; W_ij is the norm of  |
+| `LassoScore`    | (1/2n) ‖X − XW‖² + λ Σ |W_ij|                                                           |
+| `LogisticScore` | (1/n) Σ log(1 + e^u) − xu + (κ/2) ‖W‖² for bits x, with u = XW + c                      |
+| `NetworkScore` | (1/2n) ‖X − f(X)‖² + (κ/2) ‖weights‖², a network for each variable; W_ij is the norm of  |
 |            | the weights between input i and the hidden units of network j                           |
 
 They have the methods of `OrderLoss`. κ keeps weights finite where bits can be predicted without error.
@@ -20,15 +20,16 @@ from jaxtyping import Bool, Float, Int
 from scipy.optimize import minimize
 from scipy.special import expit
 
+from .._deprecated import serve_old_names
 from .order import Move, Order
 
-__all__ = ["Fit", "Fits", "Lasso", "Logistic", "Networks"]
+__all__ = ["Fit", "LassoScore", "LogisticScore", "NetworkScore", "RegressionScore"]
 
 _LOGISTIC_RIDGE = 1e-3  # κ of the logistic score, just enough to keep the weights of separable data finite
 _WEIGHT_DECAY = 1e-2  # κ of the networks, as in NOTEARS-MLP
 _HIDDEN_UNITS = 10
 
-_NEGLIGIBLE = 1e-12  # a relative size a little above the rounding error of float64
+_NEGLIGIBLE_RELATIVE_SIZE = 1e-12  # a relative size a little above the rounding error of float64
 _KKT_TOLERANCE = 1e-9  # relative to the lasso's penalty, so that rounding cannot activate a weight
 
 # These limits only guard against fits that do not converge.
@@ -55,7 +56,7 @@ class Fit(NamedTuple):
     slopes: Float[np.ndarray, " d"]
 
 
-class Fits:
+class RegressionScore:
     """A score that is a sum of one regression for each variable. Subclasses define `fit`, whose results are cached."""
 
     batch: int | None = 16  # the number of moves that a search evaluates together; it takes the first batch that helps
@@ -143,7 +144,7 @@ def _list_regressions(order: Order, d: int, interval: slice = slice(None)) -> li
     return [(int(order[position]), _as_mask(order[:position], d)) for position in positions]
 
 
-class Lasso(Fits):
+class LassoScore(RegressionScore):
     """The lasso's score. It needs only the covariance, and an active-set method solves each regression exactly."""
 
     def __init__(self, covariance: Float[np.ndarray, "d d"], penalty: float):
@@ -161,7 +162,7 @@ class Lasso(Fits):
         predictors = np.flatnonzero(mask)
         weights = np.zeros(len(S))
         if len(predictors) > 0:
-            weights[predictors] = lasso(S[np.ix_(predictors, predictors)], S[predictors, j], self.penalty)
+            weights[predictors] = solve_lasso(S[np.ix_(predictors, predictors)], S[predictors, j], self.penalty)
 
         # Half the mean squared residual is (S_jj − 2 wᵀS_j + wᵀS w) / 2, and its gradient is S w − S_j.
         gradient = S @ weights - S[j]
@@ -174,7 +175,7 @@ class Lasso(Fits):
         return Fit(loss=loss, error=error, weights=weights, slopes=excess_gradient)
 
 
-def lasso(gram: Float[np.ndarray, "k k"], linear_term: Vector, penalty: float) -> Vector:
+def solve_lasso(gram: Float[np.ndarray, "k k"], linear_term: Vector, penalty: float) -> Vector:
     """Minimize ½ wᵀ gram w − wᵀ linear_term + penalty ‖w‖₁ by an active-set method.
 
     The zero weight with the largest gradient is activated, and the active weights are optimized, until no zero weight
@@ -182,7 +183,7 @@ def lasso(gram: Float[np.ndarray, "k k"], linear_term: Vector, penalty: float) -
     """
     # A tiny ridge keeps the systems solvable, since the Gram matrix is singular if the table has fewer rows than
     # columns.
-    gram = gram + np.diag(_NEGLIGIBLE * np.diagonal(gram))
+    gram = gram + np.diag(_NEGLIGIBLE_RELATIVE_SIZE * np.diagonal(gram))
     size = len(linear_term)
     weights = np.zeros(size)
     signs = np.zeros(size)  # 0 for a weight that is not active
@@ -230,12 +231,12 @@ def _optimize_active_weights(
         signs[active[blocking]] = 0
 
 
-class Logistic(Fits):
+class LogisticScore(RegressionScore):
     """The score of binary data: a logistic regression with a small ridge penalty for each variable."""
 
     def __init__(self, bits: Bool[np.ndarray, "n d"]):
         super().__init__()
-        self.bits = bits.astype(float)
+        self.binary_data = bits.astype(float)
 
     def fit(self, j: int, mask: Bool[np.ndarray, " d"]) -> Fit:
         """Fit a logistic regression of the binary variable j on the variables in `mask` and an intercept.
@@ -243,16 +244,16 @@ class Logistic(Fits):
         The result has the penalized loss, the cross-entropy alone as `error`, the weights of all d variables, and as
         `slopes` the absolute gradient for each variable outside the mask.
         """
-        labels = self.bits[:, j]
+        labels = self.binary_data[:, j]
         n = len(labels)
-        design = np.column_stack([self.bits[:, mask], np.ones(n)])
+        design = np.column_stack([self.binary_data[:, mask], np.ones(n)])
         ridge = np.append(np.full(np.count_nonzero(mask), _LOGISTIC_RIDGE), 0.0)  # the intercept is not penalized
         coefficients, loss = _fit_logistic(design, labels, ridge)
 
         weights = np.zeros(len(mask))
         weights[mask] = coefficients[:-1]
         logits = design @ coefficients
-        absolute_gradient = np.abs(self.bits.T @ (expit(logits) - labels)) / n
+        absolute_gradient = np.abs(self.binary_data.T @ (expit(logits) - labels)) / n
         return Fit(
             loss=loss,
             error=_cross_entropy(logits, labels),
@@ -284,22 +285,22 @@ def _fit_logistic(design: Float[np.ndarray, "n k"], labels: Vector, ridge: Vecto
         probabilities = expit(design @ w)
         gradient = design.T @ (probabilities - labels) / n + ridge * w
         row_weights = probabilities * (1 - probabilities) / n
-        hessian = (design * row_weights[:, None]).T @ design + np.diag(ridge + _NEGLIGIBLE)
+        hessian = (design * row_weights[:, None]).T @ design + np.diag(ridge + _NEGLIGIBLE_RELATIVE_SIZE)
 
         # Halve Newton's step until it does not raise the loss.
         step = np.linalg.solve(hessian, gradient)
-        while objective(w - step) > loss and np.max(np.abs(step)) > _NEGLIGIBLE:
+        while objective(w - step) > loss and np.max(np.abs(step)) > _NEGLIGIBLE_RELATIVE_SIZE:
             step = step / 2
         w = w - step
 
         previous_loss = loss
         loss = min(loss, objective(w))
-        if previous_loss - loss <= _NEGLIGIBLE * previous_loss:
+        if previous_loss - loss <= _NEGLIGIBLE_RELATIVE_SIZE * previous_loss:
             break
     return w, loss
 
 
-class Networks(Fits):
+class NetworkScore(RegressionScore):
     """The score of nonlinear relations: a network with one hidden layer of sigmoid units for each variable.
 
     `data` must be centered, with variances around 1. All fits begin at the same random weights.
@@ -394,3 +395,6 @@ def _network_loss_and_gradient(
         ]
     )
     return loss, error_gradient + _WEIGHT_DECAY * parameters
+
+
+serve_old_names(__name__)

@@ -9,12 +9,13 @@ import numpy as np
 from jaxtyping import Float
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite
 from ..core.errors import InputError
-from .order import dependent
+from .order import find_dependent_variables
 
-__all__ = ["Table", "as_table"]
+__all__ = ["Table", "read_table"]
 
 _MIN_RELATIVE_DEVIATION = 1e-13  # a column that varies less, relative to its largest entry, varies only by rounding
 _MAX_CORRELATION = 1 - 1e-10  # above this, one column is a multiple of the other but for rounding
@@ -38,21 +39,23 @@ class Table(NamedTuple):
         return self.values.T @ self.values / len(self.values)
 
 
-def as_table(X: ArrayLike, *, independent: bool, bits: bool) -> Table:
+def read_table(X: ArrayLike, *, require_independent: bool, is_binary: bool) -> Table:
     """Read and check a table or a data frame, center its columns, and divide them by the smallest standard deviation.
 
     **Arguments:**
-    - `independent`: whether the columns must be linearly independent. Two proportional columns are always refused.
-    - `bits`: whether only 0 and 1 are allowed.
+    - `require_independent`: whether the columns must be linearly independent. Two proportional columns are always refused.
+    - `is_binary`: whether only 0 and 1 are allowed.
 
     **Raises:** `InputError` for data that cannot be used. The message names the columns at fault.
     """
     values, names = _read_columns(X)
     rows, columns = values.shape
-    if bits and not np.all((values == 0) | (values == 1)):
-        raise InputError("X", "other numbers than 0 and 1", "bits, for this score")
-    if rows < 2 or (independent and rows <= columns):
-        raise InputError("X", f"{rows} rows for {columns} columns", "more rows than columns, or score='lasso'")
+    if is_binary and not np.all((values == 0) | (values == 1)):
+        raise InputError("X", got="other numbers than 0 and 1", expected="bits, for this score")
+    if rows < 2 or (require_independent and rows <= columns):
+        raise InputError(
+            "X", got=f"{rows} rows for {columns} columns", expected="more rows than columns, or score='lasso'"
+        )
 
     # Divide by the largest entry first, so that squares neither overflow nor underflow.
     column_maxima = np.max(np.abs(values), axis=0)
@@ -65,7 +68,7 @@ def as_table(X: ArrayLike, *, independent: bool, bits: bool) -> Table:
     constant_columns = np.flatnonzero(deviations <= _MIN_RELATIVE_DEVIATION * column_maxima / scale)
     if len(constant_columns) > 0:
         name = names[constant_columns[0]]
-        raise InputError("X", f"column {name!r}, which is constant", "columns that vary: leave it out")
+        raise InputError("X", got=f"column {name!r}, which is constant", expected="columns that vary: leave it out")
 
     # All columns share one scale, since their relative variances determine the graph.
     min_deviation = np.min(deviations)
@@ -78,7 +81,7 @@ def as_table(X: ArrayLike, *, independent: bool, bits: bool) -> Table:
 
     # The table's own standard deviations are `deviations / min_deviation`.
     correlations = table.covariance / deviations / deviations[:, None] * min_deviation**2
-    _refuse_redundant_columns(table, correlations, independent=independent)
+    _refuse_redundant_columns(table, correlations, require_independent=require_independent)
     return table
 
 
@@ -88,11 +91,11 @@ def _read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashabl
     try:
         array = np.asarray(X)
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
-        raise InputError("X", trees.describe(X), expected) from None
+        raise InputError("X", got=trees.describe_array(X), expected=expected) from None
 
     may_be_real = array.dtype.kind in "biufO"  # a data frame with columns of several types becomes an object array
     if not may_be_real or array.ndim != 2 or array.size == 0:
-        raise InputError("X", trees.describe(array), expected)
+        raise InputError("X", got=trees.describe_array(array), expected=expected)
 
     # Convert one column at a time, so that an error can name it.
     names = tuple(getattr(X, "columns", range(array.shape[1])))
@@ -101,20 +104,29 @@ def _read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashabl
         try:
             values[:, index] = array[:, index]
         except (TypeError, ValueError):
-            raise InputError("X", f"column {name!r} without numbers", "numbers alone: leave it out") from None
+            raise InputError(
+                "X", got=f"column {name!r} without numbers", expected="numbers alone: leave it out"
+            ) from None
     check_finite("X", values)
     return values, names
 
 
-def _refuse_redundant_columns(table: Table, correlations: Float[np.ndarray, "d d"], *, independent: bool) -> None:
-    """Raise an `InputError` for two proportional columns, and with `independent` for any exact linear relation."""
+def _refuse_redundant_columns(
+    table: Table, correlations: Float[np.ndarray, "d d"], *, require_independent: bool
+) -> None:
+    """Raise an `InputError` for two proportional columns, and with `require_independent` for any exact linear relation."""
     proportional_pairs = np.argwhere(np.triu(np.abs(correlations), 1) > _MAX_CORRELATION)
     redundant_columns = []
     if len(proportional_pairs) > 0:
         redundant_columns = proportional_pairs[0].tolist()
-    elif independent:
-        redundant_columns = dependent(table.covariance)
+    elif require_independent:
+        redundant_columns = find_dependent_variables(table.covariance)
 
     if redundant_columns:
         names = ", ".join(repr(table.names[index]) for index in redundant_columns[:_MAX_NAMED_COLUMNS])
-        raise InputError("X", f"columns that determine each other, {names}", "independent ones: leave one out")
+        raise InputError(
+            "X", got=f"columns that determine each other, {names}", expected="independent ones: leave one out"
+        )
+
+
+serve_old_names(__name__)

@@ -18,11 +18,11 @@ from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays._columns import Names, column_names, match_columns
+from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
-from ..core.compilation.compiling import one_off
-from ..core.errors import InputError, guard
-from ..parts._ignored import warn_ignored
+from ..core.compilation.compiling import jit_run_once
+from ..core.errors import InputError, call_or_raise_input_error
+from ..parts._ignored import warn_of_ignored_options
 from .blocks import ONE_BLOCK, by_blocks, dot, row_sums, top
 
 __all__ = ["Cost", "Distances", "Matrix", "PointCosts", "SquaredDistances", "costs"]
@@ -78,7 +78,7 @@ class Cost(eqx.Module):
         entries = -self.scores(jnp.zeros(m, self.scale.dtype), 0, n)
         return Matrix(jnp.ones_like(self.scale), entries)
 
-    @one_off
+    @jit_run_once
     def spread(self) -> Float[Array, ""]:
         """Compute the largest cost minus the smallest."""
 
@@ -125,7 +125,7 @@ class Cost(eqx.Module):
 
         return by_blocks(self, v, balance_block, a, near)
 
-    @one_off
+    @jit_run_once
     def sums(self, u: Float[Array, " n"], v: Float[Array, " m"]) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
         """Compute the sums of the rows and of the columns of P, in one pass."""
 
@@ -144,7 +144,7 @@ class Cost(eqx.Module):
 
         return by_blocks(self, v, multiply_block, u)[0]
 
-    @one_off
+    @jit_run_once
     def total(self, u: Float[Array, " n"], v: Float[Array, " m"]) -> tuple[Float[Array, ""], Float[Array, ""]]:
         """Compute the cost Σ P_ij C_ij and the mass Σ P_ij."""
 
@@ -165,7 +165,7 @@ class Distances(Cost):
 
     x: Float[Array, "n d"]
     y: Float[Array, "m d"]
-    names: Names = eqx.field(static=True, default=(), kw_only=True)
+    names: ColumnNames = eqx.field(static=True, default=(), kw_only=True)
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -177,9 +177,9 @@ class Distances(Cost):
     def moved_to(self, x: ArrayLike) -> Distances:
         """Return the costs from other points `x` to the same targets."""
         expected = f"points of shape (n, {self.x.shape[1]})"
-        points = as_floats("x", match_columns("x", x, self.names), expected, ndim=2)
+        points = as_floats("x", reorder_columns("x", x, self.names), expected, ndim=2)
         if points.shape[1] != self.x.shape[1]:
-            raise InputError("x", trees.describe(points), expected)
+            raise InputError("x", trees.describe_array(points), expected)
         return eqx.tree_at(lambda cost: cost.x, self, jnp.asarray(points, self.x.dtype))
 
 
@@ -269,17 +269,17 @@ def costs(x: ArrayLike, y: ArrayLike | None = None, function: Pair | None = None
     a real number.
     """
     if y is None:
-        warn_ignored("on a matrix of costs", function=function is not None)
+        warn_of_ignored_options("on a matrix of costs", function=function is not None)
         entries = jnp.asarray(as_floats("cost", x, "a real matrix of shape (n, m)", ndim=2))
         return Matrix(jnp.ones((), entries.dtype), entries)
 
     # If the points are data frames, the columns of `y` are matched to those of `x` by name.
     names = column_names(x) or column_names(y)
-    y = match_columns("y", y, names)
+    y = reorder_columns("y", y, names)
     sources = as_floats("x", x, "points of shape (n, d)", ndim=2)
     targets = as_floats("y", y, "points of shape (n, d)", ndim=2)
     if sources.shape[1] != targets.shape[1]:
-        raise InputError("y", trees.describe(targets), f"points of {sources.shape[1]} coordinates, as x has")
+        raise InputError("y", trees.describe_array(targets), f"points of {sources.shape[1]} coordinates, as x has")
 
     dtype = jnp.result_type(sources, targets, jnp.float32)
     sources = jnp.asarray(sources, dtype)
@@ -297,6 +297,6 @@ def _check_cost_function(function: object, source: Array, target: Array) -> None
     """Refuse anything but a function that returns one real number for these two points."""
     if not callable(function):
         raise InputError("cost", repr(function), "a function of two points, or a matrix")
-    output = guard("cost", "a function", lambda: jax.eval_shape(function, source, target))
+    output = call_or_raise_input_error("cost", "a function", lambda: jax.eval_shape(function, source, target))
     if getattr(output, "shape", None) != () or not jnp.issubdtype(output.dtype, jnp.floating):
-        raise InputError("cost", trees.describe(output), "a function that returns a real number for two points")
+        raise InputError("cost", trees.describe_array(output), "a function that returns a real number for two points")

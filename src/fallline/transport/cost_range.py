@@ -11,7 +11,7 @@ import numpy as np
 from jaxtyping import Array, Float
 from scipy.spatial.distance import cdist
 
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
 from .blocks import by_blocks, row_sums
 from .cost import Cost, Matrix, SquaredDistances
@@ -105,7 +105,7 @@ def _sample_costs(cost: Cost) -> tuple[Float[np.ndarray, "rows columns"], float]
     return np.asarray(_compute_submatrix(cost, rows, columns), np.float64), eps
 
 
-@one_off
+@jit_run_once
 def _compute_submatrix(
     cost: Cost, rows: Array | np.ndarray, columns: Array | np.ndarray
 ) -> Float[Array, "rows columns"]:
@@ -113,7 +113,7 @@ def _compute_submatrix(
     return -submatrix.scores(jnp.zeros(len(columns), cost.scale.dtype), 0, len(rows))
 
 
-@one_off
+@jit_run_once
 def needed_cost(cost: Cost) -> Float[Array, ""]:
     """Compute the largest magnitude among the minima of all rows and columns: no plan can avoid costs of this size."""
 
@@ -124,7 +124,7 @@ def needed_cost(cost: Cost) -> Float[Array, ""]:
     return jnp.maximum(find_largest_minimum(cost), find_largest_minimum(cost.T))
 
 
-@one_off
+@jit_run_once
 def independent_cost(cost: Cost, a: Float[Array, " n"], b: Float[Array, " m"]) -> Float[Array, ""]:
     """Compute the cost of the independent plan, which spreads every source over the targets in proportion to `b`."""
     row_costs, _ = by_blocks(cost, jnp.zeros_like(b), lambda scores, _: (-row_sums(scores * b), None))

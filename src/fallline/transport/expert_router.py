@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_count, check_positive, is_traced
-from ..core.running._job import driver, stop_flags
+from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
 from .cost import costs
 from .inputs import count, real
@@ -27,7 +27,7 @@ _SWEEPS = 5  # in which the experts choose again; few, since routing runs in eve
 _TOLERANCE = 1e-6  # of the marginal error, about what float32 allows
 
 
-@driver
+@accepts_run_options
 def expert_router(
     scores: ArrayLike, k: int | None = None, *, gamma: float = 0.1, steps: int = 10, **options: Unpack[WatchOptions]
 ) -> SparsePlan:
@@ -55,7 +55,9 @@ def expert_router(
     check_positive("gamma", gamma)
     check_count("steps", steps, 1)
     if is_traced(k) or k * experts < tokens:
-        raise InputError("k", trees.describe(k) if is_traced(k) else k, f"a number of at least {tokens / experts:g}")
+        raise InputError(
+            "k", trees.describe_array(k) if is_traced(k) else k, f"a number of at least {tokens / experts:g}"
+        )
     k = min(int(k), tokens)
 
     # Routing is a transport problem with a row of costs for each expert, of which at most k entries may be used. Each

@@ -11,7 +11,7 @@ from numpy import typing as npt
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.compilation.compiling import one_off
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_flag, is_traced
 from ..parts.scaling import column_scales, warn_if_unscaled
 from .cost import Cost, CostArgument, SquaredDistances, costs
@@ -33,7 +33,7 @@ def costs_of(x: npt.ArrayLike | None, y: npt.ArrayLike | None, cost: CostArgumen
         names = ", ".join(name for name, value in {"x": x, "y": y, "cost": cost}.items() if value is not None)
         raise InputError("x", f"only {names}" if names else None, "two arrays of points, or a matrix as `cost` alone")
     if cost is not None and not callable(cost):
-        got = repr(cost) if isinstance(cost, str | int | float) else trees.describe(cost)
+        got = repr(cost) if isinstance(cost, str | int | float) else trees.describe_array(cost)
         raise InputError("cost", got, "a function of two points, or a matrix without `x` and `y`")
     return costs(x, y, cost)
 
@@ -81,7 +81,7 @@ def weights(
     return row_weights, column_weights
 
 
-@one_off
+@jit_run_once
 def _complete_weights(
     a: Array | None, b: Array | None, shape: tuple[int, int], dtype: np.dtype, balanced: bool
 ) -> tuple[Array, Array, list[Array | float]]:
@@ -108,7 +108,7 @@ def _check_weights(argument: str, value: npt.ArrayLike | None, size: int, dtype:
     expected = f"numbers of at least 0, not all 0, of shape ({size},)"
     array = as_floats(argument, value, expected, ndim=1)
     if array.shape != (size,):
-        raise InputError(argument, trees.describe(array), expected)
+        raise InputError(argument, trees.describe_array(array), expected)
     if not is_traced(array) and (np.min(array) < 0 or not np.any(array)):
         raise InputError(argument, f"an entry {np.min(array):g}", expected)
 

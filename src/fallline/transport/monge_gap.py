@@ -46,9 +46,9 @@ from scipy.spatial.distance import cdist
 
 from ..core.algorithms.optimizer import optimizer
 from ..core.arrays import trees
-from ..core.arrays._columns import column_names, match_columns
-from ..core.arrays.memory import check_allocation
-from ..core.compilation.compiling import one_off
+from ..core.arrays._columns import column_names, reorder_columns
+from ..core.arrays.memory import check_fits_in_memory
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import (
     InputError,
     check_choice,
@@ -57,14 +57,14 @@ from ..core.errors import (
     check_nonnegative,
     check_positive,
     is_traced,
-    warn,
+    warn_user,
 )
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._job import driver
+from ..core.running._job import accepts_run_options
 from ..core.running.options import WatchOptions, check_options
-from ..core.running.setup import check_key
-from ..parts._ignored import differs, warn_ignored
+from ..core.running.setup import as_random_key
+from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.adam import decaying_adam
 from ..parts.nets import Perceptron
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
@@ -106,19 +106,19 @@ def gap(
     **Raises:** `InputError` for points and numbers that cannot be used.
     """
     cost_function = between(cost)
-    moved = match_columns("moved", moved, column_names(x))
+    moved = reorder_columns("moved", moved, column_names(x))
     sources = check_points("x", x, cost)
     images = check_points("moved", moved, cost, sources.shape[1])
     _check_epsilon(epsilon, sources.dtype)
     check_flag("exact", exact)
     if len(images) != len(sources):
-        raise InputError("moved", trees.describe(images), f"as many points as x has, {len(sources)}")
+        raise InputError("moved", trees.describe_array(images), f"as many points as x has, {len(sources)}")
 
     if not exact:
         return entropic_gap(jnp.asarray(sources), jnp.asarray(images), cost_function, epsilon)
 
     # The exact gap solves an assignment problem in SciPy, which needs concrete points.
-    warn_ignored("with exact=True", epsilon=differs(epsilon, _DEFAULT_EPSILON))
+    warn_of_ignored_options("with exact=True", epsilon=differs_from_default(epsilon, _DEFAULT_EPSILON))
     if is_traced((sources, images)):
         raise InputError("exact", True, "False inside jit")
     _, exact_gap = _compute_exact_gap(jnp.asarray(sources), jnp.asarray(images), cost_function)
@@ -133,10 +133,10 @@ def _check_epsilon(epsilon: float, dtype: np.dtype) -> None:
         raise InputError("epsilon", epsilon, f"at least {min_epsilon:.2g} in {8 * dtype.itemsize} bits")
 
 
-_move_once = one_off(Frame.moved)
+_move_once = jit_run_once(Frame.moved)
 
 
-@one_off
+@jit_run_once
 def _compute_scores(cost: Cost, v: np.ndarray) -> Array:
     return cost.scores(jnp.asarray(v), 0, len(v))
 
@@ -144,14 +144,14 @@ def _compute_scores(cost: Cost, v: np.ndarray) -> Array:
 def _compute_exact_gap(x: Array, moved: Array, function: Pair) -> tuple[float, float]:
     """Return the mean cost of moving x to `moved`, and what an optimal assignment between them would save."""
     n = len(x)
-    check_allocation("exact", f"a matrix of {n} x {n} costs", 3 * 8 * n * n, "use epsilon, or fewer points")
+    check_fits_in_memory("exact", f"a matrix of {n} x {n} costs", 3 * 8 * n * n, "use epsilon, or fewer points")
     matrix = -np.asarray(_compute_scores(costs(x, moved, function), np.zeros(n, x.dtype)), np.float64)
     map_cost = float(np.mean(np.diag(matrix)))
     optimal_cost = float(np.mean(matrix[linear_sum_assignment(matrix)]))
     return map_cost, max(map_cost - optimal_cost, 0.0)
 
 
-@driver
+@accepts_run_options
 def monge_gap(
     x: ArrayLike,
     y: ArrayLike,
@@ -239,7 +239,7 @@ def monge_gap(
         sources = sources / units
         targets = targets / units
 
-    rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "the training"))))
+    rng = np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "the training"))))
     sources = rng.permutation(np.asarray(sources))
     targets = rng.permutation(np.asarray(targets))
     train_x, test_x = _split_off_test_points(sources)
@@ -264,7 +264,7 @@ def monge_gap(
     run = loop.run(problem, network, adam, steps=steps, stop=None, every=100, key=int(rng.integers(2**31)), **options)
     status = run.status
     if status.ending not in (Ending.STEP_LIMIT, Ending.BUDGET):
-        warn(f"steps: the training ended after {int(status.step)} of {steps}: {status.name}. {status.advice}")
+        warn_user(f"steps: the training ended after {int(status.step)} of {steps}: {status.name}. {status.advice}")
 
     moved = _move_once(frame, run.x, jnp.asarray(test_x))
     map_cost, exact_gap = _compute_exact_gap(jnp.asarray(test_x), moved, function)
@@ -287,12 +287,12 @@ def monge_gap(
 def _check_clouds(x: ArrayLike, y: ArrayLike, cost: float | str | Pair) -> tuple[np.ndarray, np.ndarray]:
     """Convert the sources and the targets, which must be concrete clouds of one dimension with two points or more."""
     sources = check_points("x", x, cost)
-    targets = check_points("y", match_columns("y", y, column_names(x)), cost, sources.shape[1])
+    targets = check_points("y", reorder_columns("y", y, column_names(x)), cost, sources.shape[1])
     if is_traced((sources, targets)):
         raise InputError("x", "a traced array", "points outside jit; inside there is `gap`, for any loss")
     for name, points in {"x": sources, "y": targets}.items():
         if len(points) < 2:
-            raise InputError(name, trees.describe(points), "at least 2 points")
+            raise InputError(name, trees.describe_array(points), "at least 2 points")
     return sources, targets
 
 

@@ -13,9 +13,9 @@ from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays._columns import Names, match_columns
+from ..core.arrays._columns import ColumnNames, reorder_columns
 from ..core.arrays.inputs import as_floats
-from ..core.compilation.compiling import sized
+from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import InputError, check_finite_number, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
@@ -75,7 +75,7 @@ def check_points(argument: str, x: ArrayLike, cost: object, columns: int | None 
     expected = f"points of shape (n, {'d' if columns is None else columns})"
     points = as_floats(argument, x, expected, ndim=2)
     if columns not in (None, points.shape[1]):
-        raise InputError(argument, trees.describe(points), expected)
+        raise InputError(argument, trees.describe_array(points), expected)
     if isinstance(cost, str) and not is_traced(points):
         lengths = np.linalg.norm(np.asarray(points), axis=1)
         if np.max(np.abs(lengths - 1)) > _SPHERE_TOLERANCE:
@@ -173,7 +173,7 @@ class MongeMap(eqx.Module, Result):
     steps: int = eqx.field(static=True, default=0)
 
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
-    names: Names = eqx.field(static=True, default=())
+    names: ColumnNames = eqx.field(static=True, default=())
 
     @property
     def x(self) -> MongeMap:
@@ -198,7 +198,7 @@ class MongeMap(eqx.Module, Result):
         **Raises:** `InputError` for points of another dimension.
         """
         cost = "sphere" if self.frame.on_sphere else None
-        points = jnp.asarray(check_points("x", match_columns("x", x, self.names), cost, len(self.frame.source)))
+        points = jnp.asarray(check_points("x", reorder_columns("x", x, self.names), cost, len(self.frame.source)))
         return _move_in_units(self.frame, self.network, points, jnp.asarray(self.units, points.dtype))
 
     def __str__(self) -> str:
@@ -208,6 +208,6 @@ class MongeMap(eqx.Module, Result):
         )
 
 
-@sized
+@jit_adaptive_effort
 def _move_in_units(frame: Frame, network: Perceptron, x: Array, units: Array) -> Array:
     return units * frame.moved(network, x / units)

@@ -23,11 +23,11 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
-from ..core.arrays.memory import check_allocation
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..core.running._job import early_ending
+from ..core.running._job import termination_from_flags
 from ..parts.endings import converged_if, flag
 from ..parts.linalg import conjugate_gradient
 from .cost import Cost, Distances
@@ -72,7 +72,7 @@ class Plan(eqx.Module, Result):
 
     @property
     def status(self) -> Status:
-        otherwise = early_ending(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
+        otherwise = termination_from_flags(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
         has_converged = self._batched_error <= 2 * self.tolerance  # the error counts both rows and columns
         return converged_if("transport", has_converged, self.steps, otherwise)
 
@@ -167,7 +167,11 @@ class Plan(eqx.Module, Result):
                 targets = kernel.y
         elif x is not None or targets is None:
             expected = "`targets` alone, of shape (m, ...), for a plan of a matrix of costs"
-            raise InputError("targets", None, expected) if x is None else InputError("x", trees.describe(x), expected)
+            raise (
+                InputError("targets", None, expected)
+                if x is None
+                else InputError("x", trees.describe_array(x), expected)
+            )
 
         values = check_per_target("targets", targets, self.shape[1], self.v.dtype)
         normalizing_u = -kernel.log_sums(self.v)  # with it, each row of the plan sums to 1
@@ -208,7 +212,9 @@ class Plan(eqx.Module, Result):
         **Raises:** `InputError` where it is larger than the memory.
         """
         n, m = self.shape
-        check_allocation("dense", f"a plan of {n} x {m}", n * m * self.u.dtype.itemsize, "use apply, move or largest")
+        check_fits_in_memory(
+            "dense", f"a plan of {n} x {m}", n * m * self.u.dtype.itemsize, "use apply, move or largest"
+        )
         return _compute_rows(self, 0, n)
 
     def _iterate_blocks(self) -> Iterator[tuple[int, np.ndarray]]:
@@ -232,7 +238,7 @@ def check_per_target(argument: str, value: ArrayLike | None, target_count: int, 
     expected = f"a real array of shape ({target_count}, ...)"
     array = as_floats(argument, value, expected)
     if np.ndim(array) == 0 or len(array) != target_count:
-        raise InputError(argument, trees.describe(array), expected)
+        raise InputError(argument, trees.describe_array(array), expected)
     return jnp.asarray(array, dtype)
 
 

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int
 
 from ..parts._lbfgs import Memory
-from ..parts._wolfe import Scalar, Search, start_search, try_length
+from ..parts._wolfe import Scalar, Search, init_wolfe_search, try_step_length
 
 __all__ = ["Memory", "Run", "begun", "descended", "lowest"]
 
@@ -105,7 +105,9 @@ def descended(
             """Separate (point, value, gradient), which the search keeps as `search.point`, from the slope."""
             return trial[:3], trial[3]
 
-        search = try_length(search, run.value, evaluate, split_off_slope, trials=_MAX_TRIALS, rounding=rounding)
+        search = try_step_length(
+            search, run.value, evaluate, split_off_slope, max_trials=_MAX_TRIALS, value_rounding_error=rounding
+        )
         moved_run = _accept_step(run, *search.point)
         if_accepted = (moved_run, _begin_line_search(moved_run))
         if_rejected = (run._replace(is_stuck=search.trials >= _MAX_TRIALS), search)
@@ -121,7 +123,7 @@ def descended(
 
 
 def _begin_line_search(run: Run) -> Search:
-    return start_search((run.x, run.value, run.gradient), run.value)
+    return init_wolfe_search((run.x, run.value, run.gradient), run.value)
 
 
 def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
@@ -130,7 +132,7 @@ def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
     At the end of each window of steps, the value is compared with `mark`, the value at the end of the window before.
     The run is stuck at a kink if the value has hardly fallen although the gradient is still large.
     """
-    memory = run.memory.add(x - run.x, gradient - run.gradient)
+    memory = run.memory.add_pair(x - run.x, gradient - run.gradient)
 
     ends_window = run.steps % _STALL_WINDOW == 0
     has_hardly_fallen = run.mark - value < _MIN_DECREASE
@@ -141,7 +143,7 @@ def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
         value=value,
         gradient=gradient,
         memory=memory,
-        direction=-memory.times(gradient),
+        direction=-memory.apply_inverse_hessian(gradient),
         steps=run.steps + 1,
         mark=jnp.where(ends_window, value, run.mark),
         is_stuck=ends_window & has_hardly_fallen & is_steep,

@@ -18,10 +18,10 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import renamed_keywords
 from ..core.arrays import trees
-from ..core.compilation.compiling import sized
-from ..core.errors import InputError, check_count, check_positive, is_transformed
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, stop_flags
+from ..core.compilation.compiling import jit_adaptive_effort
+from ..core.errors import InputError, check_count, check_positive, is_inside_jax_transform
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
 from .cost import Cost
 from .inputs import count, real, weights
@@ -35,7 +35,7 @@ _UNSTORED_CHUNK = 5  # updates between two checks for Ctrl-C, if the costs are t
 
 
 @renamed_keywords(start="x0")
-@driver
+@accepts_run_options
 def sinkhorn(
     costs: Cost,
     a: ArrayLike | None = None,
@@ -65,7 +65,7 @@ def sinkhorn(
     """
     check_options(options, WatchOptions)
     if not isinstance(costs, Cost):
-        raise InputError("costs", trees.describe(costs), "what `transport.costs` returns")
+        raise InputError("costs", trees.describe_array(costs), "what `transport.costs` returns")
     if x0 is not None and not (isinstance(x0, Plan) and x0.shape == costs.shape):
         got = f"a plan of {x0.shape}" if isinstance(x0, Plan) else type(x0).__name__
         raise InputError("x0", got, f"a plan of {costs.shape}")
@@ -81,7 +81,7 @@ def sinkhorn(
     max_error = real(tolerance, a)
 
     # Inside `jit`, `vmap` or a derivative, all updates are one compiled loop, which is not differentiated.
-    if is_transformed():
+    if is_inside_jax_transform():
         state = _run_updates(*jax.lax.stop_gradient((kernel, a, b, initial_potentials, max_error, count(steps))))
     else:
         state = _run_in_host_loop(kernel, a, b, initial_potentials, max_error, int(steps))
@@ -120,19 +120,19 @@ def _run_in_host_loop(
         new_state = _run_updates(kernel, a, b, (state.u, state.v), tolerance, count(until - int(state.steps)))
         return new_state._replace(steps=count(int(state.steps) + int(new_state.steps)))
 
-    return iterate(
+    return run_host_loop(
         "sinkhorn",
         _Scaled(*start, steps=count(0), error=real(math.nan, a)),
         advance,
         steps,
         chunk=updates_per_chunk,
         count=lambda state: int(state.steps),
-        measures=lambda state: {"marginal_error": float(state.error)},
-        point=lambda state: (state.u, state.v),
+        compute_metrics=lambda state: {"marginal_error": float(state.error)},
+        get_point=lambda state: (state.u, state.v),
     ).state
 
 
-@sized
+@jit_adaptive_effort
 def _run_updates(
     kernel: Cost, a: Array, b: Array, start: tuple[Array, Array], tolerance: Array, steps: Array
 ) -> _Scaled:

@@ -47,12 +47,20 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
-from ..core.compilation.compiling import one_off, sized
-from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced, is_transformed, warn
-from ..core.running._host_loop import iterate
-from ..core.running._job import driver, stop_flags
+from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
+from ..core.errors import (
+    InputError,
+    check_count,
+    check_flag,
+    check_positive,
+    is_inside_jax_transform,
+    is_traced,
+    warn_user,
+)
+from ..core.running._host_loop import run_host_loop
+from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
-from ..parts._ignored import warn_ignored
+from ..parts._ignored import warn_of_ignored_options
 from ._stored_scaling import solve_on_host
 from .cost import Cost, CostArgument
 from .cost_range import BLURRED, EXTREME, is_concrete, needed_cost, usual_range, without_offset
@@ -117,7 +125,7 @@ class NewtonPlan(Plan):
         return f"{super()._headline()} after {int(self.newton_steps)} Newton steps"
 
 
-@driver
+@accepts_run_options
 def sinkhorn_newton_sparse(
     x: ArrayLike | None = None,
     y: ArrayLike | None = None,
@@ -240,7 +248,7 @@ def sinkhorn_newton_sparse(
         if 0 < EXTREME * usual < full_range:
             plan = _solve_despite_extremes(solve, solver_costs, float(full_range), usual)
             for message in plan.warnings[len(scale_warnings) :]:
-                warn(message)
+                warn_user(message)
             return plan
     return solve(full_range, eta)
 
@@ -262,7 +270,9 @@ def _check_sparsity(density: float | None, threshold: float | None, growing: boo
             check_positive(name, fraction)
             if not is_traced(fraction) and fraction > 1:
                 raise InputError(name, fraction, "at most 1")
-    warn_ignored("without `density` or `threshold`", growing=growing and density is None and threshold is None)
+    warn_of_ignored_options(
+        "without `density` or `threshold`", growing=growing and density is None and threshold is None
+    )
 
 
 def _solve_despite_extremes(
@@ -342,7 +352,7 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
     compiled loop. Otherwise it proceeds in chunks, between which progress, checkpoints and Ctrl-C are handled.
     """
     run = _start_run(problem.a, problem.b, problem.eta, warm_up)
-    if is_transformed():
+    if is_inside_jax_transform():
         run, _ = _advance_run(problem, warm_up, run, count(_UNLIMITED))
         return _collect_result(run)
 
@@ -353,15 +363,15 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
         return run, iterations + int(new_iterations)
 
     chunk = max(_CHUNK_ENTRIES // math.prod(problem.cost.shape), 1)
-    run, _ = iterate(
+    run, _ = run_host_loop(
         "sinkhorn_newton_sparse",
         (run, 0),
         advance,
         None,
         chunk=chunk,
         count=lambda state: state[1],
-        measures=lambda state: {"marginal_error": _get_last_error(state[0]), "eta": float(state[0].level)},
-        point=lambda state: (state[0].here.u, state[0].here.v),
+        compute_metrics=lambda state: {"marginal_error": _get_last_error(state[0]), "eta": float(state[0].level)},
+        get_point=lambda state: (state[0].here.u, state[0].here.v),
         identity={"newton_steps": problem.max_steps},
     ).state
 
@@ -379,7 +389,7 @@ def _get_last_error(run: Run | Refining) -> float:
     return float(np.asarray(run.trace)[0, min(int(run.steps), _RECORDED_STEPS)])
 
 
-@one_off
+@jit_run_once
 def _collect_result(run: Run | Refining, orders: tuple[Array, Array] | None = None) -> _Result:
     """Extract the result of a run. If its rows and columns were permuted by `orders`, that is undone."""
     u = run.here.u
@@ -414,18 +424,18 @@ def _solve_by_groups(problem: _Problem) -> _Result:
     # Refine the coarse solution on the sorted problem: in one compiled loop under a JAX transformation, and otherwise
     # in chunks with progress and checkpoints.
     start = _start_from_groups(cost, a, b, coarse_run, eta)
-    if is_transformed():
+    if is_inside_jax_transform():
         return _collect_result(refined(cost, a, b, eta, start, problem.tolerance, problem.max_steps), orders)
 
-    loop = iterate(
+    loop = run_host_loop(
         "sinkhorn_newton_sparse",
         start,
         lambda state, until: refined(cost, a, b, eta, state, problem.tolerance, count(until)),
         int(problem.max_steps),
         chunk=SAME,  # the steps that share a preconditioner
         count=lambda state: int(state.steps),
-        measures=lambda state: {"marginal_error": _get_last_error(state)},
-        point=lambda state: _collect_result(state, orders)[:2],
+        compute_metrics=lambda state: {"marginal_error": _get_last_error(state)},
+        get_point=lambda state: _collect_result(state, orders)[:2],
     )
     return _collect_result(loop.state, orders)
 
@@ -437,19 +447,19 @@ def _try_sinkhorn_on_host(problem: _Problem) -> _Result | None:
     dual value.
     """
     cost, a, b, eta, tolerance, _, _ = problem
-    if is_transformed() or is_traced((cost, a, b, eta, tolerance)) or jax.default_backend() != "cpu":
+    if is_inside_jax_transform() or is_traced((cost, a, b, eta, tolerance)) or jax.default_backend() != "cpu":
         return None
 
     # The attempt is a single step of a host loop, so that a checkpoint can hold its result. The state is (u, v, error),
     # and the error NaN means that `solve_on_host` gave up.
     unsolved = (np.zeros(len(a)), np.zeros(len(b)), math.nan)
-    u, v, error = iterate(
+    u, v, error = run_host_loop(
         "sinkhorn",
         unsolved,
         lambda *_: solve_on_host(cost.times(eta), a, b, float(tolerance)) or unsolved,
         1,
-        measures=lambda state: {"marginal_error": state[2]},
-        point=lambda state: state[:2],
+        compute_metrics=lambda state: {"marginal_error": state[2]},
+        get_point=lambda state: state[:2],
     ).state
     if math.isnan(error):
         return None
@@ -460,7 +470,7 @@ def _try_sinkhorn_on_host(problem: _Problem) -> _Result | None:
     return _Result(*jax.device_put((u.astype(a.dtype), v.astype(a.dtype), no_steps, no_steps, errors, values)))
 
 
-@one_off
+@jit_run_once
 def _form_groups(
     cost: Cost, a: Array, b: Array
 ) -> tuple[tuple[Array, Array], tuple[Cost, Array, Array], tuple[Cost, Array, Array]]:
@@ -471,7 +481,7 @@ def _form_groups(
     return (row_order, column_order), sorted_problem, few(*sorted_problem)
 
 
-@one_off
+@jit_run_once
 def _start_from_groups(cost: Cost, a: Array, b: Array, coarse_run: Run, eta: Array) -> Refining:
     """Extend the solution between groups to all rows and columns, as the start of L-BFGS."""
     kernel = cost.times(eta)
@@ -493,7 +503,7 @@ def _run_sinkhorn(kernel: Cost, a: Array, b: Array, u: Array, updates: int | Arr
     return jax.lax.fori_loop(0, updates, update, (u, b, b))
 
 
-@one_off
+@jit_run_once
 def _start_run(a: Array, b: Array, eta: Array, warm_up: Array | None) -> Run:
     """Make a run that looks finished with the level before the first, so that its next iteration begins that one."""
     first_eta = eta if warm_up is not None else jnp.minimum(_FIRST_ETA, eta)
@@ -502,7 +512,7 @@ def _start_run(a: Array, b: Array, eta: Array, warm_up: Array | None) -> Run:
     return Run(first_eta / _ETA_FACTOR, start, jnp.int32(0), trace)
 
 
-@sized
+@jit_adaptive_effort
 def _advance_run(problem: _Problem, warm_up: Array | None, run: Run, max_iterations: Array) -> tuple[Run, Array]:
     """Continue Newton's method at growing η for at most `max_iterations`. Return the run and the iterations taken.
 

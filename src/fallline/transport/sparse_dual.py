@@ -16,9 +16,9 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float
 
-from ..core.compilation.compiling import one_off, sized
-from ..core.errors import is_transformed
-from ..core.running._host_loop import iterate
+from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
+from ..core.errors import is_inside_jax_transform
+from ..core.running._host_loop import run_host_loop
 from .cost import Cost
 from .inputs import count
 from .quasi_newton import Run, begun, descended
@@ -109,20 +109,20 @@ class Dual(eqx.Module):
         `batch_size` the state of Adam. Inside `jit`, `vmap` or a derivative no such loop is possible: the result is
         None, and `find_sparse_plan` runs the solver itself.
         """
-        if is_transformed():
+        if is_inside_jax_transform():
             return None
 
         # A step reads the costs of all lines, or of a batch of them. Chunks are sized by the number of costs read.
         entries_per_step = (self.batch_size or len(self.masses)) * len(self.sums)
-        return iterate(
+        return run_host_loop(
             "sparsity_constrained_ot",
             _start(self),
             lambda state, until: _advance(self, state, count(until)),
             int(self.steps),
             chunk=max(_CHUNK_ENTRIES // entries_per_step, 1),
             count=lambda state: max(int(state.steps) - 1, 0) if isinstance(state, Run) else int(state.steps),
-            measures=lambda state: {"value": float(state.value)} if isinstance(state, Run) else {},
-            point=lambda state: state.x,
+            compute_metrics=lambda state: {"value": float(state.value)} if isinstance(state, Run) else {},
+            get_point=lambda state: state.x,
         ).state
 
     def _evaluate_semi_dual(self, alpha: Array) -> tuple[Array, Array]:
@@ -170,15 +170,15 @@ class Dual(eqx.Module):
         return _Sampled(alpha - rate * jnp.asarray(update), adam_state, state.steps + 1)
 
 
-_start = one_off(Dual.start)
+_start = jit_run_once(Dual.start)
 
 
-@one_off
+@jit_run_once
 def _has_converged(problem: Dual, state: Run) -> Array:
     return (state.steps > 0) & (jnp.sum(jnp.abs(state.gradient)) <= problem.reachable_tolerance())
 
 
-@sized
+@jit_adaptive_effort
 def _advance(problem: Dual, state: Run | _Sampled, limit: Array) -> Run | _Sampled:
     normalized, _, _ = problem.normalized()
     return normalized.until(state, limit)

@@ -13,12 +13,12 @@ from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays.memory import check_allocation
-from ..core.compilation.compiling import one_off
+from ..core.arrays.memory import check_fits_in_memory
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..core.running._job import early_ending
+from ..core.running._job import termination_from_flags
 from ..parts.endings import converged_if, flag
 from .blocks import by_blocks
 from .cost import Cost, Distances
@@ -45,7 +45,7 @@ def shares(scores: Float[Array, "p k"], masses: Float[Array, " p"], gamma: float
     return jnp.maximum(scores - jnp.max(thresholds, axis=1, keepdims=True), 0) / gamma
 
 
-@one_off
+@jit_run_once
 def prices(lines: Cost, places: Int[Array, "p k"]) -> Float[Array, "p k"]:
     """Look up the costs at some indices in each line."""
 
@@ -97,7 +97,7 @@ class SparsePlan(eqx.Module, Result):
     @property
     def status(self) -> Status:
         is_feasible, is_optimal, _ = self._assess()
-        otherwise = early_ending(self.interrupted, self.out_of_time) or Ending.UNCERTIFIED
+        otherwise = termination_from_flags(self.interrupted, self.out_of_time) or Ending.UNCERTIFIED
         return converged_if("sparsity_constrained_ot", is_feasible & is_optimal, self.steps, otherwise)
 
     @property
@@ -192,7 +192,7 @@ class SparsePlan(eqx.Module, Result):
             return self._average_over_rows(costs, values)
 
         if not (self.by_rows and isinstance(costs, Distances)):
-            raise InputError("x", trees.describe(x), "None, unless the plan is between points, with sparse rows")
+            raise InputError("x", trees.describe_array(x), "None, unless the plan is between points, with sparse rows")
 
         # A new point gets a row like those of the plan: it divides the mass 1 among its k best targets, by the scores
         # potential − cost. γ is scaled to match, since the plan's rows have other masses.
@@ -240,7 +240,9 @@ class SparsePlan(eqx.Module, Result):
         **Raises:** `InputError` where it is larger than the memory.
         """
         n, m = self.shape
-        check_allocation("dense", f"a plan of {n} x {m}", n * m * self.entries.dtype.itemsize, "use apply or sparse")
+        check_fits_in_memory(
+            "dense", f"a plan of {n} x {m}", n * m * self.entries.dtype.itemsize, "use apply or sparse"
+        )
         return _to_dense(self.entries, self.places, self.lines.shape, self.by_rows)
 
     def __str__(self) -> str:
@@ -262,7 +264,7 @@ class SparsePlan(eqx.Module, Result):
         )
 
 
-@one_off
+@jit_run_once
 def _to_dense(entries: Array, indices: Array, shape: tuple[int, int], by_rows: bool) -> Float[Array, "n m"]:
     lines = jnp.zeros(shape, entries.dtype).at[jnp.arange(shape[0])[:, None], indices].add(entries)
     return lines if by_rows else lines.T

@@ -41,7 +41,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from ..core.compilation.compiling import SizedProgram
+from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import (
     InputError,
     check_choice,
@@ -49,11 +49,11 @@ from ..core.errors import (
     check_flag,
     check_positive,
     is_traced,
-    warn,
+    warn_user,
 )
-from ..core.running._job import driver, stop_flags
+from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
-from ..core.running.setup import check_key
+from ..core.running.setup import as_random_key
 from .cost import CostArgument
 from .cost_range import EXTREME, usual_range
 from .inputs import costs_of, count, in_units, real, weights
@@ -66,7 +66,7 @@ __all__ = ["sparsity_constrained_ot"]
 _DEFAULT_K = 10  # entries in a line; with fewer, scores are often tied
 
 
-@driver
+@accepts_run_options
 def sparsity_constrained_ot(
     x: ArrayLike | None = None,
     y: ArrayLike | None = None,
@@ -148,7 +148,7 @@ def sparsity_constrained_ot(
     k = _choose_k(k, *lines.shape, is_balanced=unbalanced is None)
     if batch_size is not None:
         batch_size = min(int(batch_size), len(masses))
-    sampling_key = check_key(key, "the samples")
+    sampling_key = as_random_key(key, "the samples")
     price = None if unbalanced is None else real(unbalanced, a)
     constants = jax.lax.stop_gradient((lines, masses, sums, real(gamma, a), price, real(tolerance, a), count(steps)))
 
@@ -181,7 +181,7 @@ def sparsity_constrained_ot(
             return plan
     plan = solve(0.0)
     for message in plan.warnings[len(scale_warnings) :]:
-        warn(message)
+        warn_user(message)
     return plan
 
 
@@ -195,7 +195,7 @@ def _choose_k(k: int | None, line_count: int, line_length: int, is_balanced: boo
         raise InputError("k", "a traced number", "a Python number, which decides shapes")
     if is_balanced and k < min_k:
         reach = f"{line_count} lines with at most {k} entries cannot reach all {line_length} others"
-        warn(f"k: {reach}; a plan needs k = {min_k}")
+        warn_user(f"k: {reach}; a plan needs k = {min_k}")
     return min(int(k), line_length)
 
 
@@ -214,7 +214,7 @@ class _Solution(NamedTuple):
     steps: Array
 
 
-@functools.partial(SizedProgram, static=("is_feasible",))
+@functools.partial(AdaptiveEffortJit, static=("is_feasible",))
 def find_sparse_plan(problem: Dual, state: PyTree, *, sweeps: int = SWEEPS, is_feasible: bool = False) -> _Solution:
     """Turn the solution of the dual problem into a sparse plan that meets its marginals, in the user's units.
 

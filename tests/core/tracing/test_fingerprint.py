@@ -15,8 +15,8 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.checkpoints.run_identity import identify
-from fallline.core.running.setup import prepare
+from fallline.core.checkpoints.run_identity import build_identity_header
+from fallline.core.running.setup import prepare_run
 from fallline.core.running.stopping import StoppingRule
 from fallline.core.tracing.fingerprint import fingerprint
 from fallline.distributed import Sharded
@@ -166,7 +166,7 @@ RUNS = {
 
 
 def found(problem=square, solver=None, x0=X0, stop=None, key=None):
-    return identify(prepare(problem, x0, solver or sgd(), (), False, 10, stop, key, ("value",), None))
+    return build_identity_header(prepare_run(problem, x0, solver or sgd(), (), False, 10, stop, key, ("value",), None))
 
 
 def prints(name):

@@ -7,7 +7,7 @@ from flax import nnx
 from numpy.testing import assert_allclose
 
 from fallline import InputError
-from fallline.core.arrays.inputs import split
+from fallline.core.arrays.inputs import split_parameters
 from fallline.core.tracing.layer_inputs import layer_inputs, layers_of
 
 
@@ -17,7 +17,7 @@ def test_a_strided_convolution_and_a_dense_layer():
     model = nnx.Sequential(
         nnx.Conv(2, 3, (3, 2), 2, bias_init=bias, rngs=rngs), nnx.Linear(3, 3, use_bias=False, rngs=rngs)
     )
-    (x, rebuild) = split(model)
+    (x, rebuild) = split_parameters(model)
     images = np.random.default_rng(0).normal(size=(2, 5, 4, 2)).astype(np.float32)
     (first, second), inputs = layer_inputs(lambda x, rows: rebuild(x)(rows), x, images)
     assert_allclose(inputs[0] @ first.matrix(x), inputs[1], atol=1e-5)

@@ -12,7 +12,7 @@ from jax.interpreters import ad, batching, mlir
 import fallline as fl
 from fallline.core.compilation import compiling
 from fallline.core.tracing import pieces, program, sparsity_library
-from fallline.core.tracing.layout import scan_operands
+from fallline.core.tracing.layout import count_scan_operands
 
 
 def jitted_twice(data):
@@ -41,8 +41,8 @@ def test_the_operands_of_a_scan_are_counted():
         return jax.lax.scan(lambda carry, row: ((carry[0] + a * row, carry[1] * b, carry[2] + 1), row), (a, b, a), rows)
 
     (eqn,) = (e for e in jax.make_jaxpr(scanned)(*jnp.ones(2), jnp.ones(4)).jaxpr.eqns if e.primitive.name == "scan")
-    assert scan_operands(eqn) == (2, 3)
-    assert scan_operands(eqn.replace(params={"length": 4, "jaxpr": eqn.params["jaxpr"]})) is None
+    assert count_scan_operands(eqn) == (2, 3)
+    assert count_scan_operands(eqn.replace(params={"length": 4, "jaxpr": eqn.params["jaxpr"]})) is None
 
 
 def times(factor):
@@ -57,23 +57,23 @@ def times(factor):
 
 
 def test_an_unknown_primitive_shares_no_program_and_gets_no_verdict():
-    assert program.trace(times(2.0), jnp.ones(2))[0] != program.trace(times(3.0), jnp.ones(2))[0]
+    assert program.trace_to_program(times(2.0), jnp.ones(2))[0] != program.trace_to_program(times(3.0), jnp.ones(2))[0]
     found = fl.minimize(times(2.0), jnp.ones(2))
     np.testing.assert_allclose(found.x, 3, rtol=1e-5)
     assert found.certificate.verdict is fl.Verdict.INCONCLUSIVE and "zebra" in found.certificate.reason
 
 
 def test_a_scan_of_an_unknown_layout_gets_no_verdict(monkeypatch):
-    monkeypatch.setattr(pieces, "scan_operands", lambda eqn: None)
+    monkeypatch.setattr(pieces, "count_scan_operands", lambda eqn: None)
     found = fl.certify(relu_in_a_scan, jnp.ones(3))
     assert found.verdict is fl.Verdict.INCONCLUSIVE and "max in scan" in found.reason
 
 
-@pytest.mark.parametrize(("place", "name"), [(program, "_prepend_inputs"), (program.Reader, "parameters")])
+@pytest.mark.parametrize(("place", "name"), [(program, "_prepend_inputs"), (program.JaxprKeyBuilder, "parameters")])
 def test_a_call_of_an_unknown_layout_shares_no_program(monkeypatch, place, name):
     monkeypatch.setattr(place, name, lambda *_: {}["a parameter that is gone"])
     x = jnp.ones(2)
-    (first, consts), (second, _) = (program.trace(jitted_twice(jnp.array([a, 0.0])), x) for a in (4.0, 5.0))
+    (first, consts), (second, _) = (program.trace_to_program(jitted_twice(jnp.array([a, 0.0])), x) for a in (4.0, 5.0))
     assert first != second
     assert first(consts, x) == 10
 
@@ -82,5 +82,5 @@ def test_a_jax_whose_private_names_have_changed_is_not_written_to(monkeypatch):
     private = types.ModuleType("core")
     monkeypatch.setattr(sparsity_library, "importlib", types.SimpleNamespace(import_module=lambda name: private))
     with pytest.warns(UserWarning, match="needs jax._src.core.ClosedJaxpr.*upgrade asdex"):
-        assert sparsity_library.sparsity_library.__wrapped__() is None
+        assert sparsity_library.import_asdex.__wrapped__() is None
     assert not hasattr(private, "ClosedJaxpr")

@@ -14,9 +14,9 @@ import pytest
 
 import fallline as fl
 from fallline.core.arrays import inputs
-from fallline.core.objectives.binding import bind
-from fallline.core.running.chunk import compiled_advance
-from fallline.core.tracing.program import Static, trace
+from fallline.core.objectives.binding import trace_problem
+from fallline.core.running.chunk import compiled_run_chunk
+from fallline.core.tracing.program import StaticPart, trace_to_program
 
 pytestmark = pytest.mark.usefixtures("x64")
 
@@ -27,8 +27,8 @@ IDENTITY = fl.optimizer(optax.sgd, learning_rate=1.0)  # one step from x: x − 
 
 
 def bound(fn, x=X, args=()):
-    point, rebuild = inputs.split(x)
-    return bind(fn, point, rebuild, args=args)
+    point, rebuild = inputs.split_parameters(x)
+    return trace_problem(fn, point, rebuild, args=args)
 
 
 def compiled(oracle):
@@ -39,7 +39,7 @@ def compiled(oracle):
         return oracle(static.join(leaves), x)
 
     def call(problem, x=X):
-        leaves, static = Static.split(problem)
+        leaves, static = StaticPart.split(problem)
         return jax.tree.map(np.asarray, run(leaves, x, static=static))
 
     call.entries = run._cache_size
@@ -147,7 +147,7 @@ def test_arguments_are_data():
 @pytest.mark.slow
 def test_constants_of_inner_jits_become_arguments_with_the_same_values():
     for make in (captured_by_nested_jits, captured_by_a_jit_without_operands):
-        program, consts = trace(make(jnp.asarray(A)), X)
+        program, consts = trace_to_program(make(jnp.asarray(A)), X)
         assert [c.tolist() for c in consts] == [A.tolist()] * len(consts)
         assert consts
         closed = [
@@ -526,7 +526,7 @@ def test_functions_inside_a_model_are_part_of_the_program():
     second = scaled_sine(3.0)
     for activation, k in ((first, 1), (second, 3), (first, 1)):
         model = Layer(jnp.asarray(X), activation)
-        point, _ = inputs.split(model)
+        point, _ = inputs.split_parameters(model)
         out = gradient(bound(Layer.__call__, model), point)
         np.testing.assert_allclose(out.weights, k * np.cos(X), rtol=1e-15)
     assert gradient.entries() == 2
@@ -548,7 +548,7 @@ def test_functions_inside_an_nnx_model_are_part_of_the_program():
     second = scaled_sine(3.0)
     for activation, k in ((first, 1), (second, 3), (first, 1)):
         model = Model(activation)
-        out = gradient(bound(loss, model), inputs.split(model)[0])
+        out = gradient(bound(loss, model), inputs.split_parameters(model)[0])
         np.testing.assert_allclose(jax.tree.leaves(out)[0], k * np.cos(X), rtol=1e-15)
     assert gradient.entries() == 2
 
@@ -564,7 +564,7 @@ def test_values_inside_a_model_that_only_a_rule_uses_are_part_of_the_program():
     gradient = compiled(lambda problem, x: problem.gradient(x))
     for slope in (1, 3, 1):
         model = Sloped(jnp.asarray(X), slope)
-        out = gradient(bound(loss, model), inputs.split(model)[0])
+        out = gradient(bound(loss, model), inputs.split_parameters(model)[0])
         np.testing.assert_allclose(out.weights, slope * np.cos(X), rtol=1e-15)
     assert gradient.entries() == 2
 
@@ -578,15 +578,15 @@ def test_minimize_compiles_equal_lambdas_once_and_others_again():
         return X - fl.minimize(fn, X, IDENTITY, args=args, steps=1, stop=None).x
 
     np.testing.assert_allclose(step(captured(A)), 2 * A * X, rtol=1e-14)
-    entries = compiled_advance._cache_size()
+    entries = compiled_run_chunk._cache_size()
     np.testing.assert_allclose(step(captured(B)), 2 * B * X, rtol=1e-14)
     np.testing.assert_allclose(step(captured_by_inner_jit(B)), 2 * B * X, rtol=1e-14)
     np.testing.assert_allclose(step(captured_by_inner_jit(A)), 2 * A * X, rtol=1e-14)
-    assert compiled_advance._cache_size() == entries + 1  # the inner jit is another program
+    assert compiled_run_chunk._cache_size() == entries + 1  # the inner jit is another program
     (f, df), (g, dg) = vjp_rule()
     np.testing.assert_allclose(step(f), df, rtol=1e-14)
     np.testing.assert_allclose(step(g), dg, rtol=1e-14)
-    assert compiled_advance._cache_size() == entries + 3
+    assert compiled_run_chunk._cache_size() == entries + 3
 
 
 def test_minimize_under_jit_may_capture_what_is_traced():
@@ -615,17 +615,17 @@ def test_a_key_captured_below_the_top_is_no_obstacle():
 
 
 def test_a_program_refuses_another_structure():
-    program, consts = trace(lambda x: jnp.sum(x["a"]), {"a": X})
+    program, consts = trace_to_program(lambda x: jnp.sum(x["a"]), {"a": X})
     with pytest.raises(TypeError, match="traced for"):
         program(consts, {"b": X})
 
 
 def test_static_puts_a_tree_together_again():
     tree = {"a": X, "name": "text", "fn": jnp.sin, "count": 3, "none": None}
-    leaves, static = Static.split(tree)
+    leaves, static = StaticPart.split(tree)
     assert [np.ndim(leaf) for leaf in leaves] == [1, 0]
     joined = static.join([B, 4])
     assert joined["fn"] is jnp.sin and joined["name"] == "text" and joined["count"] == 4 and joined["a"] is B
-    other = Static.split({**tree, "a": A, "count": 5})[1]
+    other = StaticPart.split({**tree, "a": A, "count": 5})[1]
     assert static == other and hash(static) == hash(other)
-    assert static != Static.split({**tree, "name": "another"})[1]
+    assert static != StaticPart.split({**tree, "name": "another"})[1]

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.tracing.smoothness import kinks
+from fallline.core.tracing.smoothness import find_nonsmooth_primitives
 
 X = np.array([0.3, -0.7, 1.1, 0.2])
 Z = X + 0.5j
@@ -175,8 +175,12 @@ def test_smooth_is_taken_at_its_word(x32):
 def test_data_may_have_kinks(x32):
     # What does not depend on the point is data: the second input, here.
     jaxpr = jax.make_jaxpr(lambda x, y: jnp.sum(x**2) + jnp.max(y))(X, X).jaxpr
-    assert kinks(jaxpr, [True, False]) == []
-    assert kinks(jaxpr, [True, True]) == kinks(jaxpr, [False, True]) == ["reduce_max"]
+    assert find_nonsmooth_primitives(jaxpr, [True, False]) == []
+    assert (
+        find_nonsmooth_primitives(jaxpr, [True, True])
+        == find_nonsmooth_primitives(jaxpr, [False, True])
+        == ["reduce_max"]
+    )
 
 
 def test_names_are_sorted_and_given_once(x32):

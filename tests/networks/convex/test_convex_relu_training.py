@@ -11,7 +11,7 @@ import pytest
 import fallline as fl
 from fallline.networks import convex_relu, global_gap
 from fallline.networks.convex.activation_patterns import list_patterns
-from fallline.networks.convex.pattern_program import Program, Units, fit_patterns
+from fallline.networks.convex.pattern_program import Program, Units, fit_with_fixed_patterns
 
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((12, 2))
@@ -75,7 +75,7 @@ def test_the_first_steps_are_those_of_admm():
     with jax.enable_x64(True):
         begin = Units(jnp.zeros((48, 2)), jnp.asarray(signs), 0.0)
         program = Program(jnp.asarray(X), jnp.asarray(Y), 0.1, 0.0)
-        found = fit_patterns(program, patterns, begin, -program.targets, 5, loss="squares", moving=False)
+        found = fit_with_fixed_patterns(program, patterns, begin, -program.targets, 5, loss="squares", moving=False)
     np.testing.assert_allclose(found.vectors, v.reshape(2, 48).T, atol=1e-10)
 
 

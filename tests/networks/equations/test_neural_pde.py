@@ -11,9 +11,9 @@ from scipy.integrate import solve_bvp
 
 import fallline as fl
 from fallline.networks import neural_pde
-from fallline.networks.equations.cosine_network import drawn_modes, read_out
+from fallline.networks.equations.cosine_network import sine_series_to_network, sparsify_by_sampling
 from fallline.networks.equations.elliptic_equation import EllipticEquation
-from fallline.networks.equations.neural_pde import descend
+from fallline.networks.equations.neural_pde import generate_descent_iterates
 
 PI = np.pi
 RNG = np.random.default_rng(0)
@@ -49,7 +49,7 @@ def test_the_iterates_are_those_of_the_algorithm_with_sine_transforms():
     f = dstn(hills(*np.meshgrid(x, x, indexing="ij")), type=1)[:k, :k] / (m + 1) ** 2
     squares = PI**2 * np.add.outer(np.arange(1, k + 1) ** 2, np.arange(1, k + 1) ** 2)
     c = np.zeros((k, k))
-    for found in itertools.islice(descend(EllipticEquation(hills, cube, 2, k, 4 * k + 8), eta), 15):
+    for found in itertools.islice(generate_descent_iterates(EllipticEquation(hills, cube, 2, k, 4 * k + 8), eta), 15):
         np.testing.assert_allclose(found, c, atol=1e-12)
         u = dstn(np.pad(c, (0, m - k)), type=1) / 4
         derivative = squares * c + dstn(u**3, type=1)[:k, :k] / (m + 1) ** 2 - f
@@ -63,14 +63,14 @@ def test_products_of_sines_are_cosine_units(d):
     x = RNG.uniform(size=(20, d))
     modes = itertools.product(range(2), repeat=d)
     expected = sum(c[k] * np.prod(np.sin(PI * (np.array(k) + 1) * x), axis=1) for k in modes)
-    network = read_out(c)
+    network = sine_series_to_network(c)
     assert len(network.outer) == 2**d * 2 ** (d - 1)
     np.testing.assert_allclose(at(network, x), expected, atol=1e-12)
 
 
 def test_the_mean_squared_error_of_drawn_networks():
     c = RNG.standard_normal((4, 3))
-    drawn = np.array([drawn_modes(c, 20, RNG) for _ in range(4000)])
+    drawn = np.array([sparsify_by_sampling(c, 20, RNG) for _ in range(4000)])
     variance = (np.abs(c).sum() ** 2 - np.sum(c**2)) / 20
     assert np.mean(np.sum((drawn - c) ** 2, axis=(1, 2))) == pytest.approx(variance, rel=0.05)
 

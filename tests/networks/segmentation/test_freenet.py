@@ -12,7 +12,7 @@ from scipy.signal import correlate2d
 
 import fallline as fl
 from fallline.networks import freenet, masked_loss, stratified_masks
-from fallline.networks.segmentation.scene_labels import left_out
+from fallline.networks.segmentation.scene_labels import choose_held_out_mask
 from fallline.networks.segmentation.scene_network import FreeNet, Layer, convolve
 
 RNG = np.random.default_rng(0)
@@ -87,7 +87,7 @@ def test_whole_patches_are_left_out():
     fields[:2, :2] = 1
     fields[4:, 4:] = 1
     fields[0, 8] = 2
-    out = left_out(fields, 0.2, np.random.default_rng(0))
+    out = choose_held_out_mask(fields, 0.2, np.random.default_rng(0))
     assert out.sum() == 4 and out[:2, :2].all()  # not the patch of 25, and not the only label of its class
 
 

@@ -16,35 +16,35 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.compilation.compiling import with_problem
-from ...core.objectives.constrained import Constrained, dependent
+from ...core.compilation.compiling import jit_with_problem
+from ...core.objectives.constrained import Constrained, describe_dependent_constraints
 from ...core.objectives.problem import Problem
 
-__all__ = ["Surface"]
+__all__ = ["ConstraintSurface"]
 
-_NEWTON_STEPS = 12  # back to the surface; quadratic convergence needs far fewer from a point that is near it
-_DEPENDENT = 1e-10  # singular values of the Jacobian up to this, relative to the largest, count as 0
+_MAX_NEWTON_STEPS = 12  # back to the surface; quadratic convergence needs far fewer from a point that is near it
+_RANK_TOLERANCE = 1e-10  # singular values of the Jacobian up to this, relative to the largest, count as 0
 # The power of a length in the unit of each field of a certificate.
-_LENGTH_POWERS = {
+_LENGTH_POWERS_BY_FIELD = {
     **dict.fromkeys(("gradient_norm", "gradient_scale", "gradient_error"), -1),
     **dict.fromkeys(("rayleigh", "residual", "lower", "largest", "spread", "curvature_tolerance"), -2),
     **dict.fromkeys(("distance", "smooth_radius"), 1),
 }
-_FAR = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
+_MAX_COUNTED_SIZE = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
 _ACTIVE_EXPONENT = 0.5  # a coordinate is at its bound within eps to this power, relative to its size
 # The same where the objective pushes it there. With little force, a barrier leaves it so far away.
 _PUSHED_EXPONENT = 1 / 3
 
 
-class Surface:
+class ConstraintSurface:
     """A point, and the unconstrained `problem` of the coordinates along the constraints there.
 
-    These coordinates are 0 at `start`, and have the length `unit`, which is the size of the point.
+    These coordinates are 0 at `start`, and have the length `length_unit`, which is the size of the point.
 
     **Attributes:**
-    - `gap`: the largest violation, relative to its constraint's change when each variable moves by its own size.
-    - `unmet`: a sentence that names that constraint.
-    - `repeated`: a sentence that names the equations that depend on each other, if some do.
+    - `max_relative_violation`: the largest violation, relative to its constraint's change when each variable moves by its own size.
+    - `violation_text`: a sentence that names that constraint.
+    - `dependent_constraints_note`: a sentence that names the equations that depend on each other, if some do.
     - `multipliers`: those of the active bounds and constraints, by name.
     - `sizes`: for each coordinate, the shortest step that changes a variable by its own size, at least 1.
     - `bound_distance`: for each coordinate, a lower bound on its distance from the inactive bounds.
@@ -56,27 +56,31 @@ class Surface:
         `lower` and `upper` are flat bounds on `x`, or None. `problem.least` and `problem.most` are the limits of the
         constraints. The class docstring describes the attributes that are set.
         """
-        value, gradient, values, jacobian = (np.asarray(array, np.float64) for array in _first_order(problem, x))
+        value, gradient, values, jacobian = (np.asarray(array, np.float64) for array in _linearize_problem(problem, x))
         self.full_point = x
-        self.flat = np.asarray(trees.flatten(x), np.float64)
+        self.flat_point = np.asarray(trees.flatten(x), np.float64)
         self.value = float(value)
-        self.unit = max(float(np.linalg.norm(self.flat)), 1.0)
+        self.length_unit = max(float(np.linalg.norm(self.flat_point)), 1.0)
         dtype = np.dtype(trees.real_dtype(x))
-        n = self.flat.size
+        n = self.flat_point.size
 
         # Measure each violation relative to its constraint's change when the variables move by their sizes. The
         # Jacobian's first n columns belong to x, and the others to the slacks.
         row_lower, row_upper = (np.asarray(limit, np.float64) for limit in (problem.least, problem.most))
         is_equation = row_lower == row_upper
         feasible_values = np.clip(values, row_lower, row_upper)
-        row_changes = np.linalg.norm(jacobian[:, :n] * _coordinate_sizes(self.flat, dtype), axis=1)
-        self.gap, self.unmet = _describe_violations(values - feasible_values, row_changes, jacobian[:, :n], is_equation)
+        row_changes = np.linalg.norm(jacobian[:, :n] * _coordinate_sizes(self.flat_point, dtype), axis=1)
+        self.max_relative_violation, self.violation_text = _describe_violations(
+            values - feasible_values, row_changes, jacobian[:, :n], is_equation
+        )
         equations = np.flatnonzero(is_equation)
-        self.repeated = dependent(jacobian[equations, :n], np.zeros(len(equations)), equations)
+        self.dependent_constraints_note = describe_dependent_constraints(
+            jacobian[equations, :n], np.zeros(len(equations)), equations
+        )
 
         # Slacks make all constraints equations, in the coordinates v = (x, slacks).
         inequalities = np.asarray(problem.inequalities, int)
-        v = np.concatenate([self.flat, feasible_values[inequalities]])
+        v = np.concatenate([self.flat_point, feasible_values[inequalities]])
         v_lower = np.concatenate([np.full(n, -np.inf) if lower is None else lower, row_lower[inequalities]])
         v_upper = np.concatenate([np.full(n, np.inf) if upper is None else upper, row_upper[inequalities]])
         bounds = _find_active_bounds(v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
@@ -91,11 +95,11 @@ class Surface:
 
         # The surface extends along the coordinates that no bound holds.
         free = np.flatnonzero(~(bounds.is_pushed | (v_lower == v_upper)))
-        normals, tangent = _split_space(jacobian, free, self.unit)
+        normals, tangent = _split_normal_and_tangent(jacobian, free, self.length_unit)
         self.start = np.zeros(tangent.shape[1], dtype)
         with np.errstate(divide="ignore"):
             self.sizes = np.min(np.maximum(np.abs(v), 1)[:, None] / np.abs(tangent), axis=0)
-        distance = np.min(np.minimum(v - v_lower, v_upper - v)[free], initial=np.inf) / self.unit
+        distance = np.min(np.minimum(v - v_lower, v_upper - v)[free], initial=np.inf) / self.length_unit
         self.bound_distance = np.full(self.start.size, max(float(distance), 0.0))
 
         # `OnSurface` divides each violation by its constraint's size to decide whether a point is on the surface.
@@ -103,27 +107,33 @@ class Surface:
         arrays = (v, tangent, normals, v_lower, v_upper, np.where(row_sizes > 0, row_sizes, 1))
         self.problem = OnSurface(problem, x, *(array.astype(dtype) for array in arrays))
 
-    def complete(self, facts: dict[str, Any]) -> dict[str, Any]:
-        """Return the fields of a certificate (`facts`), converted from the tangent coordinates to the user's variables.
+    def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields of a certificate (`certificate_fields`), converted from the tangent coordinates to the user's variables.
 
-        A tangent coordinate of 1 is a distance of `self.unit`, so each field is scaled by the power of length in its
+        A tangent coordinate of 1 is a distance of `self.length_unit`, so each field is scaled by the power of length in its
         dimension. The value and the gradient's norm get defaults, and the multipliers are added.
         """
-        facts = {"value": self.value, "gradient_norm": 0.0, **facts, "multipliers": self.multipliers}
-        for name, power in _LENGTH_POWERS.items():
-            if facts.get(name) is not None:
-                facts[name] *= self.unit**power
+        certificate_fields = {
+            "value": self.value,
+            "gradient_norm": 0.0,
+            **certificate_fields,
+            "multipliers": self.multipliers,
+        }
+        for name, power in _LENGTH_POWERS_BY_FIELD.items():
+            if certificate_fields.get(name) is not None:
+                certificate_fields[name] *= self.length_unit**power
 
         # A step to a lower point is a straight line in tangent coordinates. Map its end onto the surface, without the
         # slacks, and report the chord from the point to there.
-        if facts.get("step") is not None:
+        if certificate_fields.get("step") is not None:
             lower_point = _point_on_surface(
-                self.problem, (facts["step"] * np.asarray(facts["direction"])).astype(self.start.dtype)
+                self.problem,
+                (certificate_fields["step"] * np.asarray(certificate_fields["direction"])).astype(self.start.dtype),
             )
-            change = np.asarray(lower_point, np.float64)[: self.flat.size] - self.flat
+            change = np.asarray(lower_point, np.float64)[: self.flat_point.size] - self.flat_point
             length = float(np.linalg.norm(change))
-            facts |= {"step": length, "direction": trees.unflatten(change / length, self.full_point)}
-        return facts
+            certificate_fields |= {"step": length, "direction": trees.unflatten(change / length, self.full_point)}
+        return certificate_fields
 
 
 def _describe_violations(
@@ -135,7 +145,9 @@ def _describe_violations(
     sentence = f"constraint {worst} is off by {abs(violations[worst]):.2g}"
 
     is_binding = is_equation | (violations != 0)
-    contradiction = dependent(jacobian[is_binding], violations[is_binding], np.flatnonzero(is_binding))
+    contradiction = describe_dependent_constraints(
+        jacobian[is_binding], violations[is_binding], np.flatnonzero(is_binding)
+    )
     if contradiction:
         sentence += f", since {contradiction}"
     return float(np.max(gaps, initial=0)), sentence
@@ -192,10 +204,10 @@ def _find_active_bounds(
     return _ActiveBounds(v, multipliers, bound_multipliers, is_pushed, is_active=is_pushed & is_on_bound)
 
 
-def _split_space(jacobian: np.ndarray, free: np.ndarray, unit: float) -> tuple[np.ndarray, np.ndarray]:
+def _split_normal_and_tangent(jacobian: np.ndarray, free: np.ndarray, unit: float) -> tuple[np.ndarray, np.ndarray]:
     """Return bases of the normal and of the tangent space within the `free` coordinates; the latter times `unit`."""
     _, singular_values, right = np.linalg.svd(jacobian[:, free], full_matrices=True)
-    rank = int(np.sum(singular_values > _DEPENDENT * np.max(singular_values, initial=0)))
+    rank = int(np.sum(singular_values > _RANK_TOLERANCE * np.max(singular_values, initial=0)))
     normals = np.zeros((jacobian.shape[1], rank))
     normals[free] = right[:rank].T
     tangent = np.zeros((jacobian.shape[1], len(free) - rank))
@@ -216,10 +228,10 @@ def _align_with_axes(rows: np.ndarray) -> np.ndarray:
     return triangle[:, np.argsort(order)]
 
 
-def _coordinate_sizes(flat: np.ndarray, dtype: np.dtype) -> np.ndarray:
+def _coordinate_sizes(flat_point: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """The size of each coordinate, at least 1. Far from the origin only as much of it counts as rounding requires."""
-    sizes = np.abs(flat)
-    return np.maximum(np.clip(sizes, 1, _FAR), sizes * min(1.0, 1e8 * float(np.finfo(dtype).eps)))
+    sizes = np.abs(flat_point)
+    return np.maximum(np.clip(sizes, 1, _MAX_COUNTED_SIZE), sizes * min(1.0, 1e8 * float(np.finfo(dtype).eps)))
 
 
 def _estimate_multipliers(
@@ -247,8 +259,8 @@ def _estimate_multipliers(
     return solution[:m], bound_multipliers
 
 
-@with_problem
-def _first_order(problem: Constrained, x: PyTree) -> tuple[Array, Array, Array, Array]:
+@jit_with_problem
+def _linearize_problem(problem: Constrained, x: PyTree) -> tuple[Array, Array, Array, Array]:
     """Return the objective, its gradient, the constraints, and their Jacobian with respect to x and the slacks."""
     value, gradient = problem.value_and_gradient(x)
     rows = problem.constraint(x)
@@ -256,9 +268,9 @@ def _first_order(problem: Constrained, x: PyTree) -> tuple[Array, Array, Array, 
     return value, trees.flatten(gradient), rows, problem.slack_jacobian(place, x)
 
 
-@with_problem
+@jit_with_problem
 def _point_on_surface(problem: OnSurface, u: Array) -> Array:
-    return problem.place(u)
+    return problem.lift_to_surface(u)
 
 
 class OnSurface(Problem):
@@ -276,7 +288,7 @@ class OnSurface(Problem):
     upper: np.ndarray
     sizes: np.ndarray  # of the constraints
 
-    def place(self, u: Array) -> Array:
+    def lift_to_surface(self, u: Array) -> Array:
         """Return the point v = (x, slacks) of the constraint surface that has the tangent coordinates `u`.
 
         Newton's method moves from origin + tangent · u along the normals until the constraints hold. The derivative
@@ -289,7 +301,7 @@ class OnSurface(Problem):
 
         @jax.custom_jvp
         def project(u: Array) -> Array:
-            return jax.lax.fori_loop(0, _NEWTON_STEPS, newton_step, self.origin + self.tangent @ u)
+            return jax.lax.fori_loop(0, _MAX_NEWTON_STEPS, newton_step, self.origin + self.tangent @ u)
 
         @project.defjvp
         def implicit_jvp(primals: tuple[Array], tangents: tuple[Array]) -> tuple[Array, Array]:
@@ -307,13 +319,13 @@ class OnSurface(Problem):
             normal, violation = normal.T @ normal, normal.T @ violation
         return self.normals @ jnp.linalg.solve(normal, violation)
 
-    def _tangent_basis(self, place: Array) -> Array:
-        """The derivative of `place` with respect to u: a basis of the tangent space there."""
-        jacobian = self.inner.slack_jacobian(place, self.full_point)
+    def _tangent_basis(self, surface_point: Array) -> Array:
+        """The derivative of `surface_point` with respect to u: a basis of the tangent space there."""
+        jacobian = self.inner.slack_jacobian(surface_point, self.full_point)
         return self.tangent - self._normal_step(jacobian, jacobian @ self.tangent)  # pyright: ignore[reportReturnType]
 
     def value(self, x: PyTree) -> Array:
-        place = self.place(x)
+        place = self.lift_to_surface(x)
         return self._value_if_feasible(
             place, self.inner.value(trees.unflatten(place[: trees.flat_size(self.full_point)], self.full_point))
         )
@@ -328,7 +340,7 @@ class OnSurface(Problem):
         return jnp.where(is_inside & is_on_surface, value, jnp.inf)
 
     def value_and_gradient(self, x: PyTree) -> tuple[Array, PyTree]:
-        place = self.place(x)
+        place = self.lift_to_surface(x)
         n = trees.flat_size(self.full_point)
         value, gradient = self.inner.value_and_gradient(trees.unflatten(place[:n], self.full_point))
         return self._value_if_feasible(place, value), trees.flatten(gradient) @ self._tangent_basis(place)[:n]

@@ -8,29 +8,29 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.compilation.compiling import with_problem
+from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
-from ...core.tracing._relaxable_kinks import FlatProgram, flattened
-from ...core.tracing._relaxed_program import Parameters, Trace
+from ...core.tracing._relaxable_kinks import FlatProgram, trace_inlined
+from ...core.tracing._relaxed_program import FlatTrace, Parameters
 
 __all__ = ["are_switches_continuous"]
 
-_PROBES = 64  # each is one evaluation of the objective
-_DISTANCE = 1e-4  # relative, at most; the differences then keep twelve digits
+_NUM_PROBES = 64  # each is one evaluation of the objective
+_MAX_PROBE_DISTANCE = 1e-4  # relative, at most; the differences then keep twelve digits
 _MAX_RESIDUAL = 1e-6  # relative, beyond which a difference is not proportional
 
 
 def are_switches_continuous(problem: Problem, x: PyTree, clearance: float) -> bool:
     """Whether each comparison at `x` selects between branches that differ by a multiple of the compared difference."""
     flat = np.asarray(trees.flatten(x))
-    lengths = np.minimum(_DISTANCE * (np.abs(flat) + 1), clearance / np.sqrt(len(flat)))
-    steps = lengths * np.random.default_rng(0).uniform(-1, 1, (_PROBES, len(flat)))
+    lengths = np.minimum(_MAX_PROBE_DISTANCE * (np.abs(flat) + 1), clearance / np.sqrt(len(flat)))
+    steps = lengths * np.random.default_rng(0).uniform(-1, 1, (_NUM_PROBES, len(flat)))
     steps[0] = 0
-    return bool(_are_proportional(problem, x, steps.astype(flat.dtype)))
+    return bool(_are_branch_gaps_proportional(problem, x, steps.astype(flat.dtype)))
 
 
-@with_problem
-def _are_proportional(problem: Problem, x: PyTree, steps: Array) -> Array:
+@jit_with_problem
+def _are_branch_gaps_proportional(problem: Problem, x: PyTree, steps: Array) -> Array:
     """Return whether every `where(a > b, p, q)` that may switch near `x` is continuous there.
 
     It is continuous if p − q is a multiple of a − b, since both branches then agree at the switch. This is tested at
@@ -38,16 +38,16 @@ def _are_proportional(problem: Problem, x: PyTree, steps: Array) -> Array:
     """
     # Trace the objective. The test applies only if all of its comparisons belong to hinges.
     flat_x = trees.flatten(x)
-    jaxpr, constants = flattened(lambda flat_x: problem.value(trees.unflatten(flat_x, x)), flat_x)
+    jaxpr, constants = trace_inlined(lambda flat_x: problem.value(trees.unflatten(flat_x, x)), flat_x)
     program = FlatProgram(jaxpr)
-    if not (program.hinges and program.switches_only_hinges):
+    if not (program.hinges and program.compares_only_in_hinges):
         return jnp.array(False)
 
     # A row of samples has, hinge after hinge, three vectors of the hinge's size (`block.number`): a − b, p and q.
     # Regroup them into three arrays of the shape (steps, entries of all hinges).
-    trace = Trace(program, constants)
+    trace = FlatTrace(program, constants)
     samples = jax.lax.map(lambda step: trace.hinge_differences(Parameters(()), flat_x + step), steps)
-    hinge_ends = 3 * np.cumsum([program.candidates[index].block.number for index in program.hinges])
+    hinge_ends = 3 * np.cumsum([program.kink_candidates[index].block.number for index in program.hinges])
     hinges = [jnp.stack(jnp.split(part, 3, axis=1)) for part in jnp.split(samples, hinge_ends[:-1], axis=1)]
     compared, if_true, if_false = jnp.concatenate(hinges, axis=2)
 

@@ -12,95 +12,104 @@ from collections.abc import Callable
 import numpy as np
 
 from ..problem.matrices import submatrix
-from .neighborhood import Neighborhood, Ray
+from .neighborhood import FeasibleRay, Neighborhood
 
-__all__ = ["DISTANCES", "is_differentiable_along"]
+__all__ = ["PROBE_DISTANCES", "is_differentiable_along"]
 
-_SHRINK = 32.0
-DISTANCES = 1e-3 / _SHRINK ** np.arange(5)  # down to 1e-9, for variables whose own scale is far below their length
+_DISTANCE_RATIO = 32.0
+PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(
+    5
+)  # down to 1e-9, for variables whose own scale is far below their length
 
 # Between two distances, the remainder of a smooth function falls by the factor _SHRINK² and that at a kink by _SHRINK.
-_SMOOTH_FACTOR = _SHRINK**1.75
-_SLOPE_ERROR = 1e-5  # relative; differences at a bound are one-sided, and no more accurate than this
+_MIN_SMOOTH_DECAY = _DISTANCE_RATIO**1.75
+_RELATIVE_DERIVATIVE_ERROR = 1e-5  # relative; differences at a bound are one-sided, and no more accurate than this
 
 
-def is_differentiable_along(ray: Ray, gradient: np.ndarray) -> bool:
+def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     """Return whether the objective and the active constraints follow their linear models along a ray from the point.
 
-    `gradient` is the objective's gradient at the point `ray.neighborhood.x`. `change_at(point)` is the objective's
+    `gradient` is the objective's gradient at the point `ray.neighborhood.x`. `value_change_at(point)` is the objective's
     change from there. A ray on which the objective may not be evaluated passes the test.
     """
     neighborhood = ray.neighborhood
-    if neighborhood.problem.constraints is not None and not _constraints_follow_model(ray):
+    if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
         return False
-    if not neighborhood.may_evaluate(ray.point_in_bounds(DISTANCES[0])):
+    if not neighborhood.may_evaluate(ray.point_in_bounds(PROBE_DISTANCES[0])):
         return True  # the ray leaves a `keep_feasible` constraint, so the objective cannot be tested
 
     # The value has its own rounding error, and inherits one from the rounding of the point.
-    point_rounding = neighborhood.relative_rounding * float(np.abs(gradient) @ np.abs(neighborhood.x))
-    error = neighborhood.rounding + point_rounding
-    if _follows_model(ray, neighborhood.change_at, gradient, error):
+    point_rounding = neighborhood.relative_rounding_error * float(np.abs(gradient) @ np.abs(neighborhood.x))
+    error = neighborhood.value_rounding_error + point_rounding
+    if _follows_linear_model(ray, neighborhood.value_change_at, gradient, error):
         return True
 
     # Measuring the function's noise costs calls, so it is allowed for only after the test has failed without it.
-    noise = neighborhood.noise
-    return noise > 0 and _follows_model(ray, neighborhood.change_at, gradient, error + noise)
+    noise = neighborhood.value_noise
+    return noise > 0 and _follows_linear_model(ray, neighborhood.value_change_at, gradient, error + noise)
 
 
-def _constraints_follow_model(ray: Ray) -> bool:
+def _constraints_follow_linear_model(ray: FeasibleRay) -> bool:
     """Return whether the active constraints follow their linear models along a ray. True if none is active.
 
-    One weighted sum of them is tested, in which each has a change of about 1 along the ray. `neighborhood.rows` holds
-    the values of the constraints at the ray's origin, and `row_rounding` their rounding errors.
+    One weighted sum of them is tested, in which each has a change of about 1 along the ray. `neighborhood.constraint_values` holds
+    the values of the constraints at the ray's origin, and `constraint_rounding_errors` their rounding errors.
     """
     neighborhood: Neighborhood = ray.neighborhood
     constraints = neighborhood.problem.constraints
     assert constraints is not None
-    normals = submatrix(neighborhood.jacobian, neighborhood.is_active, None)  # the Jacobian's active rows
+    normals = submatrix(
+        neighborhood.constraint_jacobian, neighborhood.is_constraint_active, None
+    )  # the Jacobian's active rows
     typical_changes = abs(normals) @ np.abs(ray.direction)
 
     # Unequal weights keep the kinks of two constraints from canceling.
     weights = np.linspace(1, 2, len(typical_changes)) / np.where(typical_changes > 0, typical_changes, 1)
 
     def change_at(point: np.ndarray) -> float:
-        return float(weights @ (constraints.function.values(point) - neighborhood.rows)[neighborhood.is_active])
+        return float(
+            weights
+            @ (constraints.function.values(point) - neighborhood.constraint_values)[neighborhood.is_constraint_active]
+        )
 
-    slope_error = _SLOPE_ERROR * float(weights @ typical_changes)
-    rounding_error = float(weights @ neighborhood.row_rounding[neighborhood.is_active])
-    return not len(weights) or _follows_model(ray, change_at, weights @ normals, rounding_error, slope_error)
+    slope_error = _RELATIVE_DERIVATIVE_ERROR * float(weights @ typical_changes)
+    rounding_error = float(weights @ neighborhood.constraint_rounding_errors[neighborhood.is_constraint_active])
+    return not len(weights) or _follows_linear_model(ray, change_at, weights @ normals, rounding_error, slope_error)
 
 
-def _follows_model(
-    ray: Ray,
+def _follows_linear_model(
+    ray: FeasibleRay,
     change_at: Callable[[np.ndarray], float],
     gradient: np.ndarray,
-    error: float,
-    slope_error: float | None = None,
+    value_error: float,
+    derivative_error: float | None = None,
 ) -> bool:
     """Return whether a function follows its linear model along a ray, as it does where it is differentiable.
 
-    The remainder of that model must fall like the square of the distance, or be within `error`. At a kink it falls only
+    The remainder of that model must fall like the square of the distance, or be within `value_error`. At a kink it falls only
     like the distance. `change_at(point)` is the function's change from the ray's origin, where it has this `gradient`.
-    `slope_error` is the error of its derivative along the ray, by default a small fraction of its terms.
+    `derivative_error` is the error of its derivative along the ray, by default a small fraction of its terms.
     """
     if not np.isfinite(gradient).all():
         return False
-    if slope_error is None:
-        slope_error = _SLOPE_ERROR * float(np.abs(gradient) @ np.abs(ray.direction))
+    if derivative_error is None:
+        derivative_error = _RELATIVE_DERIVATIVE_ERROR * float(np.abs(gradient) @ np.abs(ray.direction))
 
     previous_remainder = np.nan
     num_quadratic_steps = 0
-    for index, distance in enumerate(DISTANCES):  # each is `_SHRINK` times shorter
+    for index, distance in enumerate(PROBE_DISTANCES):  # each is `_DISTANCE_RATIO` times shorter
         point = ray.point_in_bounds(distance)
         predicted = float(gradient @ (point - ray.neighborhood.x))
-        remainder = abs(change_at(point) - predicted) - slope_error * distance
-        if remainder <= error:
+        remainder = abs(change_at(point) - predicted) - derivative_error * distance
+        if remainder <= value_error:
             # The remainder of a kink also sinks below the error at last, but only as fast as the distance.
-            has_sunk_slowly = index > 1 and num_quadratic_steps == 0 and previous_remainder <= 3 * _SHRINK * error
+            has_sunk_slowly = (
+                index > 1 and num_quadratic_steps == 0 and previous_remainder <= 3 * _DISTANCE_RATIO * value_error
+            )
             return not has_sunk_slowly
 
         # Over one step, a large curvature may hide the slope of a kink. So two in a row must be quadratic.
-        is_quadratic = remainder <= previous_remainder / _SMOOTH_FACTOR < np.inf
+        is_quadratic = remainder <= previous_remainder / _MIN_SMOOTH_DECAY < np.inf
         num_quadratic_steps = num_quadratic_steps + 1 if is_quadratic else 0
         if num_quadratic_steps == 2:
             return True

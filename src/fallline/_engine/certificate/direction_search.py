@@ -13,66 +13,78 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from ...core._warning_filters import recorded_warnings
-from ..problem.functions import MAX_DENSE
-from .neighborhood import LowerPoint, Neighborhood, Ray
+from ..problem.functions import MAX_DENSE_VARIABLES
+from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
 
-__all__ = ["search_directions"]
+__all__ = ["search_descent_directions"]
 
 _MIN_SAMPLES = 24
 _SAMPLES_PER_VARIABLE = 8
 _MAX_SAMPLES = 120  # with more variables, random directions all have about the same change
 _LOG_DEVIATION = 2.0  # of the logarithms of a random direction's entries; it reaches ratios of about a thousand
-_DISTANCES = (1e-8, 1e-6, 1e-4, 1e-2)  # the search takes the first one at which changes can be measured
-_MEASURABLE = 1e4  # times the error of the value, so that differences between directions keep a few digits
-_FAR = 1.0  # a further distance, for a function whose changes at all of those are blurred by its errors
-_BLURRED = 100  # times the error of the value; a smaller change does not show a descent of a percent of the slopes
-_MAX_RATIO = 1e12  # between the lengths of two variables after balancing
+_CANDIDATE_DISTANCES = (1e-8, 1e-6, 1e-4, 1e-2)  # the search takes the first one at which changes can be measured
+_MIN_CHANGE_TO_ERROR = 1e4  # times the error of the value, so that differences between directions keep a few digits
+_FAR_DISTANCE = 1.0  # a further distance, for a function whose changes at all of those are blurred by its errors
+_BLURRED_CHANGE_TO_ERROR = (
+    100  # times the error of the value; a smaller change does not show a descent of a percent of the slopes
+)
+_MAX_LENGTH_RATIO = 1e12  # between the lengths of two variables after balancing
 _MAX_WALKS = 3  # directions of descent that are followed outward
 _KINK_OFFSET = 1e-11  # relative distance by which a point may miss its kinks and still count as being on them
-_MIN_ORDER = 0.25  # of a change in the distance; a lower one is a jump, which no length balances
-_ITERATIONS = 60  # of each minimization, which only has to find a sign
+_MIN_GROWTH_ORDER = 0.25  # of a change in the distance; a lower one is a jump, which no length balances
+_MAX_SLSQP_ITERATIONS = 60  # of each minimization, which only has to find a sign
 _DIFFERENCE_STEP = 1e-4  # step of its differences, relative to the direction; about the narrowest cone that is found
-_MAX_ENTRY = 1e3  # of a direction, relative to the largest one of its start; an equation may need long moves
-_INSET = 3 * _DIFFERENCE_STEP  # by which a direction leaves an active bound, so that no difference reaches it
-_UNDEFINED = 1e3  # stands for a scaled value that is not finite; all others are about 1
-_MARGIN = 1e-4  # relative slack that SLSQP keeps to inequalities, which it meets only approximately
+_MAX_DIRECTION_ENTRY = 1e3  # of a direction, relative to the largest one of its start; an equation may need long moves
+_BOUND_INSET = 3 * _DIFFERENCE_STEP  # by which a direction leaves an active bound, so that no difference reaches it
+_NONFINITE_PENALTY = 1e3  # stands for a scaled value that is not finite; all others are about 1
+_INEQUALITY_MARGIN = 1e-4  # relative slack that SLSQP keeps to inequalities, which it meets only approximately
 
 
-def search_directions(neighborhood: Neighborhood, random: np.random.Generator) -> LowerPoint | None:
+def search_descent_directions(neighborhood: Neighborhood, random: np.random.Generator) -> LowerPoint | None:
     """Return a clearly lower feasible point that is reached downhill, or None if the search finds none."""
     # At the shortest distance only slopes count. At a longer one, so do curvatures, which may hide or make a descent.
-    for distance in sorted({_choose_distance(neighborhood, random), _DISTANCES[-1]}):
-        if lower := _search_at(neighborhood, distance, random):
+    for distance in sorted({_choose_distance(neighborhood, random), _CANDIDATE_DISTANCES[-1]}):
+        if lower := _search_at_distance(neighborhood, distance, random):
             return lower
-    return _search_at(neighborhood, _FAR, random) if _is_blurred(neighborhood, _DISTANCES[-1]) else None
+    return (
+        _search_at_distance(neighborhood, _FAR_DISTANCE, random)
+        if _is_change_lost_in_noise(neighborhood, _CANDIDATE_DISTANCES[-1])
+        else None
+    )
 
 
-def _is_blurred(neighborhood: Neighborhood, distance: float) -> bool:
+def _is_change_lost_in_noise(neighborhood: Neighborhood, distance: float) -> bool:
     """Whether errors blur the change of the value at a distance, as beside a large constant in single precision."""
-    ray = Ray(neighborhood, np.where(neighborhood.inward != 0, neighborhood.inward, 1) * neighborhood.lengths)
-    return abs(neighborhood.change_at(ray.point_in_bounds(distance))) < _BLURRED * neighborhood.rounding
+    ray = FeasibleRay(
+        neighborhood,
+        np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, 1) * neighborhood.length_scales,
+    )
+    return (
+        abs(neighborhood.value_change_at(ray.point_in_bounds(distance)))
+        < _BLURRED_CHANGE_TO_ERROR * neighborhood.value_rounding_error
+    )
 
 
-def _search_at(neighborhood: Neighborhood, distance: float, random: np.random.Generator) -> LowerPoint | None:
+def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.random.Generator) -> LowerPoint | None:
     """Search for a clearly lower feasible point, by comparing directions at one relative `distance` from the point.
 
     First follow the best of some random directions outward. If that fails in a small problem, minimize the change of
     the value over the directions. Return None if nothing lower is found. As a side effect, set
-    `neighborhood.offset_error` if it is still 0.
+    `neighborhood.kink_offset_error` if it is still 0.
     """
     # Choose a length for each variable, so that no variable dominates the random directions.
-    is_small = len(neighborhood.x) <= MAX_DENSE
-    units = neighborhood.lengths
+    is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
+    units = neighborhood.length_scales
     if is_small:
-        units = _adapt_to_equations(neighborhood, _balance_lengths(neighborhood, distance), distance)
+        units = _adapt_units_to_equations(neighborhood, _balance_lengths(neighborhood, distance), distance)
 
     def change_along(direction: np.ndarray) -> float:
         return _feasible_change(neighborhood, direction, distance)
 
     def follow(direction: np.ndarray) -> LowerPoint | None:
         """Walk outward along a direction if the value falls there by more than its rounding error."""
-        is_descent = change_along(direction) < -neighborhood.rounding
-        return Ray(neighborhood, direction).walk_down() if is_descent else None
+        is_descent = change_along(direction) < -neighborhood.value_rounding_error
+        return FeasibleRay(neighborhood, direction).follow_descent() if is_descent else None
 
     directions = list(_draw_directions(neighborhood, units, random))
     changes = np.array([change_along(direction) for direction in directions])
@@ -80,9 +92,9 @@ def _search_at(neighborhood: Neighborhood, distance: float, random: np.random.Ge
 
     # The typical slope shows how much lower the value may be only because the point just misses its kinks.
     magnitudes = np.abs(changes[np.isfinite(changes)])
-    if magnitudes.any() and not neighborhood.offset_error:
+    if magnitudes.any() and not neighborhood.kink_offset_error:
         typical_slope = float(np.median(magnitudes)) / distance
-        neighborhood.offset_error = typical_slope * max(_KINK_OFFSET, neighborhood.problem.rounding)
+        neighborhood.kink_offset_error = typical_slope * max(_KINK_OFFSET, neighborhood.problem.rounding)
 
     for index in order[:_MAX_WALKS]:
         if lower := follow(directions[index]):
@@ -94,11 +106,13 @@ def _search_at(neighborhood: Neighborhood, distance: float, random: np.random.Ge
     if not is_small or must_stay_feasible:
         return None
 
-    # Minimize over two hyperplanes of directions. The normal of the first is `inward` (±1 for each variable at a
+    # Minimize over two hyperplanes of directions. The normal of the first is `inward_signs` (±1 for each variable at a
     # bound), so it meets all directions that leave the bounds. The second lies across the best random direction.
     best_direction = directions[order[0]]
-    for start, normal in ((directions[0], neighborhood.inward), (best_direction, np.sign(best_direction))):
-        iterates = _minimize_change(neighborhood, units, start, normal if normal.any() else np.sign(start), distance)
+    for start, normal in ((directions[0], neighborhood.inward_signs), (best_direction, np.sign(best_direction))):
+        iterates = _minimize_over_directions(
+            neighborhood, units, start, normal if normal.any() else np.sign(start), distance
+        )
         if lower := follow(min(iterates, key=change_along)):
             return lower
     return None
@@ -106,40 +120,45 @@ def _search_at(neighborhood: Neighborhood, distance: float, random: np.random.Ge
 
 def _choose_distance(neighborhood: Neighborhood, random: np.random.Generator) -> float:
     """Return the shortest distance at which the change of the value, and that of the point, have several digits."""
-    ray = Ray(neighborhood, neighborhood.draw_direction(random))
-    error = neighborhood.rounding + neighborhood.noise
-    for distance in _DISTANCES[:-1]:
-        is_resolved = distance >= neighborhood.relative_rounding
-        if is_resolved and not abs(neighborhood.change_at(ray.point_in_bounds(distance))) <= _MEASURABLE * error:
+    ray = FeasibleRay(neighborhood, neighborhood.draw_direction(random))
+    error = neighborhood.value_rounding_error + neighborhood.value_noise
+    for distance in _CANDIDATE_DISTANCES[:-1]:
+        is_resolved = distance >= neighborhood.relative_rounding_error
+        if (
+            is_resolved
+            and not abs(neighborhood.value_change_at(ray.point_in_bounds(distance))) <= _MIN_CHANGE_TO_ERROR * error
+        ):
             return distance
-    return _DISTANCES[-1]
+    return _CANDIDATE_DISTANCES[-1]
 
 
 def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     """Return a length for each variable, such that all variables change the value by about the same amount.
 
-    The default `neighborhood.lengths` are shortened where the change at this relative `distance` is larger than along
-    the gentlest axis. `neighborhood.inward` is +1 at a lower bound, −1 at an upper one, and else 0.
+    The default `neighborhood.length_scales` are shortened where the change at this relative `distance` is larger than along
+    the gentlest axis. `neighborhood.inward_signs` is +1 at a lower bound, −1 at an upper one, and else 0.
     """
     # Measure the change along each axis, away from its bound, at the distance and at half of it.
-    signs = np.where(neighborhood.inward != 0, neighborhood.inward, 1)
-    axes = [Ray(neighborhood, direction) for direction in np.diag(signs * neighborhood.lengths)]
-    changes = np.abs([neighborhood.change_at(axis.point_in_bounds(distance)) for axis in axes])
-    halfway_changes = np.abs([neighborhood.change_at(axis.point_in_bounds(distance / 2)) for axis in axes])
-    is_measured = np.isfinite(changes) & (halfway_changes > 10 * (neighborhood.rounding + neighborhood.noise))
+    signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, 1)
+    axes = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * neighborhood.length_scales)]
+    changes = np.abs([neighborhood.value_change_at(axis.point_in_bounds(distance)) for axis in axes])
+    halfway_changes = np.abs([neighborhood.value_change_at(axis.point_in_bounds(distance / 2)) for axis in axes])
+    is_measured = np.isfinite(changes) & (
+        halfway_changes > 10 * (neighborhood.value_rounding_error + neighborhood.value_noise)
+    )
 
     # Along each axis the change grows like distance**order: 1 for a slope, 2 for a curvature.
-    orders = np.clip(np.log2(changes / halfway_changes), _MIN_ORDER, None)
+    orders = np.clip(np.log2(changes / halfway_changes), _MIN_GROWTH_ORDER, None)
 
     # The gentlest axis is the reference. A free variable without a slope is excluded, since its change is tiny.
-    is_reference = is_measured & ((neighborhood.inward != 0) | (orders < 1.5))
+    is_reference = is_measured & ((neighborhood.inward_signs != 0) | (orders < 1.5))
     if not is_reference.any():
-        return neighborhood.lengths
+        return neighborhood.length_scales
     ratios = np.where(is_measured, (changes / changes[is_reference].min()) ** (1 / orders), 1)
-    return neighborhood.lengths / np.clip(ratios, 1, _MAX_RATIO)
+    return neighborhood.length_scales / np.clip(ratios, 1, _MAX_LENGTH_RATIO)
 
 
-def _adapt_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance: float) -> np.ndarray:
+def _adapt_units_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance: float) -> np.ndarray:
     """Rescale the lengths `units`, so that the free variables can keep the equations satisfied when the others move.
 
     A variable is free if it is at no bound. The shortfall is the largest factor by which the variables at bounds change
@@ -150,8 +169,8 @@ def _adapt_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance:
     if constraints is None:
         return units
 
-    is_free = neighborhood.inward == 0
-    slopes = abs(neighborhood.jacobian)
+    is_free = neighborhood.inward_signs == 0
+    slopes = abs(neighborhood.constraint_jacobian)
     change_by_free = slopes @ (units * is_free)
     change_by_bounded = slopes @ (units * ~is_free)
 
@@ -160,10 +179,10 @@ def _adapt_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance:
         (constraints.least == constraints.most) & (change_by_free > 0) & np.isfinite(change_by_free + change_by_bounded)
     )
     shortfall = min(
-        np.max(change_by_bounded[is_mixed_equation] / change_by_free[is_mixed_equation], initial=1), _MAX_RATIO
+        np.max(change_by_bounded[is_mixed_equation] / change_by_free[is_mixed_equation], initial=1), _MAX_LENGTH_RATIO
     )
 
-    growth = min(shortfall, _DISTANCES[-1] / distance)
+    growth = min(shortfall, _CANDIDATE_DISTANCES[-1] / distance)
     return units * np.where(is_free, growth, growth / shortfall)
 
 
@@ -174,24 +193,24 @@ def _draw_directions(
     n = len(neighborhood.x)
     num_samples = min(_MIN_SAMPLES + _SAMPLES_PER_VARIABLE * n, _MAX_SAMPLES)
     for kind in itertools.islice(itertools.cycle(["even", "uneven", "sparse", "uneven, unbalanced"]), num_samples):
-        signs = np.where(neighborhood.inward != 0, neighborhood.inward, random.integers(2, size=n) * 2 - 1)
+        signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, random.integers(2, size=n) * 2 - 1)
         weights = random.uniform(0.8, 1, n)
         if kind == "sparse":  # only a random subset of the variables moves
             weights *= random.permutation(n) <= random.integers(n)
         elif kind != "even":
             weights = np.exp(_LOG_DEVIATION * random.standard_normal(n))
-        lengths = neighborhood.lengths if kind == "uneven, unbalanced" else units
+        lengths = neighborhood.length_scales if kind == "uneven, unbalanced" else units
         yield signs * lengths * weights / weights.max()
 
 
 def _feasible_change(neighborhood: Neighborhood, direction: np.ndarray, distance: float) -> float:
     """Return the change of the value at the feasible point in a direction; infinity if there is none."""
-    point = Ray(neighborhood, direction).feasible_point(distance)
-    change = np.nan if point is None else neighborhood.change_at(point)
+    point = FeasibleRay(neighborhood, direction).feasible_point(distance)
+    change = np.nan if point is None else neighborhood.value_change_at(point)
     return np.inf if np.isnan(change) else change
 
 
-def _minimize_change(
+def _minimize_over_directions(
     neighborhood: Neighborhood, units: np.ndarray, start: np.ndarray, normal: np.ndarray, distance: float
 ) -> list[np.ndarray]:
     """Minimize the objective's change at x + distance · d, over the directions d in a hyperplane, by SLSQP.
@@ -216,12 +235,14 @@ def _minimize_change(
         return problem.inside(neighborhood.x + distance * direction_of(z))
 
     # Two sample directions give the scale that makes the changes about 1.
-    first_changes = [neighborhood.change_at(point_of(z)) for z in (z0, z0 * np.linspace(0, 1, len(z0)))]
+    first_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, z0 * np.linspace(0, 1, len(z0)))]
     scale = float(np.nanmax(np.abs([*first_changes, 0]))) or 1.0
 
     def objective(z: np.ndarray) -> float:
-        change = neighborhood.change_at(point_of(z)) / scale
-        return float(np.nan_to_num(change, nan=_UNDEFINED, posinf=_UNDEFINED, neginf=-_UNDEFINED))
+        change = neighborhood.value_change_at(point_of(z)) / scale
+        return float(
+            np.nan_to_num(change, nan=_NONFINITE_PENALTY, posinf=_NONFINITE_PENALTY, neginf=-_NONFINITE_PENALTY)
+        )
 
     # Stay on the hyperplane, and within the user's constraints.
     normal = normal[is_free]
@@ -229,11 +250,11 @@ def _minimize_change(
     if problem.constraints is not None:
         equations, slacks = _scaled_constraints(neighborhood, distance * units)
         conditions.append({"type": "eq", "fun": lambda z: equations(point_of(z))})
-        conditions.append({"type": "ineq", "fun": lambda z: slacks(point_of(z)) - _MARGIN})
+        conditions.append({"type": "ineq", "fun": lambda z: slacks(point_of(z)) - _INEQUALITY_MARGIN})
 
     box = Bounds(*_limits_of_directions(neighborhood, distance * units, is_free))  # pyright: ignore[reportArgumentType]
     iterates = [z0]
-    options = {"maxiter": _ITERATIONS, "eps": _DIFFERENCE_STEP, "ftol": 1e-8}
+    options = {"maxiter": _MAX_SLSQP_ITERATIONS, "eps": _DIFFERENCE_STEP, "ftol": 1e-8}
     with recorded_warnings():  # SLSQP warns when it clips a step to the bounds
         result = minimize(
             objective,
@@ -255,10 +276,10 @@ def _limits_of_directions(
     A variable at a bound stays a little inside, since differences on a face of the bounds would mislead again.
     """
     problem = neighborhood.problem
-    inward = neighborhood.inward[is_free]
-    lowest = np.maximum((problem.lower - neighborhood.x)[is_free] / lengths[is_free], -_MAX_ENTRY)
-    highest = np.minimum((problem.upper - neighborhood.x)[is_free] / lengths[is_free], _MAX_ENTRY)
-    return np.where(inward > 0, _INSET, lowest), np.where(inward < 0, -_INSET, highest)
+    inward = neighborhood.inward_signs[is_free]
+    lowest = np.maximum((problem.lower - neighborhood.x)[is_free] / lengths[is_free], -_MAX_DIRECTION_ENTRY)
+    highest = np.minimum((problem.upper - neighborhood.x)[is_free] / lengths[is_free], _MAX_DIRECTION_ENTRY)
+    return np.where(inward > 0, _BOUND_INSET, lowest), np.where(inward < 0, -_BOUND_INSET, highest)
 
 
 def _scaled_constraints(
@@ -272,25 +293,25 @@ def _scaled_constraints(
     """
     constraints = neighborhood.problem.constraints
     assert constraints is not None
-    center_values = neighborhood.rows
+    center_values = neighborhood.constraint_values
     is_equation = constraints.least == constraints.most
-    is_active_inequality = neighborhood.is_active & ~is_equation
+    is_active_inequality = neighborhood.is_constraint_active & ~is_equation
     is_at_lower_limit = np.abs(center_values - constraints.least) <= np.abs(center_values - constraints.most)
     limits = np.where(is_at_lower_limit, constraints.least, constraints.most)
     signs = np.where(is_at_lower_limit, 1, -1)
 
     # At a kink the Jacobian may be 0 or infinite, so the changes are measured, along each axis in turn.
-    axes = np.diag(np.where(neighborhood.inward < 0, -lengths, lengths))
-    points = (Ray(neighborhood, axis).point_in_bounds(1) for axis in axes)
+    axes = np.diag(np.where(neighborhood.inward_signs < 0, -lengths, lengths))
+    points = (FeasibleRay(neighborhood, axis).point_in_bounds(1) for axis in axes)
     changes = np.nansum([np.abs(constraints.function.values(point) - center_values) for point in points], axis=0)
     changes = np.where(changes > 0, changes, 1)
 
     def equations(point: np.ndarray) -> np.ndarray:
         residuals = (constraints.function.values(point) - center_values) / changes
-        return np.nan_to_num(residuals, nan=_UNDEFINED)[is_equation]
+        return np.nan_to_num(residuals, nan=_NONFINITE_PENALTY)[is_equation]
 
     def slacks(point: np.ndarray) -> np.ndarray:
         distances = signs * (constraints.function.values(point) - limits) / changes
-        return np.nan_to_num(distances, nan=-_UNDEFINED)[is_active_inequality]
+        return np.nan_to_num(distances, nan=-_NONFINITE_PENALTY)[is_active_inequality]
 
     return equations, slacks

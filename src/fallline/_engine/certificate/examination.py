@@ -11,118 +11,118 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import trees
-from ...core.objectives.problem import Errors, Problem
+from ...core.objectives.problem import DerivativeErrors, Problem
 from ...core.results.calls import Calls
 from ...core.results.certificate import Verdict
 from ...parts.kinks import Kinks
-from .newton_step import first_order
+from .newton_step import shifted_value_and_gradient
 from .rule import Finding
-from .spectrum import Report, Spectrum, projected_product, unit_rows
-from .value_search import Lower, falls_forever, lower_value, values_along
+from .spectrum import ProgressCallback, Spectrum, draw_unit_vectors, projected_hessian_product
+from .value_search import DescentStep, evaluate_along_rays, find_endless_descent, search_rays_for_descent
 
-__all__ = ["MOST_AXES", "ORDINARY", "Examination", "Settings", "Subject"]
+__all__ = ["MAX_AXES_SEARCHED", "MAX_ORDINARY_POINT_NORM", "Examination", "ExaminationSettings", "ExaminedProblem"]
 
-MOST_AXES = 64  # with up to so many variables, the coordinate axes are searched too
-ORDINARY = 100.0  # beyond this, the size of a point may be only the distance to its origin
+MAX_AXES_SEARCHED = 64  # with up to so many variables, the coordinate axes are searched too
+MAX_ORDINARY_POINT_NORM = 100.0  # beyond this, the size of a point may be only the distance to its origin
 # how many directions of each kind are searched for a lower value
 _NUM_EIGENVECTORS = 3
-_NUM_RANDOM = 3
+_NUM_RANDOM_DIRECTIONS = 3
 _NUM_TANGENTS = 3
 
-_NOISE_PROBES = 6  # values whose range shows their rounding error to about a factor 2
+_NUM_NOISE_PROBES = 6  # values whose range shows their rounding error to about a factor 2
 
 
 @dataclasses.dataclass(frozen=True)
-class Settings:
+class ExaminationSettings:
     """The arguments of `certify`, and whether the dense Hessian is computed."""
 
     tolerance: float
     curvature_tolerance: float
     failure_probability: float
     max_hvp: int
-    is_dense: bool
+    uses_dense_hessian: bool
     random: np.random.Generator
-    report: Report
-    max_excess: float = np.inf  # over the lower bound, that rounding errors may excuse
+    report_progress: ProgressCallback
+    max_excess_over_bound: float = np.inf  # over the lower bound, that rounding errors may excuse
 
 
 @dataclasses.dataclass(frozen=True)
-class Subject:
+class ExaminedProblem:
     """A problem without constraints, and the point to examine.
 
     **Fields:**
-    - `rounding`: the relative rounding error of the user's point.
-    - `tangents()`: the directions of the declared symmetry, as rows.
-    - `unit`: the length that the user's unit of each variable has here.
+    - `machine_epsilon`: the relative rounding error of the user's point.
+    - `symmetry_tangents()`: the directions of the declared symmetry, as rows.
+    - `user_unit`: the length that the user's unit of each variable has here.
     - `bound_distance`: how far each variable is from its bounds.
-    - `is_free`: whether the user's problem has no bounds and no constraints.
-    - `has_names`: whether `point` consists of the user's arrays, which messages can name.
+    - `is_unconstrained`: whether the user's problem has no bounds and no constraints.
+    - `has_named_arrays`: whether `point` consists of the user's arrays, which messages can name.
     - `hessian`: the Hessian, if it is known already.
     - `is_rescaled`: whether this is the second examination, in the units of `equilibrate`.
-    - `sizes`: the size of each variable, where the point has another origin than the user's.
+    - `variable_sizes`: the size of each variable, where the point has another origin than the user's.
     """
 
     problem: Problem
     point: PyTree
-    rounding: float
-    tangents: Callable[[], np.ndarray] | None = None
-    unit: np.ndarray | float = 1.0
+    machine_epsilon: float
+    symmetry_tangents: Callable[[], np.ndarray] | None = None
+    user_unit: np.ndarray | float = 1.0
     bound_distance: np.ndarray | float = np.inf
-    is_free: bool = True
-    has_names: bool = True
+    is_unconstrained: bool = True
+    has_named_arrays: bool = True
     hessian: np.ndarray | None = None
     is_rescaled: bool = False
-    sizes: np.ndarray | float = 0.0
+    variable_sizes: np.ndarray | float = 0.0
 
 
 class Examination:
-    """The state of the tests of one point. `facts` collects the fields of the certificate.
+    """The state of the tests of one point. `certificate_fields` collects the fields of the certificate.
 
-    `hessian_norm` is ‖H‖, and `radius` the norm of the point, at least 1 in the user's units. `step_tolerance` is the
+    `hessian_norm` is ‖H‖, and `point_scale` the norm of the point, at least 1 in the user's units. `step_tolerance` is the
     relative distance up to which the point counts as being at a minimum.
 
-    At a kink, `problem` becomes the smooth piece along it, `conditions` has the first-order conditions there, and
-    `objective` stays the whole function.
+    At a kink, `problem` becomes the smooth piece along it, `kink_conditions` has the first-order conditions there, and
+    `full_objective` stays the whole function.
     """
 
-    def __init__(self, subject: Subject, settings: Settings):
+    def __init__(self, examined: ExaminedProblem, settings: ExaminationSettings):
         """Compute the value and the gradient at the subject's point. The stages of the certificate fill in the rest.
 
-        `subject` has the problem and the point, and `settings` the tolerances and budgets.
+        `examined` has the problem and the point, and `settings` the tolerances and budgets.
         """
-        self.subject = subject
+        self.examined = examined
         self.settings = settings
         self.random = settings.random
-        self.objective = subject.problem  # stays the whole function
-        self.problem = subject.problem  # becomes the smooth piece along the kinks, if the point is on some
-        self.point = subject.point
-        self.rounding = subject.rounding  # the machine epsilon of the user's point
+        self.full_objective = examined.problem  # stays the whole function
+        self.problem = examined.problem  # becomes the smooth piece along the kinks, if the point is on some
+        self.point = examined.point
+        self.machine_epsilon = examined.machine_epsilon  # the machine epsilon of the user's point
         self.dtype = np.dtype(trees.real_dtype(self.point))
         self.n = trees.flat_size(self.point)
         self.step_tolerance = float(np.sqrt(settings.tolerance))
 
         # Later stages set these.
-        self.hessian = subject.hessian
+        self.hessian = examined.hessian
         self.hessian_norm = 0.0
         self.spectrum: Spectrum | None = None
         self.kinks = Kinks()
-        self.conditions: Any = None  # the first-order conditions at kinks
-        self.errors = Errors()  # those of derivatives by finite differences
+        self.kink_conditions: Any = None  # the first-order conditions at kinks
+        self.derivative_errors = DerivativeErrors()  # those of derivatives by finite differences
         self.reason_suffix = ""  # remarks on kinks and symmetries, for the reason of a minimum
 
         # Evaluate at the point itself (a shift of 0), which also yields the point as one vector.
-        value, gradient, flat = first_order(self.problem, self.point, np.zeros(self.n, self.dtype))
+        value, gradient, flat = shifted_value_and_gradient(self.problem, self.point, np.zeros(self.n, self.dtype))
         self.calls = Calls(gradient=1)
         self.value = float(value)
         self.gradient = np.asarray(gradient)
-        self.flat = np.asarray(flat, np.float64)
-        largest = float(np.max(np.abs(self.flat), initial=1.0))
-        self.point_norm = largest * float(np.linalg.norm(self.flat / largest))  # without overflow
-        self.radius = max(self.point_norm, 1.0)
+        self.flat_point = np.asarray(flat, np.float64)
+        largest = float(np.max(np.abs(self.flat_point), initial=1.0))
+        self.point_norm = largest * float(np.linalg.norm(self.flat_point / largest))  # without overflow
+        self.point_scale = max(self.point_norm, 1.0)
         self.lower_bound = None if self.problem.lower_bound is None else float(self.problem.lower_bound)
 
         # The fields of the certificate are collected here.
-        self.facts: dict[str, Any] = {
+        self.certificate_fields: dict[str, Any] = {
             "value": self.value,
             "gradient_norm": self.gradient_norm,
             "lower_bound": self.lower_bound,
@@ -133,17 +133,17 @@ class Examination:
         """The norm of the gradient."""
         return float(np.linalg.norm(self.gradient.astype(np.float64)))
 
-    def set_scale(self, scale: float) -> None:
+    def set_hessian_norm(self, hessian_norm: float) -> None:
         """Take an estimate of ‖H‖."""
-        self.hessian_norm = scale
-        if self.subject.is_rescaled and scale > 0:  # here 1 is no length of the problem, unless it has no other
-            self.radius = max(self.point_norm, min(float(np.sqrt(2 * abs(self.value) / scale)), 1.0)) or 1.0
-        self.facts.update(gradient_scale=scale * self.radius)
+        self.hessian_norm = hessian_norm
+        if self.examined.is_rescaled and hessian_norm > 0:  # here 1 is no length of the problem, unless it has no other
+            self.point_scale = max(self.point_norm, min(float(np.sqrt(2 * abs(self.value) / hessian_norm)), 1.0)) or 1.0
+        self.certificate_fields.update(gradient_scale=hessian_norm * self.point_scale)
 
     def hessian_times(self, v: np.ndarray) -> np.ndarray:
         """Compute and count one product of the Hessian with a flat vector."""
         no_rows = np.zeros((0, self.n), self.dtype)
-        product = projected_product(self.problem, self.point, np.zeros_like(v), no_rows, v)
+        product = projected_hessian_product(self.problem, self.point, np.zeros_like(v), no_rows, v)
         self.calls += Calls(hvp=1)
         return np.asarray(product)
 
@@ -152,38 +152,38 @@ class Examination:
     @property
     def gradient_noise(self) -> float:
         """The size of the gradient's error."""
-        return 10 * self.rounding * self.hessian_norm * self.radius + self.errors.gradient
+        return 10 * self.machine_epsilon * self.hessian_norm * self.point_scale + self.derivative_errors.gradient
 
     @functools.cached_property
     def _rise_over_sizes(self) -> float:
         """½ Σ Hᵢᵢ xᵢ²: the mean rise of the quadratic model when each variable moves by its own size."""
-        sizes = np.abs(self.flat) if self.flat.any() else np.ones(self.n)
+        sizes = np.abs(self.flat_point) if self.flat_point.any() else np.ones(self.n)
         if self.hessian is not None:
             return 0.5 * float(np.abs(np.diagonal(self.hessian).astype(np.float64)) @ sizes**2)
 
         # Hutchinson's estimate, from one vector of random signs.
-        v = (sizes / self.radius * self.random.choice([-1.0, 1.0], self.n)).astype(self.dtype)
+        v = (sizes / self.point_scale * self.random.choice([-1.0, 1.0], self.n)).astype(self.dtype)
         curvature = v.astype(np.float64) @ self.hessian_times(v).astype(np.float64)
-        return 0.5 * self.radius**2 * abs(float(np.nan_to_num(curvature)))
+        return 0.5 * self.point_scale**2 * abs(float(np.nan_to_num(curvature)))
 
-    def rounding_rise(self, units: float) -> float:
+    def rise_from_rounding(self, num_epsilons: float) -> float:
         """How far the value rises from a minimum when each variable is off by so many units of rounding."""
-        return (units * self.rounding) ** 2 * self._rise_over_sizes
+        return (num_epsilons * self.machine_epsilon) ** 2 * self._rise_over_sizes
 
-    def value_rounding(self, value: float) -> float:
+    def value_rounding_error(self, value: float) -> float:
         """The largest error of the value at a minimum: of the sum itself, and since the point is rounded too."""
-        return 100 * self.rounding * abs(value) + self.rounding_rise(30)
+        return 100 * self.machine_epsilon * abs(value) + self.rise_from_rounding(30)
 
     @functools.cached_property
     def value_noise(self) -> float:
         """The measured rounding error of the value: how it scatters when the point changes in its last bits."""
-        x = self.flat.astype(self.dtype)
+        x = self.flat_point.astype(self.dtype)
         errors = [0.0]
-        for _ in range(_NOISE_PROBES):
-            shift = (x * (1 + self.rounding * self.random.integers(-2, 3, self.n))).astype(self.dtype) - x
-            value = float(first_order(self.problem, self.point, shift)[0])
+        for _ in range(_NUM_NOISE_PROBES):
+            shift = (x * (1 + self.machine_epsilon * self.random.integers(-2, 3, self.n))).astype(self.dtype) - x
+            value = float(shifted_value_and_gradient(self.problem, self.point, shift)[0])
             errors.append(value - self.value - float(shift.astype(np.float64) @ self.gradient))
-        self.calls += Calls(gradient=_NOISE_PROBES)
+        self.calls += Calls(gradient=_NUM_NOISE_PROBES)
         return float(np.ptp(errors)) if np.isfinite(errors).all() else 0.0
 
     # ---- values around the point -------------------------------------------------------------------
@@ -191,59 +191,69 @@ class Examination:
     @property
     def trial_steps(self) -> np.ndarray:
         """Trial step lengths, descending by halves; with few variables far enough for the finest feature."""
-        return self.radius * 2.0 ** np.arange(4, -60 if self.settings.is_dense else -28, -1)
+        return self.point_scale * 2.0 ** np.arange(4, -60 if self.settings.uses_dense_hessian else -28, -1)
 
-    def decreases(self, rows: np.ndarray, steps: np.ndarray) -> np.ndarray:
+    def measure_decreases(self, directions: np.ndarray, steps: np.ndarray) -> np.ndarray:
         """f(x) − f(x + t v) for each row v and each step t; −∞ where the value is not finite."""
-        values = np.asarray(values_along(self.objective, self.point, rows.astype(self.dtype), steps.astype(self.dtype)))
+        values = np.asarray(
+            evaluate_along_rays(
+                self.full_objective, self.point, directions.astype(self.dtype), steps.astype(self.dtype)
+            )
+        )
         self.calls += Calls(value=values.size)
         return np.where(np.isfinite(values), self.value - values.astype(np.float64), -np.inf)
 
-    def lower_nearby(self, deflate: np.ndarray | None = None, gain: float = 0.0) -> Lower | None:
+    def find_lower_point_nearby(
+        self, deflated_rows: np.ndarray | None = None, known_gain: float = 0.0
+    ) -> DescentStep | None:
         """Search around the point for a lower value that the gradient does not explain. Return that point, or None.
 
-        The search goes along random directions, the rows of `deflate` (the symmetries), the lowest eigenvectors, and
-        the axes. `gain` is a decrease that is known already and does not count. `self.rounding` is the machine epsilon
-        and `self.radius` the size of the point. The evaluations are added to `self.calls`.
+        The search goes along random directions, the rows of `deflated_rows` (the symmetries), the lowest eigenvectors, and
+        the axes. `known_gain` is a decrease that is known already and does not count. `self.machine_epsilon` is the machine epsilon
+        and `self.point_scale` the size of the point. The evaluations are added to `self.calls`.
         """
         # In high dimensions the value changes in nearly the same way along every random direction: one is enough.
-        rows = list(unit_rows(self.random, _NUM_RANDOM if self.settings.is_dense else 1, self.n, self.dtype))
-        if deflate is not None:
-            rows += list(np.asarray(deflate[:_NUM_TANGENTS], self.dtype))
-        if self.spectrum is not None and self.spectrum.eigen is not None:
-            _, eigenvectors = self.spectrum.eigen
+        rows = list(
+            draw_unit_vectors(
+                self.random, _NUM_RANDOM_DIRECTIONS if self.settings.uses_dense_hessian else 1, self.n, self.dtype
+            )
+        )
+        if deflated_rows is not None:
+            rows += list(np.asarray(deflated_rows[:_NUM_TANGENTS], self.dtype))
+        if self.spectrum is not None and self.spectrum.eigendecomposition is not None:
+            _, eigenvectors = self.spectrum.eigendecomposition
             rows += list(eigenvectors.T[:_NUM_EIGENVECTORS].astype(self.dtype))
-        if self.n <= MOST_AXES:
+        if self.n <= MAX_AXES_SEARCHED:
             rows += list(np.eye(self.n, dtype=self.dtype))
         directions = np.stack(rows)
         slopes = directions.astype(np.float64) @ np.nan_to_num(np.asarray(self.gradient, np.float64))
 
         # A decrease must exceed the rounding errors of the terms in the value, and the effect of rounding the point.
-        # The size is capped at `ORDINARY`, since a larger one may only be the distance to the origin.
-        term_size = max(abs(self.value), 0.5 * self.hessian_norm * min(self.radius, ORDINARY) ** 2)
-        point_error = 30 * self.rounding * self.radius
-        min_decrease = gain + 100 * self.rounding * term_size + 0.5 * self.hessian_norm * point_error**2
+        # The size is capped at `MAX_ORDINARY_POINT_NORM`, since a larger one may only be the distance to the origin.
+        term_size = max(abs(self.value), 0.5 * self.hessian_norm * min(self.point_scale, MAX_ORDINARY_POINT_NORM) ** 2)
+        point_error = 30 * self.machine_epsilon * self.point_scale
+        min_decrease = known_gain + 100 * self.machine_epsilon * term_size + 0.5 * self.hessian_norm * point_error**2
 
-        lower, calls = lower_value(
-            self.objective, self.point, self.value, directions, self.radius, slopes, min_decrease
+        lower, calls = search_rays_for_descent(
+            self.full_objective, self.point, self.value, directions, self.point_scale, slopes, min_decrease
         )
         self.calls += calls
         return lower
 
-    def record_descent(self, lower: Lower | None) -> str:
+    def record_descent(self, lower_point: DescentStep | None) -> str:
         """Store a lower point in the certificate, and return a phrase about it for the reason."""
-        if lower is None:
+        if lower_point is None:
             return ""
-        direction = trees.unflatten(lower.direction, self.point)
-        self.facts.update(direction=direction, step=lower.step, decrease=lower.decrease)
-        distance = abs(lower.step) * float(np.linalg.norm(lower.direction / self.subject.unit))
-        return f"; but at a distance of {distance:.1e} the value is lower by {lower.decrease:.2g}"
+        direction = trees.unflatten(lower_point.direction, self.point)
+        self.certificate_fields.update(direction=direction, step=lower_point.step, decrease=lower_point.decrease)
+        distance = abs(lower_point.step) * float(np.linalg.norm(lower_point.direction / self.examined.user_unit))
+        return f"; but at a distance of {distance:.1e} the value is lower by {lower_point.decrease:.2g}"
 
     def describe_endless_descent(self) -> str:
         """Name the arrays whose growth lowers the value forever, as in a cross-entropy; or return an empty string."""
-        if not self.subject.has_names or not self.value > 0:
+        if not self.examined.has_named_arrays or not self.value > 0:
             return ""
-        names, calls = falls_forever(self.objective, self.point, self.value, self.flat, self.gradient)
+        names, calls = find_endless_descent(self.full_objective, self.point, self.value, self.flat_point, self.gradient)
         self.calls += calls
         if not names:
             return ""
@@ -251,7 +261,7 @@ class Examination:
 
     def judge_by_values(self, reason: str) -> Finding:
         """Return the verdict where derivatives prove nothing, for this `reason`, after a search for lower values."""
-        lower = self.lower_nearby()
+        lower = self.find_lower_point_nearby()
         if self.lower_bound is not None and self.value <= self.lower_bound and lower is None:
             return Finding(Verdict.GLOBAL_MINIMUM, "the value is the declared lower bound")
         return Finding(Verdict.INCONCLUSIVE, reason + self.record_descent(lower))

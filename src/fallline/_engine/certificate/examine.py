@@ -1,4 +1,4 @@
-"""`examine`: certify a point of a problem, by a factorization of its Hessian, by its spectrum, or by both."""
+"""`certify_point`: certify a point of a problem, by a factorization of its Hessian, by its spectrum, or by both."""
 
 from __future__ import annotations
 
@@ -10,40 +10,40 @@ import jax
 import numpy as np
 
 from ...core.errors import InputError
-from ...core.objectives._plain_calls import Disagreement
+from ...core.objectives._plain_calls import TraceMismatch
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
 from ...parts.kinks import nearest_kinks
-from ..constrained.multipliers import estimate_multipliers, onto_bounds, refine_multipliers
+from ..constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds, refine_multipliers
 from ..kinks.relaxation import Relaxation
-from ..plan import MAX_SPECTRUM, Source, Traits, plan_for
-from ..problem.active_set import ActiveSet
+from ..plan import MAX_DENSE_SPECTRUM_SIZE, CurvatureSource, ProblemTraits, choose_plan
+from ..problem.active_set import ActiveSetModel
 from ..problem.compiled import Compiled
 from ..problem.problem import HostProblem
-from ..problem.programs import NO_DERIVATIVE
-from .factorization import certify_by_factors, note_dependent_constraints
-from .limits import Limits
+from ..problem.programs import NO_DERIVATIVE_ERRORS
+from .factorization import certify_by_factorization, note_dependent_constraints
+from .limits import CertificateLimits
 from .on_kinks import certify_on_kinks
-from .plateau import name_discontinuity
-from .spectral import certified
+from .plateau import check_discontinuity
+from .spectral import certify_by_spectrum
 from .value_check import check_by_values
 
-__all__ = ["Examined", "examine", "is_factorized_minimum"]
+__all__ = ["CertificateWithModel", "certify_point", "is_factorized_minimum"]
 
 
-class Examined(NamedTuple):
+class CertificateWithModel(NamedTuple):
     """A certificate, and the quadratic model at its point if one was built."""
 
     certificate: Certificate
-    model: ActiveSet | None = None
+    model: ActiveSetModel | None = None
 
 
-def examine(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: Limits, clock: float
-) -> Examined:
+def certify_point(
+    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits, start_time: float
+) -> CertificateWithModel:
     """Certify the point `x`: by the test for kinks or by its curvature, and then by values of the user's function.
 
-    Missing `multipliers` of the constraints are estimated. The time limit in `limits` counts from `clock`, a reading of
+    Missing `multipliers` of the constraints are estimated. The time limit in `limits` counts from `start_time`, a reading of
     `time.perf_counter`. Return the certificate, which counts only the calls made here, and the quadratic model at `x`
     if one was built.
     """
@@ -51,26 +51,35 @@ def examine(
 
     # A relaxation exists if the traced functions have convex kinks. The test on kinks returns None unless it finds a
     # minimum or a flat point there.
-    relaxation = None if _exceeds_budget(problem, limits, clock) else Relaxation.of(problem, x)
+    relaxation = (
+        None if _factorization_exceeds_budget(problem, limits, start_time) else Relaxation.from_problem(problem, x)
+    )
     kink_certificate = None if relaxation is None else certify_on_kinks(relaxation, x, limits)
 
     if kink_certificate is not None and kink_certificate.is_minimum:
-        certificate, model = Examined(kink_certificate)
+        certificate, model = CertificateWithModel(kink_certificate)
     else:
-        certificate, model = _examine_by_plan(problem, x, multipliers, limits, clock)
+        certificate, model = _examine_by_plan(problem, x, multipliers, limits, start_time)
 
         # A flat point on kinks stands, unless the curvature shows a minimum or a `step` to a lower point.
         if kink_certificate is not None and not certificate.is_minimum and certificate.step is None:
-            certificate, model = Examined(kink_certificate)
+            certificate, model = CertificateWithModel(kink_certificate)
 
     with np.errstate(all="ignore"):
-        certificate = _cross_check(problem, x, certificate, model, has_tested_kinks=certificate is kink_certificate)
+        certificate = _cross_check_with_values(
+            problem, x, certificate, model, has_tested_kinks=certificate is kink_certificate
+        )
     calls = Calls(**(problem.objective.calls - previous_calls))
-    return Examined(dataclasses.replace(certificate, calls=calls), model)
+    return CertificateWithModel(dataclasses.replace(certificate, calls=calls), model)
 
 
-def _cross_check(
-    problem: HostProblem, x: np.ndarray, certificate: Certificate, model: ActiveSet | None, *, has_tested_kinks: bool
+def _cross_check_with_values(
+    problem: HostProblem,
+    x: np.ndarray,
+    certificate: Certificate,
+    model: ActiveSetModel | None,
+    *,
+    has_tested_kinks: bool,
 ) -> Certificate:
     """Compare a certificate that rests on derivatives with values of the user's function. Weaken it if they differ.
 
@@ -85,17 +94,17 @@ def _cross_check(
         # An approximate function is one with derivatives by finite differences.
         is_unresolved = certificate.verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
         if is_unresolved and is_feasible and problem.objective.function.is_approximate:
-            return name_discontinuity(problem, x, certificate)
+            return check_discontinuity(problem, x, certificate)
         return certificate
 
     # The verdict is about the compiled functions, so it is void if the user's own return other values here.
     if not _agrees_with_plain_calls(problem, x):
-        reason = f"here a function {Disagreement.TRACING}; start again from this point"
+        reason = f"here a function {TraceMismatch.TRACING}; start again from this point"
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
     if certificate.step is not None:  # a lower point is known already
         return certificate
     covers_kinks = has_tested_kinks or _holds_without_derivatives(problem, certificate)
-    return check_by_values(problem, x, certificate, model, covers_kinks=covers_kinks)
+    return check_by_values(problem, x, certificate, model, has_tested_kinks=covers_kinks)
 
 
 def _holds_without_derivatives(problem: HostProblem, certificate: Certificate) -> bool:
@@ -107,27 +116,29 @@ def _holds_without_derivatives(problem: HostProblem, certificate: Certificate) -
 
 
 def _examine_by_plan(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: Limits, clock: float
-) -> Examined:
+    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits, start_time: float
+) -> CertificateWithModel:
     """Certify a point by a factorization of its KKT matrix, by its Hessian's spectrum, or by both in turn.
 
-    `plan_for` lists which of these sources of curvature the problem allows. The factorization runs first, and the
+    `choose_plan` lists which of these sources of curvature the problem allows. The factorization runs first, and the
     spectrum only if the factorization is not decisive. With no source the result is inconclusive.
     """
-    sources = plan_for(problem, x).sources
+    sources = choose_plan(problem, x).curvature_sources
     factorized = None
-    if Source.FACTORIZATION in sources and not _exceeds_budget(problem, limits, clock):
+    if CurvatureSource.FACTORIZATION in sources and not _factorization_exceeds_budget(problem, limits, start_time):
         factorized = _examine_by_factorization(problem, x, multipliers, limits)
 
         # Plan again: computing the derivatives has shown which modes of differentiation JAX has for these functions.
-        sources = plan_for(problem, x).sources
+        sources = choose_plan(problem, x).curvature_sources
 
-    if factorized is not None and (Source.SPECTRUM not in sources or _is_decisive(problem, x, factorized.certificate)):
+    if factorized is not None and (
+        CurvatureSource.SPECTRUM not in sources or _is_decisive(problem, x, factorized.certificate)
+    ):
         examined = factorized
     elif sources:
-        examined = _examine_by_spectrum(problem, x, multipliers, limits, clock, factorized)
+        examined = _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorized)
     else:
-        examined = Examined(_inconclusive_for_size(problem, x, limits))
+        examined = CertificateWithModel(_inconclusive_for_size(problem, x, limits))
 
     # A factorization does not look for kinks, so its minimum is weakened if nothing else has located them.
     if examined is factorized and not _has_located_kinks(problem, sources):
@@ -141,25 +152,31 @@ def is_factorized_minimum(
     """Whether a factorization alone proves a minimum: a quick test that compiles nothing more, and explains nothing."""
     if not problem.objective.function.has_matrices(x):
         return False
-    return _examine_by_factorization(problem, x, multipliers, Limits(tolerance=tolerance)).certificate.is_minimum
+    return _examine_by_factorization(
+        problem, x, multipliers, CertificateLimits(tolerance=tolerance)
+    ).certificate.is_minimum
 
 
 def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:
     """Whether the compiled functions that may differ from the user's do not, near `x`."""
     parts = (pair for function in problem.functions for pair in function.parts_at(x))
-    return all(part.agrees_near(part_x) for part, part_x in parts if isinstance(part, Compiled) and part.agrees_near)
+    return all(
+        part.matches_plain_calls_near(part_x)
+        for part, part_x in parts
+        if isinstance(part, Compiled) and part.matches_plain_calls_near
+    )
 
 
-def _exceeds_budget(problem: HostProblem, limits: Limits, clock: float) -> bool:
+def _factorization_exceeds_budget(problem: HostProblem, limits: CertificateLimits, start_time: float) -> bool:
     """Whether the user's limits leave no room for a factorization, which cannot be cut short as Lanczos' method can."""
-    is_late = limits.seconds is not None and time.perf_counter() - clock > limits.seconds
-    has_few_products = limits.max_hvp < min(len(problem.lower), MAX_SPECTRUM)
+    is_late = limits.seconds is not None and time.perf_counter() - start_time > limits.seconds
+    has_few_products = limits.max_hvp < min(len(problem.lower), MAX_DENSE_SPECTRUM_SIZE)
     return (is_late or has_few_products) and problem.traced() is not None
 
 
 def _examine_by_factorization(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: Limits
-) -> Examined:
+    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits
+) -> CertificateWithModel:
     """Certify a point by factorizations of its KKT matrix. Return the certificate and the quadratic model there.
 
     If a constrained problem comes without `multipliers`, `x` is moved onto the bounds that it is next to and the
@@ -170,22 +187,22 @@ def _examine_by_factorization(
         problem.objective.function.noise(x)
         is_estimated = problem.constraints is not None and multipliers is None
         if is_estimated:
-            x = onto_bounds(problem, x)
-            multipliers = estimate_multipliers(problem, x, limits.tolerance_in(problem.dtype))
-        model = ActiveSet(problem, x, multipliers)
-        certificate = certify_by_factors(model, limits.tolerance, limits.curvature_tolerance)
+            x = move_onto_nearby_bounds(problem, x)
+            multipliers = estimate_multipliers(problem, x, limits.tolerance_for_dtype(problem.dtype))
+        model = ActiveSetModel(problem, x, multipliers)
+        certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
 
         # The error of estimated multipliers looks like a slope where the variables have very different units. So if no
         # step to a lower point confirms the slope, try again with refined multipliers.
         has_unmeasured_slope = certificate.verdict is Verdict.NOT_STATIONARY and certificate.step is None
         refined_multipliers = refine_multipliers(model) if is_estimated and has_unmeasured_slope else None
         if refined_multipliers is not None:
-            refined_model = ActiveSet(problem, x, refined_multipliers)
-            refined_certificate = certify_by_factors(refined_model, limits.tolerance, limits.curvature_tolerance)
+            refined_model = ActiveSetModel(problem, x, refined_multipliers)
+            refined_certificate = certify_by_factorization(refined_model, limits.tolerance, limits.curvature_tolerance)
             if refined_certificate.is_minimum:
                 certificate = refined_certificate
                 model = refined_model
-        return Examined(note_dependent_constraints(certificate, model), model)
+        return CertificateWithModel(note_dependent_constraints(certificate, model), model)
 
 
 def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> bool:
@@ -198,7 +215,7 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) 
     meets_declared_bound = certificate.verdict is Verdict.GLOBAL_MINIMUM and problem.statistics is None
     has_positive_curvature = (certificate.lower or 0) > 0
     rests_on_bound = meets_declared_bound and not has_positive_curvature
-    if not certificate.is_minimum or rests_on_bound or Traits(problem, x).has_symmetry:
+    if not certificate.is_minimum or rests_on_bound or ProblemTraits(problem, x).has_symmetry:
         return False
     if all(function.is_smooth for function in problem.functions):
         return True
@@ -213,10 +230,10 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) 
     return not kinks.on and not kinks.unknown and kinks.clearance > (certificate.distance or 0)
 
 
-def _has_located_kinks(problem: HostProblem, sources: tuple[Source, ...]) -> bool:
+def _has_located_kinks(problem: HostProblem, sources: tuple[CurvatureSource, ...]) -> bool:
     """False for a constrained problem with kinks and no second source. Without constraints, values have shown them."""
     is_smooth = all(function.is_smooth for function in problem.functions)
-    return is_smooth or Source.SPECTRUM in sources or problem.constraints is None or problem.traced() is None
+    return is_smooth or CurvatureSource.SPECTRUM in sources or problem.constraints is None or problem.traced() is None
 
 
 def _downgrade_minimum(certificate: Certificate) -> Certificate:
@@ -231,52 +248,57 @@ def _examine_by_spectrum(
     problem: HostProblem,
     x: np.ndarray,
     multipliers: np.ndarray | None,
-    limits: Limits,
-    clock: float,
-    factorized: Examined | None,
-) -> Examined:
+    limits: CertificateLimits,
+    start_time: float,
+    factorization_result: CertificateWithModel | None,
+) -> CertificateWithModel:
     """Certify a point by its Hessian's spectrum, which needs a problem that JAX can trace.
 
-    `factorized` is the result of an earlier test by factorization, or None. It is returned instead if it has found a
-    descent that the spectrum misses, or if JAX cannot differentiate the problem. The time limit counts from `clock`.
+    `factorization_result` is the result of an earlier test by factorization, or None. It is returned instead if it has found a
+    descent that the spectrum misses, or if JAX cannot differentiate the problem. The time limit counts from `start_time`.
     """
     prepared = problem.traced()
     assert prepared is not None
 
-    # `is_filling` is set where sparse factorizations fill in too much. Allowing fewer Hessian products than variables
+    # `has_large_fill_in` is set where sparse factorizations fill in too much. Allowing fewer Hessian products than variables
     # then selects Lanczos' method over the dense Hessian.
-    if problem.objective.function.is_filling:
+    if problem.objective.function.has_large_fill_in:
         limits = dataclasses.replace(limits, max_hvp=min(limits.max_hvp, len(x) - 1))
 
     try:
-        certificate = certified(prepared.at(problem.tree(x)), *problem.traced_bounds, limits, clock).certificate
+        certificate = certify_by_spectrum(
+            prepared.with_point(problem.tree(x)), *problem.traced_bounds, limits, start_time
+        ).certificate
     except InputError as error:
         # Where JAX lacks a derivative, a factorization can use finite differences.
-        if not (isinstance(error.__cause__, NO_DERIVATIVE) and problem.objective.function.has_matrices(x)):
+        if not (isinstance(error.__cause__, NO_DERIVATIVE_ERRORS) and problem.objective.function.has_matrices(x)):
             raise
-        return factorized or _examine_by_factorization(problem, x, multipliers, limits)
+        return factorization_result or _examine_by_factorization(problem, x, multipliers, limits)
 
     problem.objective.calls.update(certificate.calls.as_dict())
 
     # As NumPy arrays, the direction keeps its precision outside the run's 64-bit mode.
     if certificate.direction is not None:
         certificate = dataclasses.replace(certificate, direction=jax.tree.map(np.asarray, certificate.direction))
-    if factorized is None or factorized.model is None:
-        return Examined(certificate)
+    if factorization_result is None or factorization_result.model is None:
+        return CertificateWithModel(certificate)
 
-    if certificate.is_minimum and factorized.certificate.step is not None:  # a lower value was measured
-        return factorized
+    if certificate.is_minimum and factorization_result.certificate.step is not None:  # a lower value was measured
+        return factorization_result
 
-    # The coordinates that whiten a fit (`model.basis`) can show a slope that the Hessian loses in its flat directions.
+    # The coordinates that whiten a fit (`model.whitening_basis`) can show a slope that the Hessian loses in its flat directions.
     # `certificate.lower` is the proved lower bound on the curvature.
-    has_whitened_slope = factorized.certificate.verdict is Verdict.NOT_STATIONARY and factorized.model.basis is not None
+    has_whitened_slope = (
+        factorization_result.certificate.verdict is Verdict.NOT_STATIONARY
+        and factorization_result.model.whitening_basis is not None
+    )
     is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and not (certificate.lower or 0) > 0
     if has_whitened_slope and is_flat and certificate.step is None:
-        return factorized
-    return Examined(certificate, factorized.model)
+        return factorization_result
+    return CertificateWithModel(certificate, factorization_result.model)
 
 
-def _inconclusive_for_size(problem: HostProblem, x: np.ndarray, limits: Limits) -> Certificate:
+def _inconclusive_for_size(problem: HostProblem, x: np.ndarray, limits: CertificateLimits) -> Certificate:
     """Return the certificate of a problem that is too large for a Hessian by finite differences."""
     value, gradient = problem.objective.first_order(x)
     return Certificate(
@@ -286,6 +308,6 @@ def _inconclusive_for_size(problem: HostProblem, x: np.ndarray, limits: Limits) 
         value=value,
         gradient_norm=float(np.linalg.norm(gradient)),
         gradient_scale=np.nan,
-        tolerance=limits.tolerance_in(problem.dtype),
+        tolerance=limits.tolerance_for_dtype(problem.dtype),
         dimension=len(x),
     )

@@ -9,14 +9,15 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
-from ...core.objectives.problem import Errors, Problem
-from .newton_step import first_order
+from ...core.objectives.problem import DerivativeErrors, Problem
+from .newton_step import shifted_value_and_gradient
 
-__all__ = ["Box"]
+__all__ = ["FreeVariables"]
 
 
-class Box:
+class FreeVariables:
     """A point within bounds, and the problem of its free coordinates.
 
     A coordinate is held where the objective pushes against its bound, or where the bounds are equal.
@@ -32,32 +33,37 @@ class Box:
         self.upper = upper
 
         # Evaluate at `x` itself (a shift of 0), which also yields `x` as one vector.
-        value, gradient, flat = first_order(problem, x, np.zeros_like(lower))
+        value, gradient, flat = shifted_value_and_gradient(problem, x, np.zeros_like(lower))
         self.value = float(value)
-        self.flat = np.asarray(flat)
+        self.flat_point = np.asarray(flat)
         gradient = np.asarray(gradient)
 
         # A bound holds a variable if descent would cross it. Its multiplier is then the gradient's entry.
-        is_pushed_out = ((self.flat <= lower) & (gradient > 0)) | ((self.flat >= upper) & (gradient < 0))
+        is_pushed_out = ((self.flat_point <= lower) & (gradient > 0)) | ((self.flat_point >= upper) & (gradient < 0))
         names = trees.coordinate_names(x)
         self.multipliers = {names[i]: float(gradient[i]) for i in np.flatnonzero(is_pushed_out & (lower < upper))}
 
         is_free = ~(is_pushed_out | (lower == upper))
         self.free_indices = np.flatnonzero(is_free)
-        self.start = self.flat[is_free]
-        self.bound_distance = np.minimum(self.flat - lower, upper - self.flat)[is_free]
+        self.start = self.flat_point[is_free]
+        self.bound_distance = np.minimum(self.flat_point - lower, upper - self.flat_point)[is_free]
         self.problem = Restricted(problem, x, self.free_indices, lower[is_free], upper[is_free])
 
-    def complete(self, facts: dict[str, Any]) -> dict[str, Any]:
+    def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
         """Convert the fields of a certificate from the free variables to all variables."""
-        facts = {"value": self.value, "gradient_norm": 0.0, **facts, "multipliers": self.multipliers}
-        if facts.get("step") is not None:
-            change = np.zeros_like(self.flat)
-            change[self.free_indices] = facts["step"] * np.asarray(facts["direction"])
-            change = np.clip(self.flat + change, self.lower, self.upper) - self.flat
+        certificate_fields = {
+            "value": self.value,
+            "gradient_norm": 0.0,
+            **certificate_fields,
+            "multipliers": self.multipliers,
+        }
+        if certificate_fields.get("step") is not None:
+            change = np.zeros_like(self.flat_point)
+            change[self.free_indices] = certificate_fields["step"] * np.asarray(certificate_fields["direction"])
+            change = np.clip(self.flat_point + change, self.lower, self.upper) - self.flat_point
             length = float(np.linalg.norm(change))
-            facts |= {"step": length, "direction": trees.unflatten(change / length, self.full_point)}
-        return facts
+            certificate_fields |= {"step": length, "direction": trees.unflatten(change / length, self.full_point)}
+        return certificate_fields
 
 
 class Restricted(Problem):
@@ -98,7 +104,7 @@ class Restricted(Problem):
     def hvp(self, x: PyTree, v: PyTree) -> PyTree:
         return self.hessian(x)(v)
 
-    def errors(self, x: PyTree) -> Errors:
+    def errors(self, x: PyTree) -> DerivativeErrors:
         return self.inner.errors(self.embed(x))
 
     def kinks(self, x: PyTree) -> list[str]:
@@ -111,3 +117,6 @@ class Restricted(Problem):
     @property
     def label(self) -> str:
         return self.inner.label
+
+
+serve_old_names(__name__)

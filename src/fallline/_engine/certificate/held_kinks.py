@@ -12,11 +12,11 @@ from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
 from ...core.results.certificate import Verdict
 from ...parts.kinks import nearest_kinks
-from .adjacent_pieces import AdjacentPieces, Request, Shape
-from .examination import Settings
+from .adjacent_pieces import AdjacentPieces, KinkSelection, PieceShape
+from .examination import ExaminationSettings
 from .rule import Finding
 
-__all__ = ["check_held_kinks"]
+__all__ = ["check_kinks_at_active_limits"]
 
 
 class _WithSlacks(Problem):
@@ -30,25 +30,28 @@ class _WithSlacks(Problem):
         """Return the objective. The slacks enter through 0 · |slack|, which makes each of them a kink of the trace."""
         flat = jnp.where(self.lower == self.upper, self.lower, trees.flatten(x))
         point = trees.unflatten(flat, x)
-        slacks = [_slack(flat, self.lower), _slack(-flat, -self.upper)]
+        slacks = [_distance_to_lower_limit(flat, self.lower), _distance_to_lower_limit(-flat, -self.upper)]
         if isinstance(self.inner, Constrained):
             rows = self.inner.constraint(point)
-            slacks += [_slack(rows, self.inner.least), _slack(-rows, -self.inner.most)]
+            slacks += [
+                _distance_to_lower_limit(rows, self.inner.least),
+                _distance_to_lower_limit(-rows, -self.inner.most),
+            ]
         return self.inner.value(point) + 0 * jnp.sum(jnp.abs(jnp.concatenate(slacks)))
 
 
-def _slack(values: Array, lower: np.ndarray) -> Array:
+def _distance_to_lower_limit(values: Array, lower: np.ndarray) -> Array:
     """Return the distances of values from their lower limits; 1 where there is no limit."""
     return jnp.where(jnp.isfinite(lower), values - lower, 1).astype(values.dtype)
 
 
-def check_held_kinks(
+def check_kinks_at_active_limits(
     finding: Finding,
     problem: Problem,
     point: PyTree,
     lower: np.ndarray | None,
     upper: np.ndarray | None,
-    settings: Settings,
+    settings: ExaminationSettings,
 ) -> tuple[Finding, Calls]:
     """Check that a minimum along the free directions survives the kinks at the active bounds and constraints.
 
@@ -80,19 +83,21 @@ def check_held_kinks(
         return finding, pieces.calls
 
     situation = "the point is on kinks at active bounds or constraints"
-    hidden = pieces.find_hidden(kinks.places)
+    hidden = pieces.find_hidden_kinks(kinks.places)
     if hidden is None:
         return Finding(Verdict.INCONCLUSIVE, f"{situation}, some of which cannot be tested"), pieces.calls
 
     # Test both sides of the functions' kinks. The axes of fixed variables are left out, as symmetries are.
     indices = np.concatenate([kinks.places, hidden])
     fixed_axes = 1.0 * (np.flatnonzero(lower == upper)[:, None] == np.arange(len(flat_point)))
-    request = Request(
-        free=indices[indices < first_slack], symmetries=fixed_axes, feasible=indices[indices >= first_slack]
+    request = KinkSelection(
+        two_sided_indices=indices[indices < first_slack],
+        symmetry_directions=fixed_axes,
+        positive_side_indices=indices[indices >= first_slack],
     )
-    outcome = pieces.survey(request)
-    if outcome.shape is Shape.FLAT:
+    outcome = pieces.find_worst_outcome(request)
+    if outcome.shape is PieceShape.FLAT:
         finding = Finding(Verdict.SECOND_ORDER_STATIONARY, f"{situation}, beside which higher derivatives decide")
-    elif outcome.shape in (Shape.UNKNOWN, Shape.CURVES_DOWN):
+    elif outcome.shape in (PieceShape.UNKNOWN, PieceShape.CURVES_DOWN):
         finding = Finding(Verdict.INCONCLUSIVE, f"{situation}, and {outcome.reason}")
     return finding, pieces.calls

@@ -18,112 +18,122 @@ from jaxtyping import PyTree
 from ...core.arrays import trees
 from ...core.errors import InputError
 from ...core.models.torch_problem import TorchProblem
-from ...core.objectives.prepared import Prepared
+from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
-from .newton_step import first_order
+from .newton_step import shifted_value_and_gradient
 
 __all__ = [
-    "Slope",
-    "first_test",
-    "is_large",
-    "is_near_zero",
-    "precision_of",
+    "GradientAtPoint",
+    "certify_by_gradient_step",
+    "evaluate_jax_gradient",
+    "evaluate_module_gradient",
+    "is_large_network",
+    "is_value_near_zero",
+    "keep_module_precision",
     "problem_of_module",
-    "slope_of",
-    "slope_of_module",
 ]
 
 # beyond both, in arrays and in coordinates, a point counts as a large network
-_MANY_ARRAYS = 8
-_LARGE = 200_000
+_MIN_NETWORK_ARRAYS = 8
+_MIN_NETWORK_COORDINATES = 200_000
 # the decrease that the first step aims at, relative to |f|; and of each further one
 _FIRST_DECREASE = 0.4
 _STEP_FACTOR = 0.25
-_LINEAR_RANGE = 0.2, 2.0  # a decrease within these multiples of the predicted one is due to the gradient
+_LINEAR_DECREASE_RANGE = 0.2, 2.0  # a decrease within these multiples of the predicted one is due to the gradient
 
 
 def problem_of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
     """The problem `loss(module, *args)`."""
     if isinstance(loss, TorchProblem) or not callable(loss):
-        raise InputError("problem", type(loss).__name__, "a function of the module that returns a scalar tensor")
+        raise InputError(
+            "problem", got=type(loss).__name__, expected="a function of the module that returns a scalar tensor"
+        )
     function: Any = loss
     return TorchProblem(module, lambda module: function(module, *args)[0] if has_aux else function(module, *args))
 
 
-def precision_of(problem: object) -> AbstractContextManager[object]:
+def keep_module_precision(problem: object) -> AbstractContextManager[object]:
     """Return a context in which a PyTorch module of 64 bits keeps them, whatever JAX is set to."""
     is_float64_module = isinstance(problem, TorchProblem) and problem.model.dtype == np.float64
     return jax.enable_x64(True) if is_float64_module else nullcontext()
 
 
-def is_large(point: PyTree) -> bool:
+def is_large_network(point: PyTree) -> bool:
     """Whether a point has as many arrays and coordinates as a network."""
-    return len(jax.tree.leaves(point)) > _MANY_ARRAYS and trees.flat_size(point) > _LARGE
+    return len(jax.tree.leaves(point)) > _MIN_NETWORK_ARRAYS and trees.flat_size(point) > _MIN_NETWORK_COORDINATES
 
 
-class Slope(NamedTuple):
-    """The value and the gradient at a flat `point`. `rounding` is the machine epsilon of the coarsest parameter.
+class GradientAtPoint(NamedTuple):
+    """The value and the gradient at a flat `flat_point`. `machine_epsilon` is the machine epsilon of the coarsest parameter.
 
-    `value_after(change)` returns the value at the point plus a vector, which it may overwrite.
+    `value_after_step(change)` returns the value at the point plus a vector, which it may overwrite.
     """
 
     value: float
     gradient: np.ndarray
-    value_after: Callable[[np.ndarray], float]
-    rounding: float
-    point: np.ndarray
+    value_after_step: Callable[[np.ndarray], float]
+    machine_epsilon: float
+    flat_point: np.ndarray
 
 
-def is_near_zero(value: float, point: np.ndarray, value_after: Callable[[np.ndarray], float], tolerance: float) -> bool:
+def is_value_near_zero(
+    value: float, point: np.ndarray, value_after_step: Callable[[np.ndarray], float], tolerance: float
+) -> bool:
     """Whether a value is as small as beside a minimum of value 0: relative to that at the origin, or next to it."""
     if max(point.max(), -point.min()) <= tolerance**0.5:
         return True
     try:
-        return not abs(value) > tolerance * abs(value_after(-point))
+        return not abs(value) > tolerance * abs(value_after_step(-point))
     except InputError:  # a loss that is not defined there
         return True
 
 
-def slope_of(prepared: Prepared) -> Slope:
+def evaluate_jax_gradient(prepared: PreparedProblem) -> GradientAtPoint:
     """Compute the value and the gradient of a JAX problem at its point."""
     problem = prepared.problem
     x = prepared.x
-    value, gradient, flat = first_order(problem, x, np.zeros(trees.flat_size(x), trees.real_dtype(x)))
-    return Slope(
+    value, gradient, flat = shifted_value_and_gradient(problem, x, np.zeros(trees.flat_size(x), trees.real_dtype(x)))
+    return GradientAtPoint(
         value=float(value),
         gradient=np.asarray(gradient),
-        value_after=lambda change: float(first_order(problem, x, change)[0]),
-        rounding=float(np.finfo(gradient.dtype).eps),
-        point=np.asarray(flat),
+        value_after_step=lambda change: float(shifted_value_and_gradient(problem, x, change)[0]),
+        machine_epsilon=float(np.finfo(gradient.dtype).eps),
+        flat_point=np.asarray(flat),
     )
 
 
-def slope_of_module(problem: TorchProblem, x: PyTree) -> Slope:
+def evaluate_module_gradient(problem: TorchProblem, x: PyTree) -> GradientAtPoint:
     """Compute the value and the gradient of a PyTorch module's loss, without a detour through JAX."""
     model = problem.model
-    flat = problem.flat(x)
+    flat = problem.flatten_point(x)
     value, gradient = model.gradient(flat, None, 0)
-    return Slope(
-        value, gradient, lambda change: model.loss(np.add(change, flat, out=change), None, 0), model.rounding, flat
+    return GradientAtPoint(
+        value,
+        gradient,
+        lambda change: model.loss(np.add(change, flat, out=change), None, 0),
+        model.machine_epsilon,
+        flat,
     )
 
 
-def first_test(slope: Slope, x: PyTree, tolerance: float, seconds: float | None, clock: float) -> Certificate | None:
+def certify_by_gradient_step(
+    first_order: GradientAtPoint, x: PyTree, tolerance: float, seconds: float | None, start_time: float
+) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
-    `slope` has the value, the gradient and the machine epsilon (`rounding`) at `x`. Its `value_after(change)` evaluates
+    `first_order` has the value, the gradient and the machine epsilon (`machine_epsilon`) at `x`. Its `value_after_step(change)` evaluates
     the loss at x + change.
 
     Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the `seconds`
-    since `clock` are over. Return None if the Hessian must decide.
+    since `start_time` are over. Return None if the Hessian must decide.
     """
-    value = slope.value
-    norm = float(np.linalg.norm(slope.gradient))
+    value = first_order.value
+    norm = float(np.linalg.norm(first_order.gradient))
     calls = Calls(gradient=1)
 
     def conclude(verdict: Verdict, reason: str, gradient_scale: float = np.nan) -> Certificate:
-        elapsed = time.perf_counter() - clock
+        elapsed = time.perf_counter() - start_time
         return Certificate(
             verdict,
             reason,
@@ -132,7 +142,7 @@ def first_test(slope: Slope, x: PyTree, tolerance: float, seconds: float | None,
             norm,
             gradient_scale,
             tolerance,
-            slope.gradient.size,
+            first_order.gradient.size,
             calls=calls,
             seconds=elapsed,
         )
@@ -145,20 +155,20 @@ def first_test(slope: Slope, x: PyTree, tolerance: float, seconds: float | None,
     # Beside a minimum of value 0 every decrease is large relative to the value, so this test says nothing there. The
     # sign of this case is that a short step uphill multiplies the value.
     calls += Calls(value=1)
-    uphill_value = slope.value_after(np.copysign(tolerance**0.5, slope.gradient))
+    uphill_value = first_order.value_after_step(np.copysign(tolerance**0.5, first_order.gradient))
     is_beside_zero = abs(value) <= tolerance**0.5 * abs(uphill_value)
     if is_beside_zero:  # check again: so large a change of all weights can make the loss of a deep network explode
-        is_beside_zero = is_near_zero(value, slope.point, slope.value_after, tolerance)
+        is_beside_zero = is_value_near_zero(value, first_order.flat_point, first_order.value_after_step, tolerance)
         calls += Calls(value=1)
-    is_half_precision = slope.rounding > 1e-4
+    is_half_precision = first_order.machine_epsilon > 1e-4
     if is_beside_zero and not is_half_precision:
         return None
 
     relative_decrease = _FIRST_DECREASE
-    min_relative_decrease = max(tolerance, slope.rounding / 2)
-    min_ratio, max_ratio = _LINEAR_RANGE
+    min_relative_decrease = max(tolerance, first_order.machine_epsilon / 2)
+    min_ratio, max_ratio = _LINEAR_DECREASE_RANGE
     while norm > 0 and relative_decrease > min_relative_decrease:
-        if seconds is not None and time.perf_counter() - clock > seconds:
+        if seconds is not None and time.perf_counter() - start_time > seconds:
             return conclude(
                 Verdict.INCONCLUSIVE, f"the time limit of {seconds:g} s was reached before the verdict was certain"
             )
@@ -166,7 +176,7 @@ def first_test(slope: Slope, x: PyTree, tolerance: float, seconds: float | None,
         # Take the step for which the linear model predicts this decrease.
         predicted = relative_decrease * abs(value)
         calls += Calls(value=1)
-        decrease = value - slope.value_after(slope.gradient / -norm * (predicted / norm))
+        decrease = value - first_order.value_after_step(first_order.gradient / -norm * (predicted / norm))
         if max(min_ratio * predicted, min_relative_decrease * abs(value)) < decrease < max_ratio * predicted:
             reason = f"the gradient norm is {norm:.2e}, and a step against it lowers the value by {decrease:.2g}"
 

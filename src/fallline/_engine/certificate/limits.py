@@ -1,4 +1,4 @@
-"""`Limits`: the tolerances and budgets of a certificate."""
+"""`CertificateLimits`: the tolerances and budgets of a certificate."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from jaxtyping import Array
 from numpy.typing import DTypeLike
 
 from ...core.errors import check_count, check_fraction, check_positive
-from ...core.running.progress import check_progress
-from ...core.running.setup import check_key
+from ...core.running.progress import check_progress_option
+from ...core.running.setup import as_random_key
 from .rule import default_tolerance
 
-__all__ = ["Limits"]
+__all__ = ["CertificateLimits"]
 
 
 @dataclasses.dataclass(frozen=True)
-class Limits:
+class CertificateLimits:
     """The options of `certify` that do not state the problem."""
 
     key: Array | int | None = None
@@ -38,17 +38,17 @@ class Limits:
             check_positive(name, getattr(self, name))
             check_fraction(name, getattr(self, name))
         check_count("max_hvp", self.max_hvp, 4)
-        check_progress(self.progress)
+        check_progress_option(self.progress)
 
-    def tolerance_in(self, dtype: DTypeLike) -> float:
+    def tolerance_for_dtype(self, dtype: DTypeLike) -> float:
         """`tolerance`, or its default for this precision."""
         if self.tolerance is not None:
             return float(self.tolerance)
         return default_tolerance(float(np.spacing(np.ones((), dtype))))
 
-    def generator(self) -> np.random.Generator:
+    def random_generator(self) -> np.random.Generator:
         """Random numbers from the key, on the host, where nothing has to be compiled for them."""
         key = 0 if self.key is None else self.key
         if isinstance(key, int | np.integer) and not isinstance(key, bool):
             return np.random.default_rng(abs(int(key)))
-        return np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "the certificate"))))
+        return np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "the certificate"))))

@@ -8,18 +8,18 @@ from typing import NamedTuple
 import numpy as np
 
 from ...core.results.certificate import Certificate
-from ..problem.active_set import close_bounds, sizes_of
-from ..problem.least_norm import LeastNorm
+from ..problem.active_set import snap_to_nearby_bounds, variable_sizes_of
+from ..problem.least_norm import LeastNormSolver
 from ..problem.matrices import Matrix, entries, scaled, submatrix
-from ..problem.problem import HostProblem, relative_gaps
+from ..problem.problem import HostProblem, relative_violations_of
 
-__all__ = ["LowerPoint", "Neighborhood", "Ray"]
+__all__ = ["FeasibleRay", "LowerPoint", "Neighborhood"]
 
-_ROUNDINGS = 100  # machine epsilons, as the error of a long sum
-_ZERO = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
-_NEARLY_ACTIVE = 1e-4  # relative gap of a constraint that even the short steps of a ray may violate
-_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
-_CLEAR_FACTOR = 10  # times the tolerance: a decrease that no certificate excuses
+_SUM_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
+_NEGLIGIBLE_VARIABLE_SIZE = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
+_NEARLY_ACTIVE_GAP = 1e-4  # relative gap of a constraint that even the short steps of a ray may violate
+_MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
+_CLEAR_DECREASE_FACTOR = 10  # times the tolerance: a decrease that no certificate excuses
 
 # A ray is followed over these multiples of its direction. A barrier on it is missed only if it is narrower than a step.
 _WALK_DISTANCES = 4.0 ** np.arange(-15, 21)
@@ -37,10 +37,10 @@ class Neighborhood:
     """The surroundings of the point `x` of a certificate, where the objective has this `value`.
 
     **Attributes:**
-    - `inward`: +1 for a variable at its lower bound, −1 at its upper bound, and otherwise 0.
-    - `lengths`: for each variable, the length to which distances are relative; 0 if it is fixed.
-    - `rounding`: the rounding error of the value.
-    - `offset_error`: how much lower the value may be only because `x` is not exactly on its kinks.
+    - `inward_signs`: +1 for a variable at its lower bound, −1 at its upper bound, and otherwise 0.
+    - `length_scales`: for each variable, the length to which distances are relative; 0 if it is fixed.
+    - `value_rounding_error`: the rounding error of the value.
+    - `kink_offset_error`: how much lower the value may be only because `x` is not exactly on its kinks.
     """
 
     def __init__(
@@ -60,23 +60,25 @@ class Neighborhood:
 
         # Snap `x` to the bounds that it is close to. The way into the box is +1 at a lower bound, −1 at an upper one,
         # and 0 for a free or a fixed variable.
-        snapped_x, _ = close_bounds(problem, x)
-        self.inward = 1.0 * (snapped_x == problem.lower) - (snapped_x == problem.upper)
+        snapped_x, _ = snap_to_nearby_bounds(problem, x)
+        self.inward_signs = 1.0 * (snapped_x == problem.lower) - (snapped_x == problem.upper)
 
-        # A variable at 0 or at a bound has no meaningful magnitude, and takes `sizes_of(x)`, which is at least 1.
-        has_own_length = (np.abs(x) > _ZERO) & (self.inward == 0)
-        self.lengths = np.minimum(np.where(has_own_length, np.abs(x), sizes_of(x)), problem.upper - problem.lower)
+        # A variable at 0 or at a bound has no meaningful magnitude, and takes `variable_sizes_of(x)`, which is at least 1.
+        has_own_length = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
+        self.length_scales = np.minimum(
+            np.where(has_own_length, np.abs(x), variable_sizes_of(x)), problem.upper - problem.lower
+        )
 
-        self.relative_rounding = _ROUNDINGS * problem.rounding
-        self.rounding = self.relative_rounding * abs(value)  # the rounding error of the value
-        self.offset_error = 0.0  # a search sets it: the decrease that comes only from `x` just missing its kinks
+        self.relative_rounding_error = _SUM_ERROR_IN_EPSILONS * problem.rounding
+        self.value_rounding_error = self.relative_rounding_error * abs(value)  # the rounding error of the value
+        self.kink_offset_error = 0.0  # a search sets it: the decrease that comes only from `x` just missing its kinks
 
     def draw_direction(self, random: np.random.Generator) -> np.ndarray:
         """Draw a direction in which all variables move at once, each by about its length and away from its bound."""
-        signs = np.where(self.inward != 0, self.inward, random.integers(2, size=len(self.x)) * 2 - 1)
-        return signs * self.lengths * random.uniform(0.5, 1, len(self.x))
+        signs = np.where(self.inward_signs != 0, self.inward_signs, random.integers(2, size=len(self.x)) * 2 - 1)
+        return signs * self.length_scales * random.uniform(0.5, 1, len(self.x))
 
-    def change_at(self, point: np.ndarray) -> float:
+    def value_change_at(self, point: np.ndarray) -> float:
         """Return f(point) − f(x). It is NaN beyond a constraint that the user wants kept, where f is not called."""
         key = point.tobytes()
         if key not in self._values:
@@ -93,13 +95,13 @@ class Neighborhood:
     # ---- constraints -------------------------------------------------------------------------------
 
     @functools.cached_property
-    def rows(self) -> np.ndarray:
+    def constraint_values(self) -> np.ndarray:
         """The values of the constraints at `x`."""
         assert self.problem.constraints is not None
         return self.problem.constraints.function.values(self.x)
 
     @functools.cached_property
-    def jacobian(self) -> Matrix:
+    def constraint_jacobian(self) -> Matrix:
         """The Jacobian of the constraints at `x`. At a kink it is only a guess."""
         assert self.problem.constraints is not None
         if self._known_jacobian is not None:
@@ -107,31 +109,37 @@ class Neighborhood:
         return self.problem.constraints.function.jacobian(self.x)
 
     @functools.cached_property
-    def row_rounding(self) -> np.ndarray:
+    def constraint_rounding_errors(self) -> np.ndarray:
         """The rounding error of each constraint."""
-        terms = np.abs(self.rows) + np.nan_to_num(abs(self.jacobian) @ np.abs(self.x), posinf=0)
-        return self.relative_rounding * terms
+        terms = np.abs(self.constraint_values) + np.nan_to_num(abs(self.constraint_jacobian) @ np.abs(self.x), posinf=0)
+        return self.relative_rounding_error * terms
 
     @functools.cached_property
-    def is_active(self) -> np.ndarray:
+    def is_constraint_active(self) -> np.ndarray:
         """The mask of the constraints that are at a limit, or nearly so."""
         constraints = self.problem.constraints
         assert constraints is not None
-        slack = np.minimum(np.abs(self.rows - constraints.least), np.abs(self.rows - constraints.most))
-        return ~(relative_gaps(slack, self.jacobian, self.x) > _NEARLY_ACTIVE)
+        slack = np.minimum(
+            np.abs(self.constraint_values - constraints.least), np.abs(self.constraint_values - constraints.most)
+        )
+        return ~(relative_violations_of(slack, self.constraint_jacobian, self.x) > _NEARLY_ACTIVE_GAP)
 
     def violation_at(self, point: np.ndarray) -> np.ndarray:
         """Return the signed violation of each constraint. One that `x` violates slightly may stay so."""
         constraints = self.problem.constraints
         assert constraints is not None
         rows = constraints.function.values(point)
-        return rows - np.clip(rows, np.minimum(constraints.least, self.rows), np.maximum(constraints.most, self.rows))
+        return rows - np.clip(
+            rows,
+            np.minimum(constraints.least, self.constraint_values),
+            np.maximum(constraints.most, self.constraint_values),
+        )
 
     @functools.cached_property
     def _multipliers(self) -> np.ndarray:
         """The multipliers λ of the Lagrangian f + λᵀc."""
         named = self._certificate.multipliers
-        return -np.array([named.get(f"constraint {row}", 0.0) for row in range(len(self.rows))])
+        return -np.array([named.get(f"constraint {row}", 0.0) for row in range(len(self.constraint_values))])
 
     # ---- which decreases count ---------------------------------------------------------------------
 
@@ -141,30 +149,37 @@ class Neighborhood:
         The decrease must exceed the sum of the certificate's tolerance, the errors of the value, and what the remaining
         gradient and the remaining distance to the constraints explain.
         """
-        change = self.change_at(point)
-        allowed = _CLEAR_FACTOR * self._certificate.tolerance * abs(self.value) + self.rounding + self.offset_error
+        change = self.value_change_at(point)
+        allowed = (
+            _CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
+            + self.value_rounding_error
+            + self.kink_offset_error
+        )
         if not change < -allowed:  # this spares the costlier terms below
             return False
 
         # A solver ends slightly inside of its constraints, and the way to them gains λᵀ(c(point) − c(x)), which does
-        # not count. `rows` is c(x), and `row_rounding` its rounding error.
+        # not count. `constraint_values` is c(x), and `constraint_rounding_errors` its rounding error.
         constraints = self.problem.constraints
         if constraints is not None:
-            row_changes = constraints.function.values(point) - self.rows
-            allowed += max(float(self._multipliers @ row_changes), 0) + np.abs(self._multipliers) @ self.row_rounding
+            row_changes = constraints.function.values(point) - self.constraint_values
+            allowed += (
+                max(float(self._multipliers @ row_changes), 0)
+                + np.abs(self._multipliers) @ self.constraint_rounding_errors
+            )
 
         # The certificate has accepted a small gradient, which explains a decrease in proportion to the distance.
         remaining_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
         allowed += 2 * remaining_slope * np.linalg.norm(point - self.x)
-        return bool(change < -allowed - self.noise)
+        return bool(change < -allowed - self.value_noise)
 
     @functools.cached_property
-    def noise(self) -> float:
+    def value_noise(self) -> float:
         """A generous bound on the measured error of the value. Measuring it takes calls, so it is asked for last."""
         return 10 * self.problem.objective.noise(self.x)
 
 
-class Ray:
+class FeasibleRay:
     """The feasible points near x + t · direction, for distances t > 0."""
 
     def __init__(self, neighborhood: Neighborhood, direction: np.ndarray):
@@ -178,8 +193,8 @@ class Ray:
     def feasible_point(self, distance: float) -> np.ndarray | None:
         """Return the ray's point at a distance, moved back onto the constraints. Return None if that fails.
 
-        The chord method repeats least-norm corrections with the Jacobian at the ray's origin (`_chord`). That solver
-        works on variables divided by `_weights` and on constraints divided by `_row_changes`, their typical changes.
+        The chord method repeats least-norm corrections with the Jacobian at the ray's origin (`_chord_solver`). That solver
+        works on variables divided by `_variable_weights` and on constraints divided by `_typical_constraint_changes`, their typical changes.
         """
         neighborhood = self.neighborhood
         point = self.point_in_bounds(distance)
@@ -187,42 +202,45 @@ class Ray:
             return point
 
         # A constraint counts as met within the rounding errors of its value and of the step.
-        step_rounding = neighborhood.relative_rounding * distance * self._row_changes
-        for _ in range(_CHORD_STEPS):
+        step_rounding = neighborhood.relative_rounding_error * distance * self._typical_constraint_changes
+        for _ in range(_MAX_CHORD_STEPS):
             violation = neighborhood.violation_at(point)
-            is_met = np.abs(violation) <= neighborhood.row_rounding + step_rounding
+            is_met = np.abs(violation) <= neighborhood.constraint_rounding_errors + step_rounding
             if is_met.all():
                 return point
 
             # Chord steps correct only the constraints that are active at `x`.
-            is_correctable = np.isfinite(violation).all() and is_met[~neighborhood.is_active].all()
-            if not is_correctable or self._chord is None:
+            is_correctable = np.isfinite(violation).all() and is_met[~neighborhood.is_constraint_active].all()
+            if not is_correctable or self._chord_solver is None:
                 return None
-            correction = self._chord(violation[neighborhood.is_active] / self._row_changes[neighborhood.is_active])
-            point = neighborhood.problem.inside(point - self._weights * correction)  # clipped to the bounds
+            correction = self._chord_solver(
+                violation[neighborhood.is_constraint_active]
+                / self._typical_constraint_changes[neighborhood.is_constraint_active]
+            )
+            point = neighborhood.problem.inside(point - self._variable_weights * correction)  # clipped to the bounds
         return None
 
     @functools.cached_property
-    def _weights(self) -> np.ndarray:
+    def _variable_weights(self) -> np.ndarray:
         """The lengths in which a chord step is shortest. A variable at a bound has only its move along the ray."""
         neighborhood = self.neighborhood
-        return np.maximum(np.abs(self.direction), neighborhood.lengths * (neighborhood.inward == 0))
+        return np.maximum(np.abs(self.direction), neighborhood.length_scales * (neighborhood.inward_signs == 0))
 
     @functools.cached_property
-    def _row_changes(self) -> np.ndarray:
+    def _typical_constraint_changes(self) -> np.ndarray:
         """For each constraint, about its change if all variables move by their weights; positive."""
-        changes = np.nan_to_num(abs(self.neighborhood.jacobian) @ self._weights, posinf=0)
+        changes = np.nan_to_num(abs(self.neighborhood.constraint_jacobian) @ self._variable_weights, posinf=0)
         return np.maximum(changes, np.finfo(float).tiny)
 
     @functools.cached_property
-    def _chord(self) -> LeastNorm | None:
+    def _chord_solver(self) -> LeastNormSolver | None:
         """The solver for the linearized active constraints; None where they have no finite derivatives."""
-        is_active = self.neighborhood.is_active
-        normals = submatrix(self.neighborhood.jacobian, is_active, None)
-        normals = scaled(scaled(normals, None, self._weights), 1 / self._row_changes[is_active])
-        return LeastNorm(normals) if np.isfinite(entries(normals)).all() else None
+        is_active = self.neighborhood.is_constraint_active
+        normals = submatrix(self.neighborhood.constraint_jacobian, is_active, None)
+        normals = scaled(scaled(normals, None, self._variable_weights), 1 / self._typical_constraint_changes[is_active])
+        return LeastNormSolver(normals) if np.isfinite(entries(normals)).all() else None
 
-    def walk_down(self) -> LowerPoint | None:
+    def follow_descent(self) -> LowerPoint | None:
         """Follow the ray outward until the value rises. Return the lowest point if it is clearly lower, else None.
 
         The walk stops at a rise, since a fall after it belongs to another basin and refutes no local minimum.
@@ -246,10 +264,14 @@ class Ray:
             if point is None:
                 continue
 
-            # Changes are relative to the value at the ray's origin. `offset_error` allows for just missing a kink.
-            change = neighborhood.change_at(point)
-            errors = neighborhood.rounding + neighborhood.noise + neighborhood.relative_rounding * abs(lowest_change)
-            if change > lowest_change + errors + neighborhood.offset_error:
+            # Changes are relative to the value at the ray's origin. `kink_offset_error` allows for just missing a kink.
+            change = neighborhood.value_change_at(point)
+            errors = (
+                neighborhood.value_rounding_error
+                + neighborhood.value_noise
+                + neighborhood.relative_rounding_error * abs(lowest_change)
+            )
+            if change > lowest_change + errors + neighborhood.kink_offset_error:
                 break
             is_falling = change < lowest_change - errors
             if change < lowest_change:

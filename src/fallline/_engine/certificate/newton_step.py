@@ -15,93 +15,99 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ...core.arrays import trees
-from ...core.compilation.compiling import with_problem
+from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
 from ...parts.linalg import conjugate_gradient
 from .rule import MAX_CONTRACTION, MAX_HESSIAN_CHANGE
-from .spectrum import Spectrum, hessian_product, hessian_rows, projected_product, unit_rows
+from .spectrum import (
+    Spectrum,
+    deflated_hessian_product,
+    draw_unit_vectors,
+    hessian_times_rows,
+    projected_hessian_product,
+)
 
-__all__ = ["Newton", "first_order", "newton"]
+__all__ = ["NewtonStep", "shifted_value_and_gradient", "take_newton_step"]
 
 # h is 1/2 on |x|³ and more on higher powers; the ratio is 8/27 on x⁴
-_FLAT_CHANGE = 0.49
-_FLAT_CONTRACTION = 0.29
-_BLOCK = 64  # vectors with which the change of a large Hessian is measured
-_SOLVE_STEPS = 100  # of conjugate gradients; what they leave unsolved shows in the contraction
-_SOLVE_TOLERANCE = 1e-3  # the residual of Newton's equation, relative to the gradient
-_POWER_STEPS = 6  # of the power method, which only has to estimate the norm of the Hessian's change
+_FLAT_MINIMUM_HESSIAN_CHANGE = 0.49
+_FLAT_MINIMUM_CONTRACTION = 0.29
+_NUM_PROBE_VECTORS = 64  # vectors with which the change of a large Hessian is measured
+_MAX_CG_STEPS = 100  # of conjugate gradients; what they leave unsolved shows in the contraction
+_CG_TOLERANCE = 1e-3  # the residual of Newton's equation, relative to the gradient
+_POWER_METHOD_STEPS = 6  # of the power method, which only has to estimate the norm of the Hessian's change
 _MIN_RELATIVE_CURVATURE = 1e-4  # for the widths, curvature counts as at least this part of the largest
 _MAX_FLAT_PART = 1e-6  # of a variable in the flat directions, up to which it is determined
 
 
 @dataclasses.dataclass(frozen=True)
-class Newton:
+class NewtonStep:
     """Newton's step from a point, and what it proves.
 
     **Fields:**
     - `step`: the step, a flat vector.
-    - `gain`: ½ gᵀH⁻¹g, the decrease that it promises.
-    - `value`: the objective at its end.
-    - `change`: the relative change h of the Hessian along it.
+    - `predicted_decrease`: ½ gᵀH⁻¹g, the decrease that it promises.
+    - `value_after_step`: the objective at its end.
+    - `hessian_change`: the relative change h of the Hessian along it.
     - `contraction`: the length of the second step over that of the first; 0 if the second is only rounding error.
-    - `distance`: an upper bound on the distance to the minimum.
+    - `distance_to_minimum`: an upper bound on the distance to the minimum.
     - `min_curvature`: the least curvature that the step has used.
-    - `widths`: how far each variable can move without a higher value.
-    - `determined`: which variables have no part in the flat directions.
+    - `valley_widths`: how far each variable can move without a higher value.
+    - `is_determined`: which variables have no part in the flat directions.
     """
 
     step: np.ndarray
-    gain: float
-    value: float
-    change: float
+    predicted_decrease: float
+    value_after_step: float
+    hessian_change: float
     contraction: float
-    distance: float
+    distance_to_minimum: float
     min_curvature: float
-    widths: np.ndarray | float
-    determined: np.ndarray | bool
+    valley_widths: np.ndarray | float
+    is_determined: np.ndarray | bool
 
     @property
     def proves_minimum(self) -> bool:
         """Whether it is proved that a minimum is near."""
-        return self.change <= MAX_HESSIAN_CHANGE and self.contraction <= MAX_CONTRACTION
+        return self.hessian_change <= MAX_HESSIAN_CHANGE and self.contraction <= MAX_CONTRACTION
 
     @property
     def curvature_fades(self) -> bool:
         """Whether the curvature fades along the step as it does beside a flat minimum."""
-        return not (self.change < _FLAT_CHANGE and self.contraction < _FLAT_CONTRACTION)
+        return not (self.hessian_change < _FLAT_MINIMUM_HESSIAN_CHANGE and self.contraction < _FLAT_MINIMUM_CONTRACTION)
 
 
-@with_problem
-def first_order(problem: Problem, x: PyTree, shift: Array) -> tuple[Array, Array, Array]:
+@jit_with_problem
+def shifted_value_and_gradient(problem: Problem, x: PyTree, shift: Array) -> tuple[Array, Array, Array]:
     """Value and gradient at x + shift, and x as one vector."""
     flat = trees.flatten(x)
     value, gradient = problem.value_and_gradient(trees.unflatten(flat + shift, x))
     return value, trees.flatten(gradient), flat
 
 
-def newton(
+def take_newton_step(
     problem: Problem,
     x: PyTree,
     gradient: np.ndarray,
     spectrum: Spectrum,
-    deflate: np.ndarray,
-    noise: float,
+    deflated_rows: np.ndarray,
+    gradient_noise: float,
     random: np.random.Generator,
-) -> tuple[Newton, Calls]:
-    """Take Newton's step from `x` toward the nearest stationary point, orthogonal to the rows of `deflate`.
+) -> tuple[NewtonStep, Calls]:
+    """Take Newton's step from `x` toward the nearest stationary point, orthogonal to the rows of `deflated_rows`.
 
     `spectrum` is that of the Hessian at `x`. If it has no eigendecomposition, conjugate gradients find the step.
-    `noise` is the rounding error of the gradient. It can change the step by noise / λ_min, so the Hessian's change is
+    `gradient_noise` is the rounding error of the gradient. It can change the step by noise / λ_min, so the Hessian's change is
     measured over this distance too. Return the step with what it proves, and the calls that were made.
     """
-    if spectrum.eigen is None:
-        return _newton_by_products(problem, x, gradient, spectrum, deflate, noise, random)
-    dtype = deflate.dtype
+    if spectrum.eigendecomposition is None:
+        return _newton_by_products(problem, x, gradient, spectrum, deflated_rows, gradient_noise, random)
+    dtype = deflated_rows.dtype
     is_positive_definite = spectrum.lower > 0  # `lower` is a lower bound on λ_min
 
     # Leave out the nearly flat directions, along which the step would be rounding error only.
-    eigenvalues, vectors = spectrum.eigen
+    eigenvalues, vectors = spectrum.eigendecomposition
     cutoff = 0 if is_positive_definite else np.sqrt(np.finfo(dtype).eps) * spectrum.largest
     is_curved = np.abs(eigenvalues) > cutoff
 
@@ -113,19 +119,19 @@ def newton(
     # The Newton decrement ‖H^(−1/2) g‖ before and after the step shows how quickly the method contracts.
     slopes = vectors.T @ np.asarray(gradient, np.float64)
     step = -vectors @ (np.sign(eigenvalues[is_curved]) * slopes / curvatures)
-    value, next_gradient, _ = first_order(problem, x, step.astype(dtype))
+    value, next_gradient, _ = shifted_value_and_gradient(problem, x, step.astype(dtype))
     calls = Calls(gradient=1)
     decrement = np.linalg.norm(slopes / np.sqrt(curvatures))
     next_decrement = np.linalg.norm(vectors.T @ np.asarray(next_gradient, np.float64) / np.sqrt(curvatures))
-    is_solved = float(np.linalg.norm(next_gradient)) <= noise
+    is_solved = float(np.linalg.norm(next_gradient)) <= gradient_noise
 
     # Kantorovich's theorem bounds the distance to a minimum, if the Hessian is positive definite and hardly changes.
     hessian_change = np.inf
     distance = np.inf
     if is_positive_definite:
-        step_error = noise / curvatures[0] * vectors[:, 0]
+        step_error = gradient_noise / curvatures[0] * vectors[:, 0]
         longest_step = (step + (step_error if step_error @ step >= 0 else -step_error)).astype(dtype)
-        hessian_change, change_calls = _hessian_change(problem, x, longest_step, curvatures, vectors, random)
+        hessian_change, change_calls = _measure_hessian_change(problem, x, longest_step, curvatures, vectors, random)
         calls += change_calls
         # The theorem bounds the distance in the norm of H; this converts it to the Euclidean norm.
         max_length = np.linalg.norm(np.sqrt(curvatures) * (vectors.T @ longest_step)) / np.sqrt(curvatures[0])
@@ -133,21 +139,21 @@ def newton(
 
     # The ellipsoid of the points that are at least as low has the half-widths decrement · √(H⁻¹)ᵢᵢ.
     inverse_diagonal = vectors**2 @ (1 / np.maximum(curvatures, _MIN_RELATIVE_CURVATURE * spectrum.largest))
-    result = Newton(
+    result = NewtonStep(
         step=step,
-        gain=float(decrement**2) / 2,
-        value=float(value),
-        change=float(hessian_change),
-        contraction=0.0 if is_solved else _ratio(next_decrement, decrement),
-        distance=float(distance),
+        predicted_decrease=float(decrement**2) / 2,
+        value_after_step=float(value),
+        hessian_change=float(hessian_change),
+        contraction=0.0 if is_solved else _divide_norms(next_decrement, decrement),
+        distance_to_minimum=float(distance),
         min_curvature=float(np.min(curvatures, initial=np.inf)),
-        widths=decrement * np.sqrt(inverse_diagonal),
-        determined=is_determined,
+        valley_widths=decrement * np.sqrt(inverse_diagonal),
+        is_determined=is_determined,
     )
     return result, calls
 
 
-def _ratio(numerator: float | np.floating, denominator: float | np.floating) -> float:
+def _divide_norms(numerator: float | np.floating, denominator: float | np.floating) -> float:
     """Divide two norms, with infinity for a denominator of 0."""
     return float(numerator / denominator) if denominator > 0 else np.inf
 
@@ -161,38 +167,38 @@ def _kantorovich_factor(h: float) -> float:
     return np.inf  # nothing is proved
 
 
-def _hessian_change(
+def _measure_hessian_change(
     problem: Problem,
     x: PyTree,
     step: np.ndarray,
     eigenvalues: np.ndarray,
-    vectors: np.ndarray,
+    eigenvectors: np.ndarray,
     random: np.random.Generator,
 ) -> tuple[float, Calls]:
     """Return the relative change ‖Wᵀ H(x + step) W − I‖ of the Hessian, and the calls that were made.
 
     W = V Λ^(−1/2) whitens the Hessian at `x`, which has these `eigenvalues` Λ and the eigenvectors V as the columns of
-    `vectors`. The norm is exact for a small Hessian, and estimated by subspace iteration for a large one.
-    `hessian_rows` multiplies each of the given rows by H(x + step).
+    `eigenvectors`. The norm is exact for a small Hessian, and estimated by subspace iteration for a large one.
+    `hessian_times_rows` multiplies each of the given rows by H(x + step).
     """
-    n = len(vectors)
+    n = len(eigenvectors)
     dtype = step.dtype
-    whitening = vectors / np.sqrt(eigenvalues)
-    if n <= _BLOCK:
-        hessian = np.asarray(hessian_rows(problem, x, step, np.eye(n, dtype=dtype)), np.float64)
+    whitening = eigenvectors / np.sqrt(eigenvalues)
+    if n <= _NUM_PROBE_VECTORS:
+        hessian = np.asarray(hessian_times_rows(problem, x, step, np.eye(n, dtype=dtype)), np.float64)
         change = whitening.T @ hessian @ whitening - np.eye(len(eigenvalues))
         norm = float(np.linalg.norm(change, 2)) if np.isfinite(change).all() else np.inf
         return norm, Calls(hvp=n)
 
     norm = 0.0
     calls = Calls()
-    subspace = random.standard_normal((_BLOCK, len(eigenvalues)))  # as rows
+    subspace = random.standard_normal((_NUM_PROBE_VECTORS, len(eigenvalues)))  # as rows
     for _ in range(2):
         subspace = np.linalg.qr(subspace.T)[0].T
-        padded = np.zeros((_BLOCK, n), dtype)  # always the same shape, for one compilation
+        padded = np.zeros((_NUM_PROBE_VECTORS, n), dtype)  # always the same shape, for one compilation
         padded[: len(subspace)] = subspace @ whitening.T
-        products = np.asarray(hessian_rows(problem, x, step, padded), np.float64)[: len(subspace)]
-        calls += Calls(hvp=_BLOCK)
+        products = np.asarray(hessian_times_rows(problem, x, step, padded), np.float64)[: len(subspace)]
+        calls += Calls(hvp=_NUM_PROBE_VECTORS)
 
         # Apply Wᵀ H W − I to the orthonormal rows. The largest singular value of the result estimates its norm.
         subspace = products @ whitening - subspace
@@ -210,89 +216,89 @@ def _newton_by_products(
     x: PyTree,
     gradient: np.ndarray,
     spectrum: Spectrum,
-    deflate: np.ndarray,
-    noise: float,
+    deflated_rows: np.ndarray,
+    gradient_noise: float,
     random: np.random.Generator,
-) -> tuple[Newton, Calls]:
-    """Take Newton's step by conjugate gradients, orthogonal to the rows of `deflate`, without the Hessian's matrix.
+) -> tuple[NewtonStep, Calls]:
+    """Take Newton's step by conjugate gradients, orthogonal to the rows of `deflated_rows`, without the Hessian's matrix.
 
-    `spectrum.lower` is a lower bound on λ_min, and `noise` is the gradient's rounding error. Without eigenvectors, the
+    `spectrum.lower` is a lower bound on λ_min, and `gradient_noise` is the gradient's rounding error. Without eigenvectors, the
     Hessian's relative change is bounded by ‖H(x + step) − H(x)‖ / λ_min. Return the step with what it proves, and the
     calls that were made.
     """
-    dtype = deflate.dtype
+    dtype = deflated_rows.dtype
     is_positive_definite = spectrum.lower > 0
-    deflate = np.asarray(deflate)
+    deflated_rows = np.asarray(deflated_rows)
 
     def project(v: np.ndarray | Array) -> np.ndarray:
-        return np.asarray(v) - deflate.T @ (deflate @ np.asarray(v))
+        return np.asarray(v) - deflated_rows.T @ (deflated_rows @ np.asarray(v))
 
     gradient = project(gradient)
-    step, num_products = map(np.asarray, _solve(problem, x, deflate, -gradient))
-    value, next_gradient, _ = first_order(problem, x, step)
+    step, num_products = map(np.asarray, _solve_newton_equation(problem, x, deflated_rows, -gradient))
+    value, next_gradient, _ = shifted_value_and_gradient(problem, x, step)
     calls = Calls(gradient=1, hvp=int(num_products))
     gradient_norm = float(np.linalg.norm(gradient))
     next_gradient_norm = float(np.linalg.norm(project(next_gradient)))
-    is_solved = next_gradient_norm <= max(noise, 2 * _SOLVE_TOLERANCE * gradient_norm)
+    is_solved = next_gradient_norm <= max(gradient_noise, 2 * _CG_TOLERANCE * gradient_norm)
 
     # The error of the gradient may lengthen the step by noise / λ_min.
     min_curvature = max(
         spectrum.lower, float(np.sqrt(np.finfo(dtype).eps)) * spectrum.largest, float(np.finfo(dtype).tiny)
     )
     length = float(np.linalg.norm(step))
-    random_direction = unit_rows(random, 1, gradient.size, dtype)[0]
+    random_direction = draw_unit_vectors(random, 1, gradient.size, dtype)[0]
     direction = step / dtype.type(length) if length > 0 else random_direction
-    longest_step = step + dtype.type(noise / min_curvature) * direction
+    longest_step = step + dtype.type(gradient_noise / min_curvature) * direction
 
     # Only a positive definite Hessian can prove a minimum. An infinite change proves nothing.
     hessian_change = np.inf
     if is_positive_definite:
-        change_norm, change_calls = _norm_of_hessian_change(problem, x, longest_step, deflate, random_direction)
+        change_norm, change_calls = _norm_of_hessian_change(problem, x, longest_step, deflated_rows, random_direction)
         calls += change_calls
         hessian_change = change_norm / min_curvature if np.isfinite(change_norm) else np.inf
 
     gain = -0.5 * float(np.vdot(gradient, step))
-    result = Newton(
+    result = NewtonStep(
         step=step,
-        gain=gain,
-        value=float(value),
-        change=hessian_change,
-        contraction=0.0 if is_solved else _ratio(next_gradient_norm, gradient_norm),
-        distance=_kantorovich_factor(hessian_change) * (length + noise / min_curvature),
+        predicted_decrease=gain,
+        value_after_step=float(value),
+        hessian_change=hessian_change,
+        contraction=0.0 if is_solved else _divide_norms(next_gradient_norm, gradient_norm),
+        distance_to_minimum=_kantorovich_factor(hessian_change) * (length + gradient_noise / min_curvature),
         min_curvature=min_curvature,
-        widths=float(np.sqrt(2 * max(gain, 0) / max(min_curvature, _MIN_RELATIVE_CURVATURE * spectrum.largest))),
-        determined=is_positive_definite,
+        valley_widths=float(np.sqrt(2 * max(gain, 0) / max(min_curvature, _MIN_RELATIVE_CURVATURE * spectrum.largest))),
+        is_determined=is_positive_definite,
     )
     return result, calls
 
 
 def _norm_of_hessian_change(
-    problem: Problem, x: PyTree, step: np.ndarray, deflate: np.ndarray, v: np.ndarray
+    problem: Problem, x: PyTree, step: np.ndarray, deflated_rows: np.ndarray, v: np.ndarray
 ) -> tuple[float, Calls]:
     """Estimate ‖H(x + step) − H(x)‖ by the power method from the vector `v`. Return it with the calls that were made.
 
-    `projected_product` multiplies by the Hessian at a shifted point, and projects out the rows of `deflate`.
+    `projected_hessian_product` multiplies by the Hessian at a shifted point, and projects out the rows of `deflated_rows`.
     """
-    no_step = np.zeros(v.size, deflate.dtype)
+    no_step = np.zeros(v.size, deflated_rows.dtype)
     norm = 0.0
     calls = Calls()
-    for _ in range(_POWER_STEPS):
-        product_after = np.asarray(projected_product(problem, x, step, deflate, v))
-        product_before = np.asarray(projected_product(problem, x, no_step, deflate, v))
+    for _ in range(_POWER_METHOD_STEPS):
+        product_after = np.asarray(projected_hessian_product(problem, x, step, deflated_rows, v))
+        product_before = np.asarray(projected_hessian_product(problem, x, no_step, deflated_rows, v))
         calls += Calls(hvp=2)
         difference = product_after - product_before
         norm = float(np.linalg.norm(difference))
         if not 0 < norm < np.inf:
             break
-        v = difference / deflate.dtype.type(norm)
+        v = difference / deflated_rows.dtype.type(norm)
     return norm, calls
 
 
-@with_problem
-def _solve(problem: Problem, x: PyTree, deflate: Array, b: Array) -> tuple[Array, Array]:
-    """The solution of H s = b orthogonal to the rows of `deflate`, and the number of products."""
+@jit_with_problem
+def _solve_newton_equation(problem: Problem, x: PyTree, deflated_rows: Array, b: Array) -> tuple[Array, Array]:
+    """The solution of H s = b orthogonal to the rows of `deflated_rows`, and the number of products."""
     return conjugate_gradient(
-        hessian_product(problem, x, deflate), jnp.zeros_like(b), b, _SOLVE_TOLERANCE, _SOLVE_STEPS
+        deflated_hessian_product(problem, x, deflated_rows), jnp.zeros_like(b), b, _CG_TOLERANCE, _MAX_CG_STEPS
     )
 
 

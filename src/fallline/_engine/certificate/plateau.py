@@ -7,28 +7,39 @@ import dataclasses
 import numpy as np
 
 from ...core.results.certificate import Certificate, Verdict
-from ..problem.active_set import sizes_of
+from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
 from .value_check import with_lower_point
 
-__all__ = ["name_discontinuity", "check_plateau"]
+__all__ = ["check_discontinuity", "check_plateau"]
 
-_PLATEAU = "the objective is constant around this point, a plateau: start where it has a slope"
+_PLATEAU_REASON = "the objective is constant around this point, a plateau: start where it has a slope"
 
-_EDGE_OF_ZEROS = "the value has fallen to 0 and no lower one was found, but the edge of this plateau may be a kink"
+_ZERO_PLATEAU_REASON = (
+    "the value has fallen to 0 and no lower one was found, but the edge of this plateau may be a kink"
+)
 _LEVEL_DISTANCE = 1e-3  # relative distance over which a plateau is level; a minimum as flat as x⁴ + 1 is not
 _JUMP_DISTANCES = (1e-4, 1e-6, 1e-8)  # relative; across a jump the value changes by the same amount at each
-_DISTANCES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # of the search for its edge, relative to each variable's size
-_DIRECTIONS = 8  # random ones, each searched both ways
+_EDGE_SEARCH_DISTANCES = (
+    0.1,
+    0.3,
+    1.0,
+    3.0,
+    10.0,
+    30.0,
+)  # of the search for its edge, relative to each variable's size
+_NUM_RANDOM_DIRECTIONS = 8  # random ones, each searched both ways
 # From this size on, a variable may have run off along an asymptote, as the width of a peak beside the data does.
 _RUNAWAY_SIZE = 1e3
-_MIN_GAIN = 1e-3  # relative decrease that shows the asymptote; it is far above the tolerance of a certificate
+_MIN_ASYMPTOTE_DECREASE = (
+    1e-3  # relative decrease that shows the asymptote; it is far above the tolerance of a certificate
+)
 _LEVEL_DECADES = 6  # over which the value hardly depends on variables that have run off; a real scale shows sooner
 _MAX_PROBES = 20  # one call for each decade; variables beyond 1e20 get wider steps
 _NOISE_EPSILONS = 1e3  # rounding errors of the value that a long sum may collect; a smaller rise counts as none
 
 
-def name_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> Certificate:
+def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> Certificate:
     """Return the certificate, made inconclusive if the objective jumps at `x` or is constant on one side of it.
 
     In both cases finite differences make up a slope or a curvature. A jump shows as a change of the value that stays
@@ -38,7 +49,7 @@ def name_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certifi
 
     # Probe both ways along one random direction, but always away from the bounds that `x` is at.
     inward = np.select([x <= problem.lower, x >= problem.upper], [1, -1], 0)
-    lengths = np.random.default_rng(0).uniform(0.5, 1, len(x)) * sizes_of(x)
+    lengths = np.random.default_rng(0).uniform(0.5, 1, len(x)) * variable_sizes_of(x)
     directions = [np.where(inward, inward, sign) * lengths for sign in (1, -1)]
     values = [[problem.objective.value(problem.inside(x + t * v)) for v in directions] for t in _JUMP_DISTANCES]
     changes = np.array(values) - value  # shape (distances, 2 directions), with the shortest distance last
@@ -57,7 +68,7 @@ def name_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certifi
 
 
 def _mark_plateau(certificate: Certificate) -> Certificate:
-    return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=_PLATEAU, obstacle="plateau")
+    return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=_PLATEAU_REASON, obstacle="plateau")
 
 
 def check_plateau(
@@ -72,7 +83,7 @@ def check_plateau(
     - The run only searches for a feasible point: its objective is constant, and is 0 or has an infeasible `start`.
     """
     value = problem.objective.uncounted_value(x)
-    directions = np.random.default_rng(0).standard_normal((_DIRECTIONS, len(x))) * sizes_of(x)
+    directions = np.random.default_rng(0).standard_normal((_NUM_RANDOM_DIRECTIONS, len(x))) * variable_sizes_of(x)
     directions = np.concatenate([directions, -directions])
     value_error = 10 * problem.rounding * abs(value) + np.finfo(problem.dtype).tiny ** 0.5  # its square would underflow
 
@@ -88,7 +99,7 @@ def check_plateau(
         return _check_asymptote(problem, x, value, certificate)
 
     # Look for the plateau's edge, toward the origin and far out in random directions.
-    far_points = [x / 2, x / 10, 0 * x, *(x + distance * v for distance in _DISTANCES for v in directions)]
+    far_points = [x / 2, x / 10, 0 * x, *(x + distance * v for distance in _EDGE_SEARCH_DISTANCES for v in directions)]
     far_points = [problem.inside(point) for point in far_points]
     changes = np.nan_to_num([change_at(point) for point in far_points], nan=np.inf)
     lowest = int(np.argmin(changes))
@@ -101,7 +112,7 @@ def check_plateau(
     if changes[lowest] < -value_error:
         return with_lower_point(_mark_plateau(certificate), problem, far_points[lowest] - x, -float(changes[lowest]))
     if has_fallen_to_zero and is_known_plateau:
-        return dataclasses.replace(certificate, reason=_EDGE_OF_ZEROS, obstacle="kink")
+        return dataclasses.replace(certificate, reason=_ZERO_PLATEAU_REASON, obstacle="kink")
     if has_fallen_to_zero or seeks_feasibility:
         return certificate
     return _mark_plateau(certificate)
@@ -126,8 +137,10 @@ def _check_asymptote(problem: HostProblem, x: np.ndarray, value: float, certific
 
     reason = "the objective levels off as variables grow without bound: start elsewhere, or bound them"
     inconclusive = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
-    if changes[lowest] < -_MIN_GAIN * abs(value):
+    if changes[lowest] < -_MIN_ASYMPTOTE_DECREASE * abs(value):
         return with_lower_point(inconclusive, problem, points[lowest] - x, -float(changes[lowest]))
 
-    rises_slightly = (changes > _NOISE_EPSILONS * problem.rounding * abs(value)) & (changes < _MIN_GAIN * abs(value))
+    rises_slightly = (changes > _NOISE_EPSILONS * problem.rounding * abs(value)) & (
+        changes < _MIN_ASYMPTOTE_DECREASE * abs(value)
+    )
     return inconclusive if np.count_nonzero(rises_slightly) >= _LEVEL_DECADES else certificate

@@ -1,6 +1,6 @@
 """The one verdict rule of `minimize`, `certify`, `fit` and `compat.scipy`.
 
-A source of curvature measures `Evidence` on demand, and `decide` turns it into a verdict. A local minimum needs all of:
+A source of curvature measures `Evidence` on demand, and `decide_verdict` turns it into a verdict. A local minimum needs all of:
 
 1. the curvature along the active constraints is positive beyond its errors;
 2. Newton's step promises no decrease that counts, and is short;
@@ -26,22 +26,22 @@ from ...parts.backends import backend_of
 __all__ = [
     "MAX_CONTRACTION",
     "MAX_HESSIAN_CHANGE",
-    "MINIMA",
-    "Curvature",
-    "Descent",
+    "MINIMUM_VERDICTS",
+    "CurvatureDescent",
+    "CurvatureSign",
     "Evidence",
     "Finding",
     "check_lower_bound",
-    "decide",
+    "decide_verdict",
     "default_tolerance",
-    "gain_is_negligible",
+    "is_gain_negligible",
     "is_nondegenerate_minimum",
+    "is_step_short",
+    "judge_curvature_descent",
     "length_scales",
-    "saddle_finding",
-    "step_is_short",
 ]
 
-MINIMA = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.GLOBAL_MINIMUM)
+MINIMUM_VERDICTS = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.GLOBAL_MINIMUM)
 MAX_HESSIAN_CHANGE = 0.25  # half of Kantorovich's limit, since the change is measured at the step's end only
 MAX_CONTRACTION = 0.25  # of the second Newton step over the first; beside x⁴ the ratio is 8/27
 
@@ -56,13 +56,13 @@ def default_tolerance(eps: float) -> float:
     return max(1e-6, 1e3 * eps)
 
 
-def gain_is_negligible(gain: Numbers, value: Numbers, tolerance: float, errors: Numbers = 0.0) -> np.ndarray | Array:
+def is_gain_negligible(gain: Numbers, value: Numbers, tolerance: float, errors: Numbers = 0.0) -> np.ndarray | Array:
     """Whether a promised decrease is small beside the value, or within its `errors`."""
     xp = backend_of(gain, value).xp
     return gain <= tolerance * xp.abs(value) + errors
 
 
-def step_is_short(step: Numbers, x: Numbers, tolerance: float, unit: Numbers = 1.0) -> np.ndarray | Array:
+def is_step_short(step: Numbers, x: Numbers, tolerance: float, unit: Numbers = 1.0) -> np.ndarray | Array:
     """Whether Newton's step is small beside each variable, on the last axis. A constant in the value cannot hide this.
 
     A gain is quadratic in the step, hence the root of the tolerance.
@@ -90,28 +90,30 @@ def is_nondegenerate_minimum(
     x: np.ndarray, value: np.ndarray, step: np.ndarray, gain: np.ndarray, hessian_change: np.ndarray, tolerance: float
 ) -> np.ndarray:
     """Conditions 2 and 3 for a batch of points. Their Newton steps are NaN where condition 1 fails."""
-    is_stationary = gain_is_negligible(gain, value, tolerance) & step_is_short(step, x, tolerance)
+    is_stationary = is_gain_negligible(gain, value, tolerance) & is_step_short(step, x, tolerance)
     return np.asarray(is_stationary & (hessian_change <= MAX_HESSIAN_CHANGE))
 
 
 def check_lower_bound(value: float, bound: float | None, tolerance: float, errors: float) -> None:
     """Refuse a declared lower bound that the value is below. The bound may be less exact than the value."""
     if bound is not None and bound - value > max(tolerance * abs(bound), errors):
-        raise InputError("lower_bound", bound, f"a number that the objective never goes below; here it is {value}")
+        raise InputError(
+            "lower_bound", got=bound, expected=f"a number that the objective never goes below; here it is {value}"
+        )
 
 
 # ---- evidence ----------------------------------------------------------------------------------------
 
 
 class Finding(NamedTuple):
-    """A verdict and its reason. `is_measured`: it rests on values of the objective, and so holds in any units."""
+    """A verdict and its reason. `rests_on_values`: it rests on values of the objective, and so holds in any units."""
 
     verdict: Verdict
     reason: str
-    is_measured: bool = False
+    rests_on_values: bool = False
 
 
-class Curvature(enum.Enum):
+class CurvatureSign(enum.Enum):
     """What is proved about the least eigenvalue of the Hessian along the active constraints."""
 
     NEGATIVE = enum.auto()
@@ -120,7 +122,7 @@ class Curvature(enum.Enum):
     NO_DIRECTION = enum.auto()  # constraints, kinks and symmetries leave none
 
 
-class Descent(NamedTuple):
+class CurvatureDescent(NamedTuple):
     """The search along a direction of negative curvature."""
 
     curvature: float
@@ -129,23 +131,23 @@ class Descent(NamedTuple):
 
 
 class Evidence(abc.ABC):
-    """Measurements at one point. `decide` asks for each at most once, in the order of the methods here."""
+    """Measurements at one point. `decide_verdict` asks for each at most once, in the order of the methods here."""
 
     has_symmetry = False  # whether directions of a symmetry were left out
-    confidence = ""  # words that qualify a statement on the curvature, such as its probability
+    confidence_text = ""  # words that qualify a statement on the curvature, such as its probability
     flat_reason = "no curvature is negative; higher derivatives decide along the flat directions"
     vertex_reason = "every variable is fixed by an active bound or constraint"
 
     @abc.abstractmethod
-    def obstacle(self) -> Finding | None:
+    def check_first_order(self) -> Finding | None:
         """The finding that needs no curvature: a violated constraint, a steep gradient, unusable derivatives."""
 
     @abc.abstractmethod
-    def curvature(self) -> Curvature | Finding:
+    def classify_curvature(self) -> CurvatureSign | Finding:
         """The sign of the least curvature, or why it is not known."""
 
     @abc.abstractmethod
-    def descent(self) -> Descent:
+    def search_curvature_descent(self) -> CurvatureDescent:
         """The search along negative curvature."""
 
     def is_at_lower_bound(self) -> bool:
@@ -153,22 +155,22 @@ class Evidence(abc.ABC):
         return False
 
     @abc.abstractmethod
-    def remaining_decrease(self) -> Finding | None:
+    def check_remaining_decrease(self) -> Finding | None:
         """The finding if Newton's step, or a step along a flat direction, still gains what counts."""
 
     def meets_lower_bound(self) -> bool:
         """Whether the value is within its errors of the declared lower bound."""
         return False
 
-    def remaining_distance(self) -> Finding | None:
+    def check_remaining_distance(self) -> Finding | None:
         """The finding if Newton's step is not short."""
         return None
 
-    def hessian_change(self) -> tuple[float, float]:
+    def measure_hessian_change(self) -> tuple[float, float]:
         """The relative change of the Hessian along Newton's step, and the second step over the first."""
         return np.inf, np.inf
 
-    def confirmed(self, finding: Finding) -> Finding:
+    def confirm_by_values(self, finding: Finding) -> Finding:
         """The finding, unless values around the point contradict it."""
         return finding
 
@@ -176,46 +178,46 @@ class Evidence(abc.ABC):
 # ---- the rule ----------------------------------------------------------------------------------------
 
 
-def decide(evidence: Evidence) -> Finding:
+def decide_verdict(evidence: Evidence) -> Finding:
     """Return the verdict on a point. The measurements are asked for one by one, until one of them settles it."""
-    if finding := evidence.obstacle():
+    if finding := evidence.check_first_order():
         return finding
 
-    curvature = evidence.curvature()
+    curvature = evidence.classify_curvature()
     if isinstance(curvature, Finding):  # its sign is not known
         return curvature
-    if curvature is Curvature.NEGATIVE:
-        return saddle_finding(evidence.descent())
+    if curvature is CurvatureSign.NEGATIVE:
+        return judge_curvature_descent(evidence.search_curvature_descent())
     minimum = Verdict.MINIMUM_MODULO_SYMMETRY if evidence.has_symmetry else Verdict.LOCAL_MINIMUM
-    if curvature is Curvature.NO_DIRECTION:
-        return evidence.confirmed(Finding(minimum, evidence.vertex_reason))
+    if curvature is CurvatureSign.NO_DIRECTION:
+        return evidence.confirm_by_values(Finding(minimum, evidence.vertex_reason))
 
     # No curvature is negative. The point must be stationary, and may meet the declared lower bound.
     global_minimum = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
     if evidence.is_at_lower_bound():
-        return evidence.confirmed(global_minimum)
-    if finding := evidence.remaining_decrease():
+        return evidence.confirm_by_values(global_minimum)
+    if finding := evidence.check_remaining_decrease():
         return finding
     if evidence.meets_lower_bound():
-        return evidence.confirmed(global_minimum)
-    if curvature is Curvature.FLAT:
-        return evidence.confirmed(Finding(Verdict.SECOND_ORDER_STATIONARY, evidence.flat_reason))
+        return evidence.confirm_by_values(global_minimum)
+    if curvature is CurvatureSign.FLAT:
+        return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, evidence.flat_reason))
 
     # All curvature is positive. By Kantorovich's theorem, a minimum is near if it hardly changes along a short step.
-    if finding := evidence.remaining_distance():
+    if finding := evidence.check_remaining_distance():
         return finding
-    change, contraction = evidence.hessian_change()
+    change, contraction = evidence.measure_hessian_change()
     if not (change <= MAX_HESSIAN_CHANGE and contraction <= MAX_CONTRACTION):
         reason = (
-            f"all curvature is positive{evidence.confidence}, but its relative change along Newton's step is "
+            f"all curvature is positive{evidence.confidence_text}, but its relative change along Newton's step is "
             f"{change:.2g}: it is not proved that a minimum is near"
         )
-        return evidence.confirmed(Finding(Verdict.SECOND_ORDER_STATIONARY, reason))
+        return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, reason))
     scope = " across the symmetry" if evidence.has_symmetry else ""
-    return evidence.confirmed(Finding(minimum, f"all curvature{scope} is positive{evidence.confidence}"))
+    return evidence.confirm_by_values(Finding(minimum, f"all curvature{scope} is positive{evidence.confidence_text}"))
 
 
-def saddle_finding(descent: Descent) -> Finding:
+def judge_curvature_descent(descent: CurvatureDescent) -> Finding:
     """The verdict at negative curvature: a saddle only if the value was measured to fall because of it."""
     if descent.remaining_decrease is not None:
         return descent.remaining_decrease

@@ -12,14 +12,14 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.objectives.problem import Errors, Problem
+from ...core.objectives.problem import DerivativeErrors, Problem
 
-__all__ = ["Rescaled", "equilibrate", "in_user_units"]
+__all__ = ["Rescaled", "convert_fields_to_user_units", "find_equilibrating_units"]
 
-_SWEEPS = 12  # of Ruiz's method; each halves the logarithm of the remaining imbalance
+_RUIZ_SWEEPS = 12  # of Ruiz's method; each halves the logarithm of the remaining imbalance
 
 
-def equilibrate(hessian: np.ndarray) -> np.ndarray:
+def find_equilibrating_units(hessian: np.ndarray) -> np.ndarray:
     """Units d ≥ 1 with which each row of diag(d) H diag(d) has about the same largest entry (Ruiz 2001).
 
     They are powers of two, so that scaling by them rounds nothing. A variable without any curvature keeps the unit 1.
@@ -30,7 +30,7 @@ def equilibrate(hessian: np.ndarray) -> np.ndarray:
     units = np.ones(len(magnitudes))
     if not (has_curvature.any() and np.isfinite(magnitudes).all()):
         return units
-    for _ in range(_SWEEPS):
+    for _ in range(_RUIZ_SWEEPS):
         units[has_curvature] /= np.sqrt((units * np.max(magnitudes * units, axis=1))[has_curvature])
     exponents = np.round(np.log2(units / units[has_curvature].min()))
     return np.where(has_curvature, 2.0 ** np.clip(exponents, 0, max_exponent), 1)
@@ -59,10 +59,10 @@ class Rescaled(Problem):
     def hvp(self, x: PyTree, v: PyTree) -> PyTree:
         return self.hessian(x)(v)
 
-    def errors(self, x: PyTree) -> Errors:
+    def errors(self, x: PyTree) -> DerivativeErrors:
         largest = float(np.max(self.units))
         errors = self.inner.errors(x if largest == 1 else self._times_units(x))
-        return Errors(errors.gradient * largest, errors.product * largest**2, errors.calls)
+        return DerivativeErrors(errors.gradient * largest, errors.product * largest**2, errors.calls)
 
     def kinks(self, x: PyTree) -> list[str]:
         return self.inner.kinks(x)
@@ -76,38 +76,44 @@ class Rescaled(Problem):
         return self.inner.label
 
 
-def in_user_units(
-    scaled: dict[str, Any], plain: dict[str, Any], units: np.ndarray, eigenvector: np.ndarray | None, like: PyTree
+def convert_fields_to_user_units(
+    scaled_fields: dict[str, Any],
+    unscaled_fields: dict[str, Any],
+    units: np.ndarray,
+    eigenvector: np.ndarray | None,
+    template: PyTree,
 ) -> dict[str, Any]:
     """Convert the fields of a certificate for the variables u = x / units back to the user's variables x.
 
-    `scaled` has the fields from the test in u. `plain` has those from the test in x, which fill in the rest.
-    `eigenvector` is the direction of the least curvature in u, if one was computed. `like` is a point with the pytree
+    `scaled_fields` has the fields from the test in u. `unscaled_fields` has those from the test in x, which fill in the rest.
+    `eigenvector` is the direction of the least curvature in u, if one was computed. `template` is a point with the pytree
     structure of x. All units are at least 1.
     """
     # The lower point and the distance of the plain test are reset to None.
-    fields = {**plain, **dict.fromkeys(("direction", "step", "decrease", "distance"))}
+    fields = {**unscaled_fields, **dict.fromkeys(("direction", "step", "decrease", "distance"))}
     unitless = ("value_tolerance", "dimension", "symmetry_dimension", "method", "failure_probability", "decrease")
-    fields |= {name: scaled[name] for name in unitless if name in scaled}
+    fields |= {name: scaled_fields[name] for name in unitless if name in scaled_fields}
     max_unit = float(units.max())
 
-    if scaled["gradient_norm"] > 0 and "gradient_scale" in scaled:  # the ratio of the two stays the same
-        fields["gradient_scale"] = scaled["gradient_scale"] * plain["gradient_norm"] / scaled["gradient_norm"]
-    if scaled.get("step") is not None:
-        change = units * scaled["step"] * np.asarray(trees.flatten(scaled["direction"]), np.float64)
+    if scaled_fields["gradient_norm"] > 0 and "gradient_scale" in scaled_fields:  # the ratio of the two stays the same
+        fields["gradient_scale"] = (
+            scaled_fields["gradient_scale"] * unscaled_fields["gradient_norm"] / scaled_fields["gradient_norm"]
+        )
+    if scaled_fields.get("step") is not None:
+        change = units * scaled_fields["step"] * np.asarray(trees.flatten(scaled_fields["direction"]), np.float64)
         length = float(np.linalg.norm(change))
-        fields |= {"step": length, "direction": trees.unflatten(change / length, like)}
-    if scaled.get("distance") is not None:
-        fields["distance"] = scaled["distance"] * max_unit
+        fields |= {"step": length, "direction": trees.unflatten(change / length, template)}
+    if scaled_fields.get("distance") is not None:
+        fields["distance"] = scaled_fields["distance"] * max_unit
 
     if eigenvector is not None:
         # The direction is units · eigenvector in x, so its Rayleigh quotient is divided by that vector's squared
         # length.
         squared_length = float(np.sum((units * eigenvector) ** 2))
-        fields |= {name: scaled[name] / squared_length for name in ("rayleigh", "curvature_tolerance")}
+        fields |= {name: scaled_fields[name] / squared_length for name in ("rayleigh", "curvature_tolerance")}
         # ‖Hv − ρv‖ is at most ‖Hv‖, and no unit is below 1.
-        fields["residual"] = (abs(scaled["rayleigh"]) + scaled["residual"]) / squared_length**0.5
+        fields["residual"] = (abs(scaled_fields["rayleigh"]) + scaled_fields["residual"]) / squared_length**0.5
 
         # `lower` bounds the least eigenvalue. A positive one shrinks by at most max_unit²; a negative one stays valid.
-        fields["lower"] = scaled["lower"] / (max_unit**2 if scaled["lower"] > 0 else 1)
+        fields["lower"] = scaled_fields["lower"] / (max_unit**2 if scaled_fields["lower"] > 0 else 1)
     return fields

@@ -17,25 +17,25 @@ from jaxtyping import Array, PyTree
 from numpy.typing import DTypeLike
 
 from ...core.arrays import trees
-from ...core.compilation.compiling import with_problem
+from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
 from ...parts.linalg import Lanczos, extend_lanczos, lanczos_gap, ritz_vector, start_lanczos, tridiagonal_eigh
 
 __all__ = [
-    "Report",
+    "ProgressCallback",
     "Spectrum",
+    "deflated_hessian_product",
     "dense_hessian",
     "dense_spectrum",
-    "hessian_product",
-    "hessian_rows",
-    "hessian_scale",
+    "draw_unit_vectors",
+    "estimate_hessian_norm",
+    "hessian_times_rows",
     "lanczos_spectrum",
-    "projected_product",
-    "unit_rows",
+    "projected_hessian_product",
 ]
 
-_CAPACITY = 1024  # the largest number of Lanczos steps
+_MAX_LANCZOS_STEPS = 1024  # the largest number of Lanczos steps
 _CHECKED_STEPS = (
     16,
     32,
@@ -44,59 +44,63 @@ _CHECKED_STEPS = (
     256,
     512,
 )  # numbers of Lanczos steps after which it is tested whether they are enough
-_SYMMETRY_PROBES = 8  # random tangents along which the curvature must vanish; a wrong one spoils nearly each
-_BLOCK = 64  # rows of a dense Hessian that are computed at once
+_NUM_SYMMETRY_PROBES = 8  # random tangents along which the curvature must vanish; a wrong one spoils nearly each
+_HESSIAN_ROWS_PER_BLOCK = 64  # rows of a dense Hessian that are computed at once
 _REPORT_SECONDS = 0.5  # of work between two calls of `report`
 
 
-def hessian_product(problem: Problem, x: PyTree, deflate: Array) -> Callable[[Array], Array]:
-    """v ↦ P H P v for flat real vectors, where P projects out the rows of `deflate`."""
+def deflated_hessian_product(problem: Problem, x: PyTree, deflated_rows: Array) -> Callable[[Array], Array]:
+    """v ↦ P H P v for flat real vectors, where P projects out the rows of `deflated_rows`."""
     hessian = problem.hessian(x)
 
     def product(v: Array) -> Array:
         w = trees.flatten(hessian(trees.unflatten(v, x)))
-        return w - deflate.T @ (deflate @ w)
+        return w - deflated_rows.T @ (deflated_rows @ w)
 
     return product
 
 
-def unit_rows(random: np.random.Generator, rows: int, n: int, dtype: DTypeLike) -> np.ndarray:
-    """Random unit vectors, shape `(rows, n)`."""
-    drawn = random.standard_normal((rows, n), np.float32 if dtype == np.float32 else np.float64).astype(dtype)
+def draw_unit_vectors(random: np.random.Generator, count: int, n: int, dtype: DTypeLike) -> np.ndarray:
+    """Random unit vectors, shape `(count, n)`."""
+    drawn = random.standard_normal((count, n), np.float32 if dtype == np.float32 else np.float64).astype(dtype)
     return drawn / np.linalg.norm(drawn, axis=1, keepdims=True)
 
 
 @jax.jit
-def _begin(deflate: Array, start: Array) -> Lanczos:
-    """Start Lanczos' method from a vector that is first made orthogonal to the rows of `deflate`."""
+def _start_lanczos(deflated_rows: Array, start: Array) -> Lanczos:
+    """Start Lanczos' method from a vector that is first made orthogonal to the rows of `deflated_rows`."""
     for _ in range(2):  # the second pass removes the rounding error of the first
-        start = start - deflate.T @ (deflate @ start)
-    return start_lanczos(start / jnp.linalg.norm(start), _CAPACITY)
+        start = start - deflated_rows.T @ (deflated_rows @ start)
+    return start_lanczos(start / jnp.linalg.norm(start), _MAX_LANCZOS_STEPS)
 
 
-@with_problem
-def _extend(problem: Problem, x: PyTree, deflate: Array, run: Lanczos, until: Array) -> Lanczos:
+@jit_with_problem
+def _continue_lanczos(
+    problem: Problem, x: PyTree, deflated_rows: Array, lanczos_state: Lanczos, total_steps: Array
+) -> Lanczos:
     """Continue a Lanczos run on the projected Hessian until it has this many steps."""
-    return extend_lanczos(hessian_product(problem, x, deflate), run, until)
+    return extend_lanczos(deflated_hessian_product(problem, x, deflated_rows), lanczos_state, total_steps)
 
 
-@with_problem
-def _assemble(problem: Problem, x: PyTree, deflate: Array, start: Array, weights: Array, steps: Array) -> Array:
+@jit_with_problem
+def _combine_lanczos_vectors(
+    problem: Problem, x: PyTree, deflated_rows: Array, start: Array, weights: Array, steps: Array
+) -> Array:
     """Combine the Lanczos vectors with these weights, by running the recurrence a second time."""
-    return ritz_vector(hessian_product(problem, x, deflate), start, weights, steps)
+    return ritz_vector(deflated_hessian_product(problem, x, deflated_rows), start, weights, steps)
 
 
-@with_problem
-def hessian_rows(problem: Problem, x: PyTree, shift: Array, rows: Array) -> Array:
+@jit_with_problem
+def hessian_times_rows(problem: Problem, x: PyTree, shift: Array, rows: Array) -> Array:
     """H(x + shift) v for each row v."""
     x = trees.unflatten(trees.flatten(x) + shift, x)
-    return jax.vmap(hessian_product(problem, x, jnp.zeros((0, rows.shape[1]), rows.dtype)))(rows)
+    return jax.vmap(deflated_hessian_product(problem, x, jnp.zeros((0, rows.shape[1]), rows.dtype)))(rows)
 
 
-@with_problem
-def projected_product(problem: Problem, x: PyTree, shift: Array, deflate: Array, v: Array) -> Array:
-    """P H(x + shift) v, where P projects out the rows of `deflate`."""
-    return hessian_product(problem, trees.unflatten(trees.flatten(x) + shift, x), deflate)(v)
+@jit_with_problem
+def projected_hessian_product(problem: Problem, x: PyTree, shift: Array, deflated_rows: Array, v: Array) -> Array:
+    """P H(x + shift) v, where P projects out the rows of `deflated_rows`."""
+    return deflated_hessian_product(problem, trees.unflatten(trees.flatten(x) + shift, x), deflated_rows)(v)
 
 
 @dataclasses.dataclass
@@ -111,7 +115,9 @@ class Spectrum:
     spread: float = np.nan
     method: str = ""
     steps: int = 0
-    eigen: tuple[np.ndarray, np.ndarray] | None = None  # dense: ascending eigenvalues, and eigenvectors as columns
+    eigendecomposition: tuple[np.ndarray, np.ndarray] | None = (
+        None  # dense: ascending eigenvalues, and eigenvectors as columns
+    )
 
     @property
     def is_finite(self) -> bool:
@@ -119,50 +125,50 @@ class Spectrum:
         return bool(np.isfinite(self.rayleigh))
 
 
-Report = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """Called during long work with the number of products so far and the largest number; an exception ends the work."""
 
 
-def hessian_scale(problem: Problem, x: PyTree, random: np.random.Generator, steps: int) -> tuple[float, Calls]:
+def estimate_hessian_norm(problem: Problem, x: PyTree, random: np.random.Generator, steps: int) -> tuple[float, Calls]:
     """An estimate of ‖H‖: the largest |Ritz value| after a few Lanczos steps. NaN if H is not finite."""
     no_rows = np.zeros((0, trees.flat_size(x)), trees.real_dtype(x))
-    start = _begin(no_rows, unit_rows(random, 1, no_rows.shape[1], no_rows.dtype)[0])
-    run = _extend(problem, x, no_rows, start, np.int32(steps))
+    start = _start_lanczos(no_rows, draw_unit_vectors(random, 1, no_rows.shape[1], no_rows.dtype)[0])
+    run = _continue_lanczos(problem, x, no_rows, start, np.int32(steps))
     calls = Calls(hvp=int(run.steps))
     if not np.isfinite(run.diagonal).all():
         return float("nan"), calls
     return float(np.max(np.abs(tridiagonal_eigh(run)[0]))), calls
 
 
-def dense_hessian(problem: Problem, x: PyTree, report: Report) -> tuple[np.ndarray, Calls]:
+def dense_hessian(problem: Problem, x: PyTree, report_progress: ProgressCallback) -> tuple[np.ndarray, Calls]:
     """The whole Hessian, computed in blocks of rows."""
     n = trees.flat_size(x)
     dtype = trees.real_dtype(x)
-    block = min(n, _BLOCK)
+    block = min(n, _HESSIAN_ROWS_PER_BLOCK)
     matrix = np.empty((n, n), dtype)
     no_shift = np.zeros(n, dtype)
     first_rows = [min(first, n - block) for first in range(0, n, block)]  # the last block may overlap the one before
     for done, first in enumerate(first_rows):
         if done:
-            report(done * block, n)
-        matrix[first : first + block] = hessian_rows(problem, x, no_shift, np.eye(block, n, first, dtype))
+            report_progress(done * block, n)
+        matrix[first : first + block] = hessian_times_rows(problem, x, no_shift, np.eye(block, n, first, dtype))
     return matrix, Calls(hvp=block * len(first_rows))
 
 
-def dense_spectrum(raw: np.ndarray, deflate: np.ndarray) -> tuple[Spectrum, float]:
-    """Diagonalize the computed Hessian `raw` orthogonal to the rows of `deflate`, which are orthonormal.
+def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[Spectrum, float]:
+    """Diagonalize the computed Hessian `raw_hessian` orthogonal to the rows of `deflated_rows`, which are orthonormal.
 
-    `raw` may be slightly asymmetric from rounding. Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors t in
-    the span of `deflate`. The spectrum's `rayleigh` is the least eigenvalue, and its `lower` is that value minus the
+    `raw_hessian` may be slightly asymmetric from rounding. Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors t in
+    the span of `deflated_rows`. The spectrum's `rayleigh` is the least eigenvalue, and its `lower` is that value minus the
     rounding error of the matrix.
     """
-    eps = np.finfo(raw.dtype).eps
-    raw = raw.astype(np.float64)
-    if not np.isfinite(raw).all():
+    eps = np.finfo(raw_hessian.dtype).eps
+    raw_hessian = raw_hessian.astype(np.float64)
+    if not np.isfinite(raw_hessian).all():
         return Spectrum(method="dense"), 0.0
-    hessian = (raw + raw.T) / 2
+    hessian = (raw_hessian + raw_hessian.T) / 2
 
-    left_out = np.asarray(deflate, np.float64)
+    left_out = np.asarray(deflated_rows, np.float64)
     if left_out.size:
         # The last columns of a complete QR factorization span the orthogonal complement.
         complement = np.linalg.qr(left_out.T, mode="complete")[0][:, len(left_out) :]
@@ -180,17 +186,17 @@ def dense_spectrum(raw: np.ndarray, deflate: np.ndarray) -> tuple[Spectrum, floa
     product -= left_out.T @ (left_out @ product)
     largest = float(max(abs(eigenvalues[0]), abs(eigenvalues[-1])))
     # The asymmetry of the computed Hessian shows its rounding error; √n·ε·‖H‖ is added for symmetric errors.
-    error = float(np.linalg.norm(raw - raw.T, 2) / 2 + np.sqrt(len(raw)) * eps * largest)
+    error = float(np.linalg.norm(raw_hessian - raw_hessian.T, 2) / 2 + np.sqrt(len(raw_hessian)) * eps * largest)
 
     spectrum = Spectrum(
-        direction=v.astype(deflate.dtype),
+        direction=v.astype(deflated_rows.dtype),
         rayleigh=rayleigh,
         residual=float(np.linalg.norm(product - rayleigh * v)),
         lower=rayleigh - error,
         largest=largest,
         spread=float(eigenvalues[-1] - eigenvalues[0]),
         method="dense",
-        eigen=(eigenvalues, vectors),
+        eigendecomposition=(eigenvalues, vectors),
     )
     return spectrum, tangent_curvature
 
@@ -198,34 +204,34 @@ def dense_spectrum(raw: np.ndarray, deflate: np.ndarray) -> tuple[Spectrum, floa
 def lanczos_spectrum(
     problem: Problem,
     x: PyTree,
-    deflate: np.ndarray,
+    deflated_rows: np.ndarray,
     random: np.random.Generator,
     hessian_norm: float,
     tolerance: float,
     failure_probability: float,
     max_products: int,
-    report: Report,
+    report_progress: ProgressCallback,
 ) -> tuple[Spectrum, float, Calls]:
     """Find the Hessian's smallest eigenvalue by Lanczos' method in two passes, with at most five vectors in memory.
 
     It stops as soon as the sign is clear: when a converged Ritz value is below −`tolerance`·‖H‖, or when the lower
     bound on λ_min is above that. That bound is wrong with the `failure_probability` at most. `hessian_norm` is an
-    earlier estimate of ‖H‖, and `report` is told the progress.
+    earlier estimate of ‖H‖, and `report_progress` is told the progress.
 
-    The orthonormal rows of `deflate` are left out. Return the `Spectrum`, the largest ‖Ht‖ that was measured for unit
+    The orthonormal rows of `deflated_rows` are left out. Return the `Spectrum`, the largest ‖Ht‖ that was measured for unit
     vectors t in their span, and the calls.
     """
-    num_left_out, n = deflate.shape
+    num_left_out, n = deflated_rows.shape
     dimension = n - num_left_out
-    tangent_curvature, calls = _measure_tangent_curvature(problem, x, deflate, random)
+    tangent_curvature, calls = _measure_tangent_curvature(problem, x, deflated_rows, random)
 
     # The second pass needs as many products as the first. Every check may fail, at both ends of the spectrum, so the
     # failure probability is divided among all of them.
-    max_steps = max(1, min((max_products - int(calls.hvp) - 1) // 2, _CAPACITY, dimension))
+    max_steps = max(1, min((max_products - int(calls.hvp) - 1) // 2, _MAX_LANCZOS_STEPS, dimension))
     checked_steps = [*(steps for steps in _CHECKED_STEPS if steps < max_steps), max_steps]
     failure_per_check = failure_probability / (2 * len(checked_steps))
 
-    run = _begin(deflate, unit_rows(random, 1, n, deflate.dtype)[0])
+    run = _start_lanczos(deflated_rows, draw_unit_vectors(random, 1, n, deflated_rows.dtype)[0])
     start = run.current
     spectrum = Spectrum()
     ritz_weights = np.zeros(0)
@@ -235,14 +241,16 @@ def lanczos_spectrum(
         while int(run.steps) < next_check and bool(run.alive):
             previous_steps = int(run.steps)
             start_time = time.perf_counter()
-            run = _extend(problem, x, deflate, run, np.int32(min(next_check, previous_steps + steps_per_report)))
+            run = _continue_lanczos(
+                problem, x, deflated_rows, run, np.int32(min(next_check, previous_steps + steps_per_report))
+            )
             seconds_per_step = (time.perf_counter() - start_time) / max(1, int(run.steps) - previous_steps)
             steps_per_report = max(1, int(_REPORT_SECONDS / seconds_per_step))
-            report(int(run.steps), max_steps)
+            report_progress(int(run.steps), max_steps)
         if not np.isfinite(run.diagonal).all():
             return Spectrum(method="lanczos"), tangent_curvature, calls + Calls(hvp=int(run.steps))
 
-        spectrum, ritz_weights = _ritz_spectrum(run, dimension, hessian_norm, failure_per_check, deflate.dtype)
+        spectrum, ritz_weights = _ritz_spectrum(run, dimension, hessian_norm, failure_per_check, deflated_rows.dtype)
         threshold = -tolerance * spectrum.largest
         is_negative = spectrum.rayleigh < threshold and spectrum.residual <= 1e-2 * abs(spectrum.rayleigh)
         if is_negative or spectrum.lower >= threshold or not run.alive:
@@ -251,7 +259,7 @@ def lanczos_spectrum(
 
     # Only negative curvature needs its direction, which the second pass builds.
     if spectrum.rayleigh < -tolerance * spectrum.largest:
-        spectrum = _add_ritz_vector(spectrum, problem, x, deflate, start, ritz_weights)
+        spectrum = _add_ritz_vector(spectrum, problem, x, deflated_rows, start, ritz_weights)
         calls += Calls(hvp=spectrum.steps + 1)
     return spectrum, tangent_curvature, calls
 
@@ -263,16 +271,16 @@ def _measure_tangent_curvature(
     num_tangents, n = tangents.shape
     largest = 0.0
     calls = Calls()
-    for _ in range(min(num_tangents, _SYMMETRY_PROBES)):
-        t = unit_rows(random, 1, num_tangents, tangents.dtype)[0] @ np.asarray(tangents)
-        product = projected_product(problem, x, np.zeros(n, t.dtype), np.zeros((0, n), t.dtype), t)
+    for _ in range(min(num_tangents, _NUM_SYMMETRY_PROBES)):
+        t = draw_unit_vectors(random, 1, num_tangents, tangents.dtype)[0] @ np.asarray(tangents)
+        product = projected_hessian_product(problem, x, np.zeros(n, t.dtype), np.zeros((0, n), t.dtype), t)
         largest = max(largest, float(np.linalg.norm(product)))
         calls += Calls(hvp=1)
     return largest, calls
 
 
 def _ritz_spectrum(
-    run: Lanczos, dimension: int, hessian_norm: float, failure_probability: float, dtype: np.dtype
+    lanczos_state: Lanczos, dimension: int, hessian_norm: float, failure_probability: float, dtype: np.dtype
 ) -> tuple[Spectrum, np.ndarray]:
     """Return what a Lanczos run shows of the spectrum, and the weights of its vectors in the lowest Ritz vector.
 
@@ -280,15 +288,15 @@ def _ritz_spectrum(
     `failure_probability`, for a random start in a space of this `dimension`. `hessian_norm` is an earlier estimate of
     ‖H‖.
     """
-    ritz_values, vectors, last_off_diagonal = tridiagonal_eigh(run)
+    ritz_values, vectors, last_off_diagonal = tridiagonal_eigh(lanczos_state)
     weights = vectors[:, 0]
-    steps = int(run.steps)
+    steps = int(lanczos_state.steps)
     largest = max(abs(ritz_values[0]), abs(ritz_values[-1]), hessian_norm)
     spread = float(ritz_values[-1] - ritz_values[0])
 
     # Each end of the spectrum is within this fraction of its width from a Ritz value (Kuczyński and Woźniakowski).
     # A run that has broken down has found an invariant subspace, and is exact.
-    relative_gap = lanczos_gap(dimension, steps, failure_probability) if run.alive else 0.0
+    relative_gap = lanczos_gap(dimension, steps, failure_probability) if lanczos_state.alive else 0.0
     max_width = spread / (1 - 2 * relative_gap) if relative_gap < 0.5 else np.inf
     rounding_error = 10 * steps * float(np.finfo(dtype).eps) * largest
 
@@ -305,15 +313,15 @@ def _ritz_spectrum(
 
 
 def _add_ritz_vector(
-    spectrum: Spectrum, problem: Problem, x: PyTree, deflate: np.ndarray, start: Array, weights: np.ndarray
+    spectrum: Spectrum, problem: Problem, x: PyTree, deflated_rows: np.ndarray, start: Array, weights: np.ndarray
 ) -> Spectrum:
     """Build the lowest Ritz vector in a second Lanczos pass from `start`, and measure its curvature and residual."""
-    padded_weights = np.zeros(_CAPACITY, deflate.dtype)
+    padded_weights = np.zeros(_MAX_LANCZOS_STEPS, deflated_rows.dtype)
     padded_weights[: spectrum.steps] = weights
-    direction = _assemble(problem, x, deflate, start, padded_weights, np.int32(spectrum.steps))
+    direction = _combine_lanczos_vectors(problem, x, deflated_rows, start, padded_weights, np.int32(spectrum.steps))
 
-    no_shift = np.zeros(deflate.shape[1], deflate.dtype)
-    product = np.asarray(projected_product(problem, x, no_shift, deflate, direction), np.float64)
+    no_shift = np.zeros(deflated_rows.shape[1], deflated_rows.dtype)
+    product = np.asarray(projected_hessian_product(problem, x, no_shift, deflated_rows, direction), np.float64)
     v = np.asarray(direction, np.float64)
     rayleigh = float(v @ product)
     residual = float(np.linalg.norm(product - rayleigh * v))

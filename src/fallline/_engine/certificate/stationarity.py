@@ -18,21 +18,29 @@ import numpy as np
 
 from ...core.arrays import trees
 from ...core.results.certificate import Verdict
-from .examination import MOST_AXES, Examination
-from .newton_step import Newton
-from .rule import Finding, gain_is_negligible, length_scales, step_is_short
-from .value_search import Lower
+from .examination import MAX_AXES_SEARCHED, Examination
+from .newton_step import NewtonStep
+from .rule import Finding, is_gain_negligible, is_step_short, length_scales
+from .value_search import DescentStep
 
-__all__ = ["Negligible", "descent", "falling", "has_arrived", "is_steep", "negligible", "unfinished"]
+__all__ = [
+    "NegligibleGainReason",
+    "describe_falling_variable",
+    "explain_negligible_gain",
+    "find_first_order_descent",
+    "is_gradient_large",
+    "is_newton_step_short",
+    "report_remaining_gain",
+]
 
-_FRACTIONS = np.array([0.03, 0.2, 0.5, 1.0])  # of a way, on which a value falls steadily or not
-_LINEAR_GROWTH = (1.3, 2.3)  # by which factor a decrease of first order grows when the step doubles
+_PATH_FRACTIONS = np.array([0.03, 0.2, 0.5, 1.0])  # of a way, on which a value falls steadily or not
+_LINEAR_GROWTH_RANGE = (1.3, 2.3)  # by which factor a decrease of first order grows when the step doubles
 _NUM_FLAT_DIRECTIONS = 3  # eigenvectors that are searched one by one, beside the gradient's part in all of them
 _MIN_GAIN_BESIDE_ZERO = 0.25  # on any power |x|ᵖ, Newton's step promises at least half of the value
 _MAX_CONTRACTION = 0.01  # the largest ratio of the second Newton step to the first at a point that has arrived
 
 
-class Negligible(enum.Enum):
+class NegligibleGainReason(enum.Enum):
     """Why a gain does not count; see the module's docstring."""
 
     VALUE = enum.auto()
@@ -40,29 +48,37 @@ class Negligible(enum.Enum):
     ROUNDING = enum.auto()
 
 
-def _is_unmeasurable(exam: Examination, gain: float) -> bool:
+def _is_gain_unmeasurable(examination: Examination, gain: float) -> bool:
     """Whether a gain is so far below the last bit of the value that the gradient itself may be rounding error."""
-    return gain <= exam.rounding**1.5 * abs(exam.value)
+    return gain <= examination.machine_epsilon**1.5 * abs(examination.value)
 
 
-def is_steep(exam: Examination) -> bool:
+def is_gradient_large(examination: Examination) -> bool:
     """Whether the norm of the gradient alone shows that the point is not stationary."""
-    if exam.subject.is_rescaled:
+    if examination.examined.is_rescaled:
         return False
-    if exam.hessian_norm > 0 and _is_unmeasurable(exam, exam.gradient_norm**2 / (2 * exam.hessian_norm)):
+    if examination.hessian_norm > 0 and _is_gain_unmeasurable(
+        examination, examination.gradient_norm**2 / (2 * examination.hessian_norm)
+    ):
         return False
-    return exam.gradient_norm > exam.settings.tolerance * exam.hessian_norm * exam.radius + exam.errors.gradient
+    return (
+        examination.gradient_norm
+        > examination.settings.tolerance * examination.hessian_norm * examination.point_scale
+        + examination.derivative_errors.gradient
+    )
 
 
-def has_arrived(exam: Examination, newton: Newton) -> bool:
+def is_newton_step_short(examination: Examination, newton: NewtonStep) -> bool:
     """Whether Newton's step is small beside each variable. A large constant in the value cannot hide this."""
-    if newton.proves_minimum and _is_unmeasurable(exam, newton.gain):
+    if newton.proves_minimum and _is_gain_unmeasurable(examination, newton.predicted_decrease):
         return True
-    sizes = np.maximum(np.abs(exam.flat), exam.subject.sizes)
-    return bool(step_is_short(newton.step, sizes, exam.settings.tolerance, exam.subject.unit))
+    sizes = np.maximum(np.abs(examination.flat_point), examination.examined.variable_sizes)
+    return bool(is_step_short(newton.step, sizes, examination.settings.tolerance, examination.examined.user_unit))
 
 
-def negligible(exam: Examination, newton: Newton, *, has_scale: bool = False) -> Negligible | None:
+def explain_negligible_gain(
+    examination: Examination, newton: NewtonStep, *, has_scale: bool = False
+) -> NegligibleGainReason | None:
     """Return the reason why the gain that Newton's step promises does not count, or None if it does.
 
     The gain may be small beside the value (VALUE), come from a very short step (STEP), or be lost in rounding errors
@@ -70,90 +86,109 @@ def negligible(exam: Examination, newton: Newton, *, has_scale: bool = False) ->
     step is then no reason.
     """
     # The error of a gradient by finite differences promises a gain by itself.
-    spurious_gain = 2 * exam.errors.gradient**2 / newton.min_curvature
-    if gain_is_negligible(newton.gain, exam.value, exam.settings.tolerance, spurious_gain):
-        return Negligible.VALUE
+    spurious_gain = 2 * examination.derivative_errors.gradient**2 / newton.min_curvature
+    if is_gain_negligible(newton.predicted_decrease, examination.value, examination.settings.tolerance, spurious_gain):
+        return NegligibleGainReason.VALUE
 
     # A short step counts only if the function is quadratic within it, so that a second step would be far shorter. The
     # exception is a flat minimum with the value 0, as that of x⁴, which is not quadratic at any distance.
     is_quadratic = newton.contraction <= _MAX_CONTRACTION
-    is_convex = exam.spectrum is None or exam.spectrum.rayleigh >= -exam.facts["curvature_tolerance"]
-    is_flat_zero = is_convex and newton.curvature_fades and newton.gain >= _MIN_GAIN_BESIDE_ZERO * abs(exam.value)
+    is_convex = (
+        examination.spectrum is None
+        or examination.spectrum.rayleigh >= -examination.certificate_fields["curvature_tolerance"]
+    )
+    is_flat_zero = (
+        is_convex
+        and newton.curvature_fades
+        and newton.predicted_decrease >= _MIN_GAIN_BESIDE_ZERO * abs(examination.value)
+    )
     may_be_short = (is_quadratic or is_flat_zero) and not has_scale
-    if may_be_short and _is_short(exam, newton, np.maximum(np.abs(newton.step), newton.widths)):
-        return Negligible.STEP
+    if may_be_short and _is_short_near_zero_minimum(
+        examination, newton, np.maximum(np.abs(newton.step), newton.valley_widths)
+    ):
+        return NegligibleGainReason.STEP
 
-    # `rounding_rise(k)` is the rise of the value if each variable is off by k rounding errors. That rise, or the
+    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k rounding errors. That rise, or the
     # measured noise of the value, would undo the gain.
-    if newton.gain <= exam.rounding_rise(30) and exam.value - newton.value <= exam.rounding_rise(3):
-        return Negligible.ROUNDING
-    return Negligible.ROUNDING if newton.gain <= 3 * exam.value_noise else None
+    if newton.predicted_decrease <= examination.rise_from_rounding(
+        30
+    ) and examination.value - newton.value_after_step <= examination.rise_from_rounding(3):
+        return NegligibleGainReason.ROUNDING
+    return NegligibleGainReason.ROUNDING if newton.predicted_decrease <= 3 * examination.value_noise else None
 
 
-def _is_short(exam: Examination, newton: Newton, step: np.ndarray) -> bool:
-    return bool(np.all(np.abs(step) <= exam.step_tolerance * _length_scales(exam, newton)))
+def _is_short_near_zero_minimum(examination: Examination, newton: NewtonStep, step: np.ndarray) -> bool:
+    return bool(np.all(np.abs(step) <= examination.step_tolerance * _length_scales(examination, newton)))
 
 
-def _length_scales(exam: Examination, newton: Newton) -> np.ndarray:
+def _length_scales(examination: Examination, newton: NewtonStep) -> np.ndarray:
     """Return for each variable the length beside which Newton's step counts as short, near a minimum of value 0.
 
     A variable's length is its own size, at most 1 in the user's units. One whose minimum may be at 0, or which a flat
     direction leaves undetermined, has no size. `length_scales` gives it that of the others, at equal curvature.
     """
-    at_minimum = np.abs(exam.flat + newton.step)
-    sizes = np.maximum(np.abs(exam.flat), at_minimum)
+    at_minimum = np.abs(examination.flat_point + newton.step)
+    sizes = np.maximum(np.abs(examination.flat_point), at_minimum)
 
     # The minimum may be this far from the end of the step. The error grows with the ratio of the second Newton step to
     # the first (`contraction`), and with the Hessian's relative change along the step.
-    hessian_change = newton.change if np.isfinite(newton.change) else 0
+    hessian_change = newton.hessian_change if np.isfinite(newton.hessian_change) else 0
     step_error = max(0.01, 30 * newton.contraction, 15 * hessian_change) * np.abs(newton.step)
-    is_nonzero = at_minimum > step_error + 100 * exam.rounding * exam.point_norm
+    is_nonzero = at_minimum > step_error + 100 * examination.machine_epsilon * examination.point_norm
 
-    root_curvatures = np.ones(exam.n)
-    if exam.hessian is not None:
-        root_curvatures = np.sqrt(np.abs(np.diagonal(exam.hessian), dtype=np.float64))
-    has_size = is_nonzero & newton.determined & (root_curvatures > 0)
-    return length_scales(sizes, root_curvatures, has_size, exam.subject.unit)
+    root_curvatures = np.ones(examination.n)
+    if examination.hessian is not None:
+        root_curvatures = np.sqrt(np.abs(np.diagonal(examination.hessian), dtype=np.float64))
+    has_size = is_nonzero & newton.is_determined & (root_curvatures > 0)
+    return length_scales(sizes, root_curvatures, has_size, examination.examined.user_unit)
 
 
-def unfinished(exam: Examination, gain: float) -> Finding:
+def report_remaining_gain(examination: Examination, gain: float) -> Finding:
     """Return "not stationary" for a point from which the value can still fall by a significant `gain`."""
-    allowed = max(exam.settings.tolerance * abs(exam.value), exam.rounding_rise(3))
+    allowed = max(examination.settings.tolerance * abs(examination.value), examination.rise_from_rounding(3))
     # The norm at which a gradient of this direction would count as zero.
-    gradient_scale = exam.gradient_norm * min(np.sqrt(allowed / gain), 1) / exam.settings.tolerance
-    exam.facts.update(gradient_scale=min(float(gradient_scale), exam.facts["gradient_scale"]))
+    gradient_scale = examination.gradient_norm * min(np.sqrt(allowed / gain), 1) / examination.settings.tolerance
+    examination.certificate_fields.update(
+        gradient_scale=min(float(gradient_scale), examination.certificate_fields["gradient_scale"])
+    )
     reason = f"the gradient is small for the largest curvature, but the value can still fall by {gain:.1e}"
     return Finding(
-        Verdict.NOT_STATIONARY, f"{reason}: {exam.describe_endless_descent() or 'keep minimizing'}", is_measured=True
+        Verdict.NOT_STATIONARY,
+        f"{reason}: {examination.describe_endless_descent() or 'keep minimizing'}",
+        rests_on_values=True,
     )
 
 
-def descent(
-    exam: Examination, rows: list[np.ndarray], newton: Newton | None = None, *, has_scale: bool = False
-) -> Lower | None:
-    """Measure the largest significant decrease of first order along the directions `rows`. Return that point, or None.
+def find_first_order_descent(
+    examination: Examination, directions: list[np.ndarray], newton: NewtonStep | None = None, *, has_scale: bool = False
+) -> DescentStep | None:
+    """Measure the largest significant decrease of first order along the directions `directions`. Return that point, or None.
 
     A decrease is of first order as long as it doubles with the step. If `newton` is given, the flat directions that
     Newton's step leaves out are searched too, since the Hessian does not tell what can be gained along them. A short
     step toward the value 0 is then ignored, unless the caller has its own scale for gains (`has_scale`).
     """
     if newton is not None:
-        rows = [*rows, *_flat_directions(exam, newton)]
-    steps = exam.trial_steps[::-1]  # from short to long, by factors of 2
+        directions = [*directions, *_flat_directions(examination, newton)]
+    steps = examination.trial_steps[::-1]  # from short to long, by factors of 2
 
     # A decrease must exceed the tolerance, the effect of rounding the point, and the noise of the value.
-    min_decrease = exam.settings.tolerance * abs(exam.value) + exam.rounding_rise(30) + 10 * exam.value_noise
+    min_decrease = (
+        examination.settings.tolerance * abs(examination.value)
+        + examination.rise_from_rounding(30)
+        + 10 * examination.value_noise
+    )
 
     best = None
-    for candidate in rows:
+    for candidate in directions:
         length = np.linalg.norm(candidate)
         if not 0 < length < np.inf:
             continue
         direction = candidate / length
 
         # Steps that are lost in the rounding of the point count as no decrease.
-        is_resolved = steps > 100 * exam.rounding * np.linalg.norm(direction * exam.flat)
-        decreases = np.where(is_resolved, exam.decreases(direction[None], steps)[0], 0)
+        is_resolved = steps > 100 * examination.machine_epsilon * np.linalg.norm(direction * examination.flat_point)
+        decreases = np.where(is_resolved, examination.measure_decreases(direction[None], steps)[0], 0)
         index = _end_of_first_order(decreases, min_decrease)
         if index is None:
             continue
@@ -161,27 +196,27 @@ def descent(
         decrease = decreases[index]
 
         if newton is not None:
-            may_approach_zero = not has_scale and decrease <= 2 * abs(exam.value)
-            if may_approach_zero and _is_short(exam, newton, step * direction):
+            may_approach_zero = not has_scale and decrease <= 2 * abs(examination.value)
+            if may_approach_zero and _is_short_near_zero_minimum(examination, newton, step * direction):
                 continue
             # Negative curvature that fades looks linear for a while, but the gradient does not explain it.
-            max_slope = exam.errors.gradient - float(direction @ exam.gradient)
+            max_slope = examination.derivative_errors.gradient - float(direction @ examination.gradient)
             if decrease > 2 * step * max_slope:
                 continue
         if best is None or decrease > best.decrease:
-            best = Lower(direction.astype(exam.dtype), float(step), float(decrease))
+            best = DescentStep(direction.astype(examination.dtype), float(step), float(decrease))
     return best
 
 
-def _flat_directions(exam: Examination, newton: Newton) -> list[np.ndarray]:
+def _flat_directions(examination: Examination, newton: NewtonStep) -> list[np.ndarray]:
     """Return directions in which Newton's step may have missed a decrease, since their curvature is too small."""
-    if exam.spectrum is None or exam.spectrum.eigen is None:
+    if examination.spectrum is None or examination.spectrum.eigendecomposition is None:
         # Without eigenvectors, take a gradient step in proportion to the variables, which tell their units.
-        return [-((exam.flat / exam.radius) ** 2) * exam.gradient]
-    eigenvalues, vectors = exam.spectrum.eigen
+        return [-((examination.flat_point / examination.point_scale) ** 2) * examination.gradient]
+    eigenvalues, vectors = examination.spectrum.eigendecomposition
     flat = vectors[:, np.abs(eigenvalues) < newton.min_curvature]
     lowest = flat.T[:_NUM_FLAT_DIRECTIONS]
-    return [-flat @ (flat.T @ exam.gradient), *lowest, *-lowest]
+    return [-flat @ (flat.T @ examination.gradient), *lowest, *-lowest]
 
 
 def _end_of_first_order(decreases: np.ndarray, min_decrease: float) -> int | None:
@@ -189,7 +224,7 @@ def _end_of_first_order(decreases: np.ndarray, min_decrease: float) -> int | Non
 
     The growth starts at the first change above `min_decrease`. Return None if that is a rise, or is not linear.
     """
-    min_growth, max_growth = _LINEAR_GROWTH
+    min_growth, max_growth = _LINEAR_GROWTH_RANGE
 
     def has_doubled(i: int) -> bool:
         return 0 < i < len(decreases) and min_growth * decreases[i - 1] < decreases[i] < max_growth * decreases[i - 1]
@@ -202,28 +237,30 @@ def _end_of_first_order(decreases: np.ndarray, min_decrease: float) -> int | Non
     return index
 
 
-def falling(exam: Examination) -> str:
+def describe_falling_variable(examination: Examination) -> str:
     """Return a sentence that names a variable along which the value falls steadily, or an empty string.
 
-    Each variable moves downhill by a tenth of its size, and the value is measured at the `_FRACTIONS` of that way. A
+    Each variable moves downhill by a tenth of its size, and the value is measured at the `_PATH_FRACTIONS` of that way. A
     steady fall suggests that there is no minimum. Problems with many variables are not tested.
     """
-    if exam.n > MOST_AXES:
+    if examination.n > MAX_AXES_SEARCHED:
         return ""
-    lengths = 0.1 * np.maximum(np.abs(exam.flat), exam.subject.unit)
-    downhill_steps = np.diag(-np.sign(exam.gradient) * lengths)
-    decreases = np.nan_to_num(exam.decreases(downhill_steps, _FRACTIONS), neginf=0)  # a row for each variable
+    lengths = 0.1 * np.maximum(np.abs(examination.flat_point), examination.examined.user_unit)
+    downhill_steps = np.diag(-np.sign(examination.gradient) * lengths)
+    decreases = np.nan_to_num(
+        examination.measure_decreases(downhill_steps, _PATH_FRACTIONS), neginf=0
+    )  # a row for each variable
     total_decreases = decreases[:, -1]
 
-    is_measurable = total_decreases > 1e3 * exam.rounding * abs(exam.value)
-    keeps_slope = total_decreases > 0.5 * np.abs(exam.gradient) * lengths
-    falls_from_start = (decreases >= 0.3 * _FRACTIONS * total_decreases[:, None]).all(axis=1)
+    is_measurable = total_decreases > 1e3 * examination.machine_epsilon * abs(examination.value)
+    keeps_slope = total_decreases > 0.5 * np.abs(examination.gradient) * lengths
+    falls_from_start = (decreases >= 0.3 * _PATH_FRACTIONS * total_decreases[:, None]).all(axis=1)
     is_steady = is_measurable & keeps_slope & falls_from_start
     if not is_steady.any():
         return ""
 
     # Report the variable with the largest fall, in the user's units.
     steepest = int(np.argmax(np.where(is_steady, total_decreases, 0)))
-    name = trees.coordinate_names(exam.point)[steepest]
-    coordinate = (exam.flat / exam.subject.unit)[steepest]
+    name = trees.coordinate_names(examination.point)[steepest]
+    coordinate = (examination.flat_point / examination.examined.user_unit)[steepest]
     return f"the value falls steadily along {name} = {coordinate:.3g}: keep minimizing; it may have no minimum"

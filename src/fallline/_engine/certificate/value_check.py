@@ -13,35 +13,44 @@ from jaxtyping import PyTree
 
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.host_functions import Flattener
-from ...core.objectives.prepared import Prepared
+from ...core.objectives.prepared import PreparedProblem
 from ...core.results.certificate import Certificate, Verdict
-from ..problem.active_set import ActiveSet
+from ..problem.active_set import ActiveSetModel
 from ..problem.compiled import Compiled
 from ..problem.differences import Numerical
-from ..problem.functions import MAX_DENSE
+from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
-from .differentiability import DISTANCES, is_differentiable_along
-from .direction_search import search_directions
-from .neighborhood import LowerPoint, Neighborhood, Ray
+from .differentiability import PROBE_DISTANCES, is_differentiable_along
+from .direction_search import search_descent_directions
+from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
 
 __all__ = ["check_by_values", "check_module_by_values", "with_lower_point"]
 
-_PROBED_DISTANCES = DISTANCES[:2]  # the test of differentiability needs these values too
-_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only guard against a fault of that test
-_DEGENERATE = 0.1  # fraction of the predicted change by which the true one differs where the slopes nearly vanish
-_MAX_RATIO = 1e6  # by which a step is shortened for a steep variable; beyond it the other slopes may be mere errors
+_PROBED_DISTANCES = PROBE_DISTANCES[:2]  # the test of differentiability needs these values too
+_NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only guard against a fault of that test
+_DEGENERATE_MISMATCH = (
+    0.1  # fraction of the predicted change by which the true one differs where the slopes nearly vanish
+)
+_MAX_SHORTENING_RATIO = (
+    1e6  # by which a step is shortened for a steep variable; beyond it the other slopes may be mere errors
+)
 
 
 def check_by_values(
-    problem: HostProblem, x: np.ndarray, certificate: Certificate, model: ActiveSet | None, *, covers_kinks: bool
+    problem: HostProblem,
+    x: np.ndarray,
+    certificate: Certificate,
+    model: ActiveSetModel | None,
+    *,
+    has_tested_kinks: bool,
 ) -> Certificate:
     """Return the certificate of a minimum or a flat point, unless values around `x` contradict it.
 
     If the function follows its derivatives along random rays, a few values on these rays suffice. Otherwise all
     feasible directions are searched. A lower point turns the verdict into "not stationary".
 
-    `model` is the quadratic model from which the verdict comes, if there is one. `covers_kinks` says that the verdict
+    `model` is the quadratic model from which the verdict comes, if there is one. `has_tested_kinks` says that the verdict
     holds without a derivative at `x`, as that of an exact test of the kinks does.
     """
     if np.all(problem.lower == problem.upper):  # every variable is fixed
@@ -52,25 +61,27 @@ def check_by_values(
         neighborhood = Neighborhood(problem, model.x, model.value, certificate, model.constraint_jacobian)
     random = np.random.default_rng(0)
 
-    if covers_kinks:
-        rays = [Ray(neighborhood, neighborhood.draw_direction(random)) for _ in range(_RAYS_ON_KINKS)]
+    if has_tested_kinks:
+        rays = [FeasibleRay(neighborhood, neighborhood.draw_direction(random)) for _ in range(_NUM_RAYS_ON_KINKS)]
         is_differentiable = True  # the verdict needs no derivative, so the short test suffices
     else:
         gradient = _objective_gradient(neighborhood, model)
-        rays = [Ray(neighborhood, direction) for direction in _draw_two_directions(neighborhood, gradient, random)]
+        rays = [
+            FeasibleRay(neighborhood, direction) for direction in _draw_two_directions(neighborhood, gradient, random)
+        ]
         is_differentiable = all(is_differentiable_along(ray, gradient) for ray in rays)
 
         # The second ray is the one that leaves the active bounds.
         is_differentiable = is_differentiable and not _is_degenerate_corner(rays[1], gradient)
 
-    lower_point = _probe(rays) if is_differentiable else search_directions(neighborhood, random)
+    lower_point = _probe_rays(rays) if is_differentiable else search_descent_directions(neighborhood, random)
     if lower_point is not None:
-        return _refute(certificate, problem, x, lower_point)
-    return certificate if is_differentiable else _rest_on_search(certificate, problem)
+        return _refute_minimum(certificate, problem, x, lower_point)
+    return certificate if is_differentiable else _base_verdict_on_search(certificate, problem)
 
 
 def check_module_by_values(
-    prepared: Prepared, lower: np.ndarray, upper: np.ndarray, certificate: Certificate
+    prepared: PreparedProblem, lower: np.ndarray, upper: np.ndarray, certificate: Certificate
 ) -> Certificate:
     """Return the certificate of a PyTorch module's minimum at bounds or constraints, unless values contradict it.
 
@@ -101,11 +112,11 @@ def check_module_by_values(
     objective = Scalar(Numerical(value, lower, upper, jacobian=gradient, is_scalar=True))
     with np.errstate(all="ignore"):
         problem = HostProblem(objective, lower, upper, prepared.x, constraints)
-        checked = check_by_values(problem, x, certificate, None, covers_kinks=False)
+        checked = check_by_values(problem, x, certificate, None, has_tested_kinks=False)
     return dataclasses.replace(checked, calls=certificate.calls + problem.calls())
 
 
-def _objective_gradient(neighborhood: Neighborhood, model: ActiveSet | None) -> np.ndarray:
+def _objective_gradient(neighborhood: Neighborhood, model: ActiveSetModel | None) -> np.ndarray:
     """Return the gradient that the verdict has used. By differences, computing it again would cost many calls."""
     return neighborhood.problem.objective.gradient(neighborhood.x) if model is None else model.objective_gradient
 
@@ -119,25 +130,25 @@ def _draw_two_directions(
     """
     plain = neighborhood.draw_direction(random)
     balanced = neighborhood.draw_direction(random)
-    if np.count_nonzero(neighborhood.inward) > 1:
-        balanced *= neighborhood.inward != 0
+    if np.count_nonzero(neighborhood.inward_signs) > 1:
+        balanced *= neighborhood.inward_signs != 0
     rises = np.abs(gradient * balanced)
-    is_held = (neighborhood.inward != 0) & (rises > 0) & np.isfinite(rises)
+    is_held = (neighborhood.inward_signs != 0) & (rises > 0) & np.isfinite(rises)
     if is_held.any():
-        balanced[is_held] /= np.minimum(rises[is_held] / rises[is_held].min(), _MAX_RATIO)
+        balanced[is_held] /= np.minimum(rises[is_held] / rises[is_held].min(), _MAX_SHORTENING_RATIO)
     return [plain, balanced]
 
 
-def _is_degenerate_corner(ray: Ray, gradient: np.ndarray) -> bool:
+def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     """Return whether several bounds are active, and higher-order terms outweigh the slopes on a ray that leaves them.
 
     Second differences are then no evidence of a minimum, as for x² + y² − 3·min(x, y)². The same holds where the
-    value's `rounding` error would hide such terms, as in single precision. Only small problems with finite differences
-    are tested. `neighborhood.inward` is nonzero for the variables at bounds.
+    value's `value_rounding_error` error would hide such terms, as in single precision. Only small problems with finite differences
+    are tested. `neighborhood.inward_signs` is nonzero for the variables at bounds.
     """
     neighborhood = ray.neighborhood
-    is_corner = np.count_nonzero(neighborhood.inward) > 1
-    is_small = len(neighborhood.x) <= MAX_DENSE
+    is_corner = np.count_nonzero(neighborhood.inward_signs) > 1
+    is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     uses_differences = neighborhood.problem.objective.function.is_approximate
     if not (is_corner and is_small and uses_differences):
         return False
@@ -145,38 +156,42 @@ def _is_degenerate_corner(ray: Ray, gradient: np.ndarray) -> bool:
     # Compare the change of the value at a short distance with that of the linear model.
     point = ray.point_in_bounds(_PROBED_DISTANCES[-1])
     predicted = float(gradient @ (point - neighborhood.x))
-    max_remainder = _DEGENERATE * abs(predicted)
-    if neighborhood.rounding > max_remainder:
+    max_remainder = _DEGENERATE_MISMATCH * abs(predicted)
+    if neighborhood.value_rounding_error > max_remainder:
         return True
-    return abs(neighborhood.change_at(point) - predicted) > max_remainder + neighborhood.rounding
+    return abs(neighborhood.value_change_at(point) - predicted) > max_remainder + neighborhood.value_rounding_error
 
 
-def _probe(rays: list[Ray]) -> LowerPoint | None:
+def _probe_rays(rays: list[FeasibleRay]) -> LowerPoint | None:
     """Evaluate a few feasible points on each ray, and follow a ray on which one of them is lower."""
     for ray in rays:
         points = (ray.feasible_point(distance) for distance in _PROBED_DISTANCES)
         has_lower_point = any(point is not None and ray.neighborhood.is_clearly_lower(point) for point in points)
-        if has_lower_point and (lower := ray.walk_down()):
+        if has_lower_point and (lower := ray.follow_descent()):
             return lower
     return None
 
 
-def _refute(certificate: Certificate, problem: HostProblem, x: np.ndarray, lower: LowerPoint) -> Certificate:
+def _refute_minimum(
+    certificate: Certificate, problem: HostProblem, x: np.ndarray, lower_point: LowerPoint
+) -> Certificate:
     """Replace the verdict of a minimum by "not stationary", with the step to the lower point."""
-    distance = np.linalg.norm(lower.x - x)
+    distance = np.linalg.norm(lower_point.x - x)
     reason = (
-        f"the derivatives show no way down, but the value falls by {lower.decrease:.2g} over a distance of "
+        f"the derivatives show no way down, but the value falls by {lower_point.decrease:.2g} over a distance of "
         f"{distance:.1e} in a feasible direction"
     )
     refuted = dataclasses.replace(certificate, verdict=Verdict.NOT_STATIONARY, reason=reason, distance=None)
-    return with_lower_point(refuted, problem, lower.x - x, lower.decrease)
+    return with_lower_point(refuted, problem, lower_point.x - x, lower_point.decrease)
 
 
-def _rest_on_search(certificate: Certificate, problem: HostProblem) -> Certificate:
+def _base_verdict_on_search(certificate: Certificate, problem: HostProblem) -> Certificate:
     """Return the certificate of a point without derivatives, around which the search has found nothing lower."""
     uses_differences = any(function.is_approximate for function in problem.functions)
-    uses_differences |= any(isinstance(part, Compiled) and part.has_differenced_jacobian for part in problem.parts)
-    if uses_differences and len(problem.lower) > MAX_DENSE:
+    uses_differences |= any(
+        isinstance(part, Compiled) and part.has_differenced_jacobian for part in problem.unstacked_functions
+    )
+    if uses_differences and len(problem.lower) > MAX_DENSE_VARIABLES:
         reason = f"the function has no derivative here, and {len(problem.lower)} variables are too many to search"
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, obstacle="kink")
     reason = f"{certificate.reason}; derivatives do not suffice here, but a search found no direction of descent"

@@ -33,12 +33,12 @@ from typing import NamedTuple
 import numpy as np
 
 from ..loop import IterationMonitor
-from ..named_arrays import Arrays
-from ..problem.active_set import polished, sizes_of
+from ..named_arrays import NamedArrays
+from ..problem.active_set import polish_by_newton, variable_sizes_of
 from ..problem.factor import Factor
 from ..problem.matrices import Matrix, is_dense, plus_diagonal, saddle_matrix, summed
 from ..problem.problem import HostProblem
-from .slack_problem import Point, Scaling, SlackProblem, scaling_at
+from .slack_problem import Scaling, SlackPoint, SlackProblem, choose_scaling
 
 __all__ = ["barrier_on_host"]
 
@@ -48,7 +48,7 @@ _MIN_DUAL_REGULARIZATION = 1e-15  # a few units of rounding
 # γ_θ and γ_φ, of the filter
 _VIOLATION_MARGIN = 1e-5
 _VALUE_MARGIN = 1e-8
-_ARMIJO = 1e-4  # η_φ
+_ARMIJO_FRACTION = 1e-4  # η_φ
 _MAX_CORRECTIONS = 4  # p^max, of second order
 _MULTIPLIER_RANGE = 1e10  # κ_Σ: by how much z may differ from μ over the distance
 _FINAL_ITERATIONS = 10  # iterations near the end after which no more digits are expected
@@ -56,7 +56,7 @@ _MAX_RESTARTS = 3  # with a new scaling, or from beside a point where the violat
 _MAX_SCALING_ERROR = 1e4  # by how much the scaling may be off at the end; more costs digits that the tolerance needs
 _MAX_STAGNANT_STEPS = 40  # iterations without a fall of the violation, after which it is lowered alone
 _MAX_RESTORATION_STEPS = 200
-_HUGE = 1e30  # iterates and shifts beyond this count as infinite
+_DIVERGENCE_THRESHOLD = 1e30  # iterates and shifts beyond this count as infinite
 
 
 def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
@@ -71,9 +71,9 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
     multipliers = np.zeros(0)
     for attempt in range(first_attempt, _MAX_RESTARTS + 1):
         if state is not None and attempt == first_attempt:
-            run = _Barrier.resume(problem, state, monitor)
+            run = _BarrierMethod.resume(problem, state, monitor)
         else:
-            run = _Barrier.start_at(problem, x, monitor, attempt)
+            run = _BarrierMethod.start_at(problem, x, monitor, attempt)
         is_infeasible = run.solve()
         x, multipliers = run.final_point()
         if monitor.has_ended:
@@ -81,17 +81,17 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
 
         # An infeasible end may be a maximum or a saddle of the violation, so try again from a random point nearby.
         if is_infeasible and attempt == 0:
-            x = problem.inside(x + 1e-2 * sizes_of(x) * np.random.default_rng(0).standard_normal(len(x)))
-        elif not run.slack_problem.is_stale(x, _MAX_SCALING_ERROR):  # the scaling still fits at x
+            x = problem.inside(x + 1e-2 * variable_sizes_of(x) * np.random.default_rng(0).standard_normal(len(x)))
+        elif not run.slack_problem.is_scaling_stale(x, _MAX_SCALING_ERROR):  # the scaling still fits at x
             break
 
     # Newton's method on the active constraints gives the last digits.
-    x, multipliers = polished(problem, x, multipliers)
-    monitor(x, *_measures(problem, x, multipliers), done=True)
+    x, multipliers = polish_by_newton(problem, x, multipliers)
+    monitor(x, *_compute_metrics(problem, x, multipliers), done=True)
     return multipliers
 
 
-def _measures(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[float, float, float]:
+def _compute_metrics(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[float, float, float]:
     """Value, stationarity and infeasibility at a point that may be on its bounds."""
     assert problem.constraints is not None
     value, gradient = problem.objective.first_order(x)
@@ -100,25 +100,25 @@ def _measures(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> t
     return value, float(np.linalg.norm(gradient[~is_held])), float(np.linalg.norm(problem.constraints.excess(x)))
 
 
-class _Step(NamedTuple):
+class _NewtonStep(NamedTuple):
     """A Newton step of the variables with their slacks, and of the multipliers."""
 
     v: np.ndarray
     multipliers: np.ndarray
 
 
-_Solve = Callable[[np.ndarray, np.ndarray], _Step]
+_NewtonSolver = Callable[[np.ndarray, np.ndarray], _NewtonStep]
 """The Newton step for a gradient and a violation."""
 
 
-class _Restoration(enum.Enum):
+class _RestorationOutcome(enum.Enum):
     SUCCEEDED = enum.auto()
     FAILED = enum.auto()
     ENDED = enum.auto()  # by the monitor
 
 
 @dataclasses.dataclass
-class _Controls:
+class _BarrierControls:
     """The scalars that steer a run. Checkpoints store them under these names."""
 
     attempt: int
@@ -133,10 +133,12 @@ class _Controls:
     waiting: int = 0  # iterations since that has last fallen
 
 
-class _Barrier:
+class _BarrierMethod:
     """One run in the scaled variables of a `SlackProblem`."""
 
-    def __init__(self, slack_problem: SlackProblem, current: Point, controls: _Controls, monitor: IterationMonitor):
+    def __init__(
+        self, slack_problem: SlackProblem, current: SlackPoint, controls: _BarrierControls, monitor: IterationMonitor
+    ):
         """Set up a run at the point `current`, with constraint multipliers of 0 and bound multipliers of 1."""
         self.slack_problem = slack_problem
         self.current = current
@@ -150,39 +152,41 @@ class _Barrier:
         self._factor: Factor | None = None
 
     @staticmethod
-    def start_at(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor, attempt: int) -> _Barrier:
+    def start_at(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor, attempt: int) -> _BarrierMethod:
         """Begin a run at `x`, with the initial values of Wächter and Biegler. `attempt` counts the earlier runs.
 
         The problem is scaled at `x` and gets its slacks, and the point is moved strictly inside its bounds. The
         `monitor` records the start, and may end the run at once.
         """
-        slack_problem = SlackProblem(problem, scaling_at(problem, x))
-        point = slack_problem.with_derivatives(slack_problem.at(slack_problem.start(x)))
-        violation = max(1.0, point.norm)  # `norm` is θ, the 1-norm of the violation
-        controls = _Controls(
+        slack_problem = SlackProblem(problem, choose_scaling(problem, x))
+        point = slack_problem.with_derivatives(slack_problem.evaluate(slack_problem.initial_variables(x)))
+        violation = max(1.0, point.violation_norm)  # `violation_norm` is θ, the 1-norm of the violation
+        controls = _BarrierControls(
             attempt=attempt,
             barrier=0.1 if slack_problem.num_bounds else 0.0,
             max_violation=1e4 * violation,
             small_violation=1e-4 * violation,
         )
-        run = _Barrier(slack_problem, point, controls, monitor)
+        run = _BarrierMethod(slack_problem, point, controls, monitor)
 
         # Report only the first attempt's start, before which the monitor's step is negative. The start of a later
         # attempt is no iteration, but the monitor must see if it is not finite.
         must_report = monitor.step < 0 or not point.is_finite
-        has_ended = must_report and run._report()
+        has_ended = must_report and run._report_iteration()
         if not has_ended:
             run._estimate_multipliers()
         return run
 
     @staticmethod
-    def resume(problem: HostProblem, state: Arrays, monitor: IterationMonitor) -> _Barrier:
+    def resume(problem: HostProblem, state: NamedArrays, monitor: IterationMonitor) -> _BarrierMethod:
         """Rebuild a run from the arrays of its `_restart_state`."""
         slack_problem = SlackProblem(problem, Scaling(state["sizes"], float(state["objective"]), state["rows"]))
-        point = slack_problem.with_derivatives(Point(state["v"], float(state["value"]), state["violation"]))
+        point = slack_problem.with_derivatives(SlackPoint(state["v"], float(state["value"]), state["violation"]))
         problem.objective.calls["gradient"] -= 1  # it was counted before the checkpoint
-        controls = _Controls(**{field.name: state[field.name].item() for field in dataclasses.fields(_Controls)})
-        run = _Barrier(slack_problem, point, controls, monitor)
+        controls = _BarrierControls(
+            **{field.name: state[field.name].item() for field in dataclasses.fields(_BarrierControls)}
+        )
+        run = _BarrierMethod(slack_problem, point, controls, monitor)
         run.multipliers = state["multipliers"]
         run.bound_multipliers = state["bound_multipliers"]
         run.filter = list(map(tuple, state["filter"]))
@@ -206,11 +210,11 @@ class _Barrier:
             **{f"earlier/{i}": hessian for i, (_, hessian) in enumerate(self.past_barriers)},
         }
 
-    def _report(self) -> bool:
+    def _report_iteration(self) -> bool:
         """Record the current point in the user's units, and return whether the monitor ends the run."""
-        measures = self.slack_problem.measures_at(self.current, self._dual_residual())
+        measures = self.slack_problem.metrics_at(self.current, self._dual_residual())
         barrier = self.controls.barrier / self.slack_problem.scaling.objective
-        return self.monitor(self.slack_problem.x_of(self.current.v), *measures, barrier=barrier)
+        return self.monitor(self.slack_problem.to_user_point(self.current.v), *measures, barrier=barrier)
 
     # ---- the iteration: Algorithm A ----------------------------------------------------------------
 
@@ -224,30 +228,32 @@ class _Barrier:
         slack_problem = self.slack_problem
         controls = self.controls
         eps = slack_problem.problem.rounding
-        while not self.monitor.has_ended and np.max(np.abs(self.current.v)) < _HUGE:  # the monitor has the step limit
+        while (
+            not self.monitor.has_ended and np.max(np.abs(self.current.v)) < _DIVERGENCE_THRESHOLD
+        ):  # the monitor has the step limit
             self._lower_barrier()
             if controls.is_settled:  # the barrier problem is solved, and μ cannot fall further
                 break
 
             # Compute Newton's step. Without a factorization the run ends, after an attempt to restore feasibility.
             point = self.current
-            solve = self._newton_system()
+            solve = self._factorize_with_inertia_shift()
             if solve is None:
-                return self._restore_feasibility() is not _Restoration.SUCCEEDED
+                return self._restore_feasibility() is not _RestorationOutcome.SUCCEEDED
             gradient = point.gradient + slack_problem.barrier_gradient(point.v, controls.barrier)
             step = solve(gradient + slack_problem.constraint_gradient(point, self.multipliers), point.violation)
             self._adapt_dual_regularization(step)
 
             infeasibility = slack_problem.infeasibility(point)
-            value_error = 10 * eps * max(abs(point.value), 1e-16) + slack_problem.noise(point)
+            value_error = 10 * eps * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
 
             # This test also sets `is_settled`.
             is_near_solution = self._test_convergence(step, gradient, infeasibility, value_error)
-            is_stagnant = self._track_violation(infeasibility)
+            is_stagnant = self._update_violation_stagnation(infeasibility)
             if not is_stagnant and self._line_search(solve, step, gradient, value_error):
-                # `_report` records the new point, and returns True if the run ends. Otherwise offer a checkpoint.
-                if not self._report():
-                    self.monitor.mark(self._restart_state)
+                # `_report_iteration` records the new point, and returns True if the run ends. Otherwise offer a checkpoint.
+                if not self._report_iteration():
+                    self.monitor.mark_restart_point(self._restart_state)
                 continue
 
             # No step was taken. Unless only rounding errors are left, the restoration phase lowers the violation.
@@ -255,18 +261,18 @@ class _Barrier:
                 controls.is_settled = True
             else:
                 restoration = self._restore_feasibility()
-                if restoration is not _Restoration.SUCCEEDED:
-                    return restoration is _Restoration.FAILED
+                if restoration is not _RestorationOutcome.SUCCEEDED:
+                    return restoration is _RestorationOutcome.FAILED
                 if self._is_cycling():
                     return True
-            self._report()
+            self._report_iteration()
         return False
 
-    def _track_violation(self, infeasibility: float) -> bool:
+    def _update_violation_stagnation(self, infeasibility: float) -> bool:
         """Count the iterations since the violation fell by a tenth or was tiny. Return whether they are too many."""
         controls = self.controls
-        if self.current.norm < 0.9 * controls.lowest_violation or infeasibility <= 1e-6:
-            controls.lowest_violation = self.current.norm
+        if self.current.violation_norm < 0.9 * controls.lowest_violation or infeasibility <= 1e-6:
+            controls.lowest_violation = self.current.violation_norm
             controls.waiting = 0
         else:
             controls.waiting += 1
@@ -306,7 +312,7 @@ class _Barrier:
 
     def _barrier_hessian(self) -> np.ndarray:
         """Return Σ, the primal-dual curvature of the barrier, with a row for the lower and one for the upper bounds."""
-        return self.bound_multipliers / self.slack_problem.distances(self.current.v)
+        return self.bound_multipliers / self.slack_problem.distances_to_bounds(self.current.v)
 
     def _dual_residual(self) -> np.ndarray:
         """Return the gradient of the Lagrangian, with the multipliers of the bounds."""
@@ -318,26 +324,28 @@ class _Barrier:
         slack_problem = self.slack_problem
         point = self.current
         z = self.bound_multipliers
-        distances = np.where(slack_problem.is_bounded, slack_problem.distances(point.v), 0)
+        distances = np.where(slack_problem.is_bounded, slack_problem.distances_to_bounds(point.v), 0)
         complementarity = (z * distances - self.controls.barrier)[slack_problem.is_bounded]
         num_multipliers = len(point.violation) + slack_problem.num_bounds
         scale = max(1.0, (np.abs(self.multipliers).sum() + z.sum()) / (100 * num_multipliers))
         dual_error = max(np.max(np.abs(self._dual_residual())), np.max(np.abs(complementarity)))
         return max(dual_error / scale, np.max(np.abs(point.violation)))
 
-    def _adapt_dual_regularization(self, step: _Step) -> None:
+    def _adapt_dual_regularization(self, step: _NewtonStep) -> None:
         """Lower δ_c if it lets much of the violation outlast a step, as with nearly dependent constraints."""
         controls = self.controls
-        violation = self.current.norm
+        violation = self.current.violation_norm
         remaining_violation = controls.dual_regularization * np.abs(step.multipliers).sum()
         if remaining_violation > 0.1 * violation > 1e-12 * len(self.current.violation):
             controls.dual_regularization = max(controls.dual_regularization / 10, _MIN_DUAL_REGULARIZATION)
 
-    def _test_convergence(self, step: _Step, gradient: np.ndarray, infeasibility: float, noise: float) -> bool:
+    def _test_convergence(
+        self, step: _NewtonStep, gradient: np.ndarray, infeasibility: float, value_noise: float
+    ) -> bool:
         """Set `controls.is_settled` if the current barrier problem is solved.
 
         Return whether the point is near its solution. `step` is Newton's step, `gradient` that of the barrier function,
-        `infeasibility` the largest relative violation, and `noise` the error of the value. Near means within a tenth of
+        `infeasibility` the largest relative violation, and `value_noise` the error of the value. Near means within a tenth of
         a certificate's tolerance.
         """
         point = self.current
@@ -346,13 +354,13 @@ class _Barrier:
         gain = abs(gradient @ step.v) + np.abs(self.multipliers * point.violation).sum()  # that the step promises
         value_scale = max(abs(point.value), 1e-16)
 
-        has_small_gain = gain <= 1e-7 * max(value_scale, 1e-6) + 100 * noise
+        has_small_gain = gain <= 1e-7 * max(value_scale, 1e-6) + 100 * value_noise
         is_near = has_small_gain and infeasibility <= max(1e-7, 100 * eps)
 
         # `patience` counts down the consecutive iterations near the solution. At 0, no more digits are expected.
         controls.patience = controls.patience - 1 if is_near else _FINAL_ITERATIONS
 
-        has_no_gain = gain <= 1e-13 * value_scale + noise + 0.1 * controls.barrier
+        has_no_gain = gain <= 1e-13 * value_scale + value_noise + 0.1 * controls.barrier
         is_solved = has_no_gain and infeasibility <= max(1e-11, controls.barrier)
         relative_step = np.max(np.abs(step.v) / (1 + np.abs(point.v)))
         has_tiny_step = relative_step <= 10 * eps and infeasibility <= 1e-7  # Wächter and Biegler, section 3.9
@@ -362,13 +370,13 @@ class _Barrier:
     def _is_cycling(self) -> bool:
         """Record the end of a restoration, and return whether the last four have led to the same violation."""
         self.controls.lowest_violation = np.inf
-        violations = [*self.restored_violations[-3:], self.current.norm]
+        violations = [*self.restored_violations[-3:], self.current.violation_norm]
         self.restored_violations = violations
         return len(violations) > 3 and min(violations) > 0.99 * max(violations)
 
     # ---- Newton's system ---------------------------------------------------------------------------
 
-    def _factorize(self, kkt: Matrix, diagonal: np.ndarray, dual_regularization: float) -> _Solve | None:
+    def _factorize(self, kkt: Matrix, diagonal: np.ndarray, dual_regularization: float) -> _NewtonSolver | None:
         """Factorize the Newton system [[H + D, Jᵀ], [J, −δ·I]]. Return its solver, or None if its inertia is wrong.
 
         `kkt` is [[H, Jᵀ], [J, 0]] for the n variables alone, and δ is the `dual_regularization`. `diagonal` holds D for
@@ -376,7 +384,7 @@ class _Barrier:
         one negative eigenvalue for each constraint, as at a minimum.
         """
         n = self.slack_problem.n
-        inequalities = self.slack_problem.inequalities
+        inequalities = self.slack_problem.inequality_indices
         is_free = self.slack_problem.scaling.sizes > 0  # a fixed variable has the size 0
         slack_diagonal = diagonal[n:]
 
@@ -389,17 +397,17 @@ class _Barrier:
         if not factor.has_inertia(negative=len(dual_diagonal)):
             return None
 
-        def solve(gradient: np.ndarray, violation: np.ndarray) -> _Step:
+        def solve(gradient: np.ndarray, violation: np.ndarray) -> _NewtonStep:
             """Return Newton's step of v = (x, slacks) and of the multipliers, for this gradient and violation."""
             right_side = -np.concatenate([gradient[:n], violation])
             right_side[n + inequalities] -= gradient[n:] / slack_diagonal
             solution = factor.refined(right_side)
             slack_step = (solution[n + inequalities] - gradient[n:]) / slack_diagonal
-            return _Step(np.concatenate([solution[:n] * is_free, slack_step]), solution[n:])
+            return _NewtonStep(np.concatenate([solution[:n] * is_free, slack_step]), solution[n:])
 
         return solve
 
-    def _factorize_without_hessian(self, diagonal: np.ndarray, dual_regularization: float) -> _Solve | None:
+    def _factorize_without_hessian(self, diagonal: np.ndarray, dual_regularization: float) -> _NewtonSolver | None:
         """Return the solver of the same system with H = 0, which is a least-squares problem."""
         n = self.slack_problem.n
         jacobian = self.current.jacobian
@@ -414,7 +422,7 @@ class _Barrier:
             if np.max(np.abs(estimate)) <= 1e3 * len(estimate):
                 self.multipliers = estimate
 
-    def _newton_system(self) -> _Solve | None:
+    def _factorize_with_inertia_shift(self) -> _NewtonSolver | None:
         """Factorize the Newton system, with the Hessian shifted until the system's inertia is that of a minimum.
 
         This is Algorithm IC of Wächter and Biegler. Return the solver for Newton's step, or None if no shift suffices.
@@ -434,7 +442,7 @@ class _Barrier:
 
         # The first try has no shift.
         shift = 0.0
-        while shift < _HUGE:
+        while shift < _DIVERGENCE_THRESHOLD:
             solve = self._factorize(kkt, diagonal + shift + _REGULARIZATION, controls.dual_regularization)
             if solve is not None:
                 controls.shift = shift or controls.shift
@@ -444,114 +452,137 @@ class _Barrier:
 
     # ---- the line search ---------------------------------------------------------------------------
 
-    def _barrier_value(self, point: Point) -> float:
+    def _barrier_value(self, point: SlackPoint) -> float:
         """Return φ, the objective with its logarithmic barrier."""
-        distances = self.slack_problem.distances(point.v)[self.slack_problem.is_bounded]
+        distances = self.slack_problem.distances_to_bounds(point.v)[self.slack_problem.is_bounded]
         return point.value - self.controls.barrier * float(np.log(distances).sum())
 
-    def _longest_fraction(self, step: _Step) -> float:
+    def _max_step_fraction(self, step: _NewtonStep) -> float:
         """Return the largest fraction of a step that stays strictly within the bounds."""
         return _fraction_to_boundary(
-            self.slack_problem.distances(self.current.v), np.stack([step.v, -step.v]), self.controls.barrier
+            self.slack_problem.distances_to_bounds(self.current.v), np.stack([step.v, -step.v]), self.controls.barrier
         )
 
-    def _line_search(self, solve: _Solve, step: _Step, gradient: np.ndarray, noise: float) -> bool:
+    def _line_search(
+        self, solve_newton_system: _NewtonSolver, step: _NewtonStep, gradient: np.ndarray, value_noise: float
+    ) -> bool:
         """Backtrack along Newton's `step`, and move to the first point that the filter accepts.
 
-        Return whether there is one. `solve` is the solver of the Newton system, for second-order corrections.
-        `gradient` is that of the barrier function φ, and `noise` the error of the value. A point's `norm` is θ, the
+        Return whether there is one. `solve_newton_system` is the solver of the Newton system, for second-order corrections.
+        `gradient` is that of the barrier function φ, and `value_noise` the error of the value. A point's `violation_norm` is θ, the
         1-norm of its violation.
         """
         point = self.current
         slope = float(gradient @ step.v)
         if not np.isfinite(slope):
             return False
-        noise += 10 * _EPS * abs(self._barrier_value(point))
+        value_noise += 10 * _EPS * abs(self._barrier_value(point))
 
         # The longest fraction stays within the bounds. The shortest is α^min of Wächter and Biegler, with γ_α = 0.05:
         # no shorter step could gain the filter's margins.
-        max_fraction = self._longest_fraction(step)
-        margin = min(_VIOLATION_MARGIN, _VALUE_MARGIN * point.norm / -slope) if slope < 0 else _VIOLATION_MARGIN
+        max_fraction = self._max_step_fraction(step)
+        margin = (
+            min(_VIOLATION_MARGIN, _VALUE_MARGIN * point.violation_norm / -slope) if slope < 0 else _VIOLATION_MARGIN
+        )
         min_fraction = min(max(0.05 * margin, 1e-10), max_fraction)
 
-        def accepts_correction(trial: Point) -> bool:
-            return self._passes_filter(trial, max_fraction, slope, noise)
+        def accepts_correction(trial: SlackPoint) -> bool:
+            return self._passes_filter(trial, max_fraction, slope, value_noise)
 
         fraction = max_fraction
         while fraction >= min_fraction and fraction > 0:
-            trial = self.slack_problem.at(point.v + fraction * step.v)
+            trial = self.slack_problem.evaluate(point.v + fraction * step.v)
 
-            # `_accept` moves to the trial point, unless its derivatives are not finite.
-            if self._passes_filter(trial, fraction, slope, noise) and self._accept(trial, step, fraction):
+            # `_accept_trial` moves to the trial point, unless its derivatives are not finite.
+            if self._passes_filter(trial, fraction, slope, value_noise) and self._accept_trial(trial, step, fraction):
                 return True
 
             # A full step that raises the violation may have failed by the curvature of the constraints.
-            needs_correction = fraction == max_fraction and point.norm <= trial.norm < np.inf
-            if needs_correction and self._try_corrections(solve, gradient, trial, fraction, accepts_correction):
+            needs_correction = fraction == max_fraction and point.violation_norm <= trial.violation_norm < np.inf
+            if needs_correction and self._try_second_order_corrections(
+                solve_newton_system, gradient, trial, fraction, accepts_correction
+            ):
                 return True
             fraction /= 2
         return False
 
-    def _passes_filter(self, trial: Point, fraction: float, slope: float, noise: float) -> bool:
+    def _passes_filter(
+        self, trial: SlackPoint, fraction: float, directional_derivative: float, value_noise: float
+    ) -> bool:
         """Return whether a trial point lowers the barrier function φ or the violation θ enough to be accepted.
 
-        The point is at this `fraction` of a step along which φ has the derivative `slope`. `noise` is the error of φ,
-        and a point's `norm` is its θ. The filter lists pairs (θ, φ) that no later point may exceed in both. Accepting a
+        The point is at this `fraction` of a step along which φ has the derivative `directional_derivative`. `value_noise` is the error of φ,
+        and a point's `violation_norm` is its θ. The filter lists pairs (θ, φ) that no later point may exceed in both. Accepting a
         point by the last test below adds the current point's pair to it.
         """
         point = self.current
         trial_value = self._barrier_value(trial)
-        if not (np.isfinite(trial_value) and trial.norm <= self.controls.max_violation):
+        if not (np.isfinite(trial_value) and trial.violation_norm <= self.controls.max_violation):
             return False
-        is_dominated = any(trial.norm >= violation and trial_value >= value + noise for violation, value in self.filter)
+        is_dominated = any(
+            trial.violation_norm >= violation and trial_value >= value + value_noise for violation, value in self.filter
+        )
         if is_dominated:
             return False
 
         # The switching condition of Wächter and Biegler, with s_φ = 2.3 and s_θ = 1.1: from a nearly feasible point, a
         # step that promises enough descent must meet Armijo's condition.
-        promises_descent = slope < 0 and fraction * np.float64(-slope) ** 2.3 > np.float64(point.norm) ** 1.1
-        if promises_descent and point.norm <= self.controls.small_violation:
-            return trial_value <= self._barrier_value(point) + _ARMIJO * fraction * slope + noise
+        promises_descent = (
+            directional_derivative < 0
+            and fraction * np.float64(-directional_derivative) ** 2.3 > np.float64(point.violation_norm) ** 1.1
+        )
+        if promises_descent and point.violation_norm <= self.controls.small_violation:
+            return (
+                trial_value
+                <= self._barrier_value(point) + _ARMIJO_FRACTION * fraction * directional_derivative + value_noise
+            )
 
         # Otherwise either θ or φ must fall by a margin.
         max_violation, max_value = self._filter_entry(point)
-        allowed_rise = noise * (trial.norm <= 1e-12)  # only a feasible point is excused its errors
-        if trial.norm <= max_violation or trial_value <= max_value + allowed_rise:
+        allowed_rise = value_noise * (trial.violation_norm <= 1e-12)  # only a feasible point is excused its errors
+        if trial.violation_norm <= max_violation or trial_value <= max_value + allowed_rise:
             self.filter.append((max_violation, max_value))
             return True
         return False
 
-    def _filter_entry(self, point: Point) -> tuple[float, float]:
+    def _filter_entry(self, point: SlackPoint) -> tuple[float, float]:
         """Return θ and φ of a point, each less its margin. Later points must be below one of them."""
-        return (1 - _VIOLATION_MARGIN) * point.norm, self._barrier_value(point) - _VALUE_MARGIN * point.norm
+        return (1 - _VIOLATION_MARGIN) * point.violation_norm, self._barrier_value(
+            point
+        ) - _VALUE_MARGIN * point.violation_norm
 
-    def _try_corrections(
-        self, solve: _Solve, gradient: np.ndarray, trial: Point, fraction: float, accepts: Callable[[Point], bool]
+    def _try_second_order_corrections(
+        self,
+        solve_newton_system: _NewtonSolver,
+        gradient: np.ndarray,
+        trial: SlackPoint,
+        fraction: float,
+        is_acceptable: Callable[[SlackPoint], bool],
     ) -> bool:
         """Try second-order corrections of a rejected full step, and move to the first acceptable one.
 
         Return whether any was. The step has led to `trial`, at this `fraction` of its length. Each correction solves
-        the same Newton system (`solve`) for the accumulated violation, as in section 2.4 of Wächter and Biegler.
-        `gradient` is that of the barrier function, and `accepts` is the filter's test.
+        the same Newton system (`solve_newton_system`) for the accumulated violation, as in section 2.4 of Wächter and Biegler.
+        `gradient` is that of the barrier function, and `is_acceptable` is the filter's test.
         """
         point = self.current
         violation = point.violation
         lagrangian_gradient = gradient + self.slack_problem.constraint_gradient(point, self.multipliers)
         for _ in range(_MAX_CORRECTIONS):
             violation = fraction * violation + trial.violation
-            previous_norm = trial.norm
-            step = solve(lagrangian_gradient, violation)
-            fraction = self._longest_fraction(step)
-            trial = self.slack_problem.at(point.v + fraction * step.v)
-            if accepts(trial) and self._accept(trial, step, fraction):
+            previous_norm = trial.violation_norm
+            step = solve_newton_system(lagrangian_gradient, violation)
+            fraction = self._max_step_fraction(step)
+            trial = self.slack_problem.evaluate(point.v + fraction * step.v)
+            if is_acceptable(trial) and self._accept_trial(trial, step, fraction):
                 return True
 
             # Give up unless the corrections keep lowering the violation's norm (κ_soc = 0.99).
-            if not trial.norm < 0.99 * previous_norm:
+            if not trial.violation_norm < 0.99 * previous_norm:
                 break
         return False
 
-    def _accept(self, trial: Point, step: _Step, fraction: float) -> bool:
+    def _accept_trial(self, trial: SlackPoint, step: _NewtonStep, fraction: float) -> bool:
         """Move to the point `trial`, which is at this `fraction` of Newton's `step`, and update all multipliers.
 
         Return True, or return False and change nothing if the derivatives there are not finite.
@@ -564,12 +595,12 @@ class _Barrier:
         # have a row for the lower and one for the upper bounds.
         barrier = self.controls.barrier
         z = self.bound_multipliers
-        distances = self.slack_problem.distances(self.current.v)
+        distances = self.slack_problem.distances_to_bounds(self.current.v)
         z_step = barrier / distances - z * (1 + np.stack([step.v, -step.v]) / distances)
         z = z + _fraction_to_boundary(z, z_step, barrier) * z_step
 
         # Keep them within a factor of their values on the central path.
-        central_z = barrier / self.slack_problem.distances(trial.v)
+        central_z = barrier / self.slack_problem.distances_to_bounds(trial.v)
         self.bound_multipliers = np.clip(z, central_z / _MULTIPLIER_RANGE, central_z * _MULTIPLIER_RANGE)
 
         self.current = trial
@@ -580,10 +611,10 @@ class _Barrier:
 
     # ---- where no step is accepted -----------------------------------------------------------------
 
-    def _restore_feasibility(self) -> _Restoration:
+    def _restore_feasibility(self) -> _RestorationOutcome:
         """Run the restoration phase: lower the violation alone, to a tenth if possible, by Levenberg–Marquardt.
 
-        It moves `self.current`, and succeeds if the violation's 1-norm (`norm`) falls by at least 10%. The filter and
+        It moves `self.current`, and succeeds if the violation's 1-norm (`violation_norm`) falls by at least 10%. The filter and
         the multipliers are then renewed for the main iteration. The outcome is ENDED if the monitor stops the run.
         """
         start = self.current
@@ -605,25 +636,29 @@ class _Barrier:
             num_slow_steps = num_slow_steps + 1 if is_slow else 0
             self.current = trial
             damping = max(damping / 10, 1e-14)
-            if trial.norm <= 0.1 * start.norm or num_slow_steps > 4:
+            if trial.violation_norm <= 0.1 * start.violation_norm or num_slow_steps > 4:
                 break
-            if self._report():
-                return _Restoration.ENDED
+            if self._report_iteration():
+                return _RestorationOutcome.ENDED
 
         point = self.current
-        if not point.norm <= 0.9 * start.norm:  # κ_resto of Wächter and Biegler
-            return _Restoration.FAILED
+        if not point.violation_norm <= 0.9 * start.violation_norm:  # κ_resto of Wächter and Biegler
+            return _RestorationOutcome.FAILED
 
         # Drop the filter's entries that dominate the new point, and estimate the multipliers anew.
         barrier_value = self._barrier_value(point)
         self.filter = [
-            (violation, value) for violation, value in self.filter if point.norm < violation or barrier_value < value
+            (violation, value)
+            for violation, value in self.filter
+            if point.violation_norm < violation or barrier_value < value
         ]
-        self.bound_multipliers = np.minimum(self.controls.barrier / self.slack_problem.distances(point.v), 1e3)
+        self.bound_multipliers = np.minimum(
+            self.controls.barrier / self.slack_problem.distances_to_bounds(point.v), 1e3
+        )
         self._estimate_multipliers()
-        return _Restoration.SUCCEEDED
+        return _RestorationOutcome.SUCCEEDED
 
-    def _restoration_step(self, damping: float) -> Point | None:
+    def _restoration_step(self, damping: float) -> SlackPoint | None:
         """Take a damped Gauss–Newton step for the constraints' violation h from the current point.
 
         The step d minimizes ‖h + J d‖² + dᵀD d for a diagonal D ≥ `damping`, and stays strictly inside the bounds.
@@ -631,7 +666,7 @@ class _Barrier:
         """
         slack_problem = self.slack_problem
         point = self.current
-        to_lower, to_upper = slack_problem.distances(point.v)
+        to_lower, to_upper = slack_problem.distances_to_bounds(point.v)
         gradient = slack_problem.constraint_gradient(point, point.violation)  # of half the squared violation
 
         # A variable that is pushed toward a near bound is damped more (Coleman and Li 1996).
@@ -642,7 +677,7 @@ class _Barrier:
         zeros = np.zeros_like(gradient)
         step = zeros if solve is None else solve(zeros, point.violation).v
 
-        trial = slack_problem.at(point.v + np.clip(step, -0.99 * to_lower, 0.99 * to_upper))
+        trial = slack_problem.evaluate(point.v + np.clip(step, -0.99 * to_lower, 0.99 * to_upper))
         is_lower = np.linalg.norm(trial.violation) < np.linalg.norm(point.violation)
         if not (is_lower and np.isfinite(self._barrier_value(trial))):
             return None
@@ -664,16 +699,16 @@ class _Barrier:
 
         multipliers = self.multipliers.copy()
         is_inactive = ~(at_lower[n:] | at_upper[n:])
-        multipliers[slack_problem.inequalities[is_inactive]] = 0
+        multipliers[slack_problem.inequality_indices[is_inactive]] = 0
 
-        x = slack_problem.x_of(self.current.v)
+        x = slack_problem.to_user_point(self.current.v)
         on_bounds = np.where(at_lower[:n], problem.lower, x)
         on_bounds = np.where(at_upper[:n], problem.upper, on_bounds)
 
         # Move only if the constraints with `keep_feasible` hold there, and if the objective is defined there.
-        if slack_problem.admits(on_bounds):
-            x = problem.defined_part(x, on_bounds)
-        return x, slack_problem.unscaled(multipliers)
+        if slack_problem.meets_kept_constraints(on_bounds):
+            x = problem.keep_if_defined(x, on_bounds)
+        return x, slack_problem.unscale_multipliers(multipliers)
 
     def _find_active_bounds(self) -> np.ndarray:
         """Return masks of the active lower and upper bounds of v, as two rows.
@@ -682,7 +717,7 @@ class _Barrier:
         """
         v = self.current.v
         barrier = self.controls.barrier
-        distances = self.slack_problem.distances(v)
+        distances = self.slack_problem.distances_to_bounds(v)
         is_active = (distances <= 1e-10 * (1 + np.abs(v))) & (self.bound_multipliers > distances)
 
         much_larger = [(past, hessian) for past, hessian in self.past_barriers if past >= 1e3 * barrier]

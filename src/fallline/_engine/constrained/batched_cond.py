@@ -13,8 +13,8 @@ from jax.custom_batching import custom_vmap
 from jaxtyping import Array, Bool, PyTree
 
 from ...core.arrays import trees
-from ...core.tracing.layout import opened, run
-from ...core.tracing.program import Static
+from ...core.tracing.layout import constants_to_inputs, evaluate_jaxpr
+from ...core.tracing.program import StaticPart
 
 __all__ = ["rarely", "step_where"]
 
@@ -30,13 +30,15 @@ def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _R
     members that need it, and computes them a few at a time. `costly` must get all traced arrays as arguments, and the
     result has no derivative in reverse mode.
     """
-    program, constants = opened(jax.make_jaxpr(costly)(*arguments))  # `run` takes the constants as first inputs
+    program, constants = constants_to_inputs(
+        jax.make_jaxpr(costly)(*arguments)
+    )  # `evaluate_jaxpr` takes the constants as first inputs
     structure = jax.tree.structure(usual)
 
     @jax.jit
     def run_costly(*arguments: PyTree) -> PyTree:
         """Run the one trace of `costly`, however often the branch is batched."""
-        return jax.tree.unflatten(structure, run(program, [*constants, *jax.tree.leaves(arguments)]))
+        return jax.tree.unflatten(structure, evaluate_jaxpr(program, [*constants, *jax.tree.leaves(arguments)]))
 
     @custom_vmap
     def branch(is_needed: Array, usual: PyTree, arguments: PyTree) -> PyTree:
@@ -47,41 +49,41 @@ def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _R
 
 
 def _branch_in_batch(
-    costly: Callable[..., PyTree],
-    size: int,
+    costly_branch: Callable[..., PyTree],
+    batch_size: int,
     in_batched: Sequence[PyTree],
     is_needed: Array,
-    usual: PyTree,
+    usual_result: PyTree,
     arguments: PyTree,
 ) -> tuple[PyTree, PyTree]:
-    """Apply `rarely` to a batch: overwrite `usual` with `costly(*arguments)` for the members that need it.
+    """Apply `rarely` to a batch: overwrite `usual_result` with `costly_branch(*arguments)` for the members that need it.
 
-    This is a rule for `custom_vmap`. `size` is the length of the batch axis. `in_batched` has three pytrees of flags,
-    for `is_needed`, `usual` and `arguments`, which say whether each leaf has that axis. The members are computed in
+    This is a rule for `custom_vmap`. `batch_size` is the length of the batch axis. `in_batched` has three pytrees of flags,
+    for `is_needed`, `usual_result` and `arguments`, which say whether each leaf has that axis. The members are computed in
     groups of a fixed size, until none is waiting. Return the results, and flags that all of them are batched.
     """
 
     def add_batch_axis(array: Array, is_batched: bool) -> Array:
-        return jnp.asarray(array) if is_batched else jnp.broadcast_to(array, (size, *jnp.shape(array)))
+        return jnp.asarray(array) if is_batched else jnp.broadcast_to(array, (batch_size, *jnp.shape(array)))
 
     def compute_member(index: Array) -> PyTree:
         def select(array: Array, is_batched: bool) -> Array:
             return jnp.asarray(array)[index] if is_batched else array  # shared data are not copied
 
-        return costly(*jax.tree.map(select, arguments, in_batched[2]))
+        return costly_branch(*jax.tree.map(select, arguments, in_batched[2]))
 
     def compute_group(state: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
         """Compute the next group of waiting members, and store their results."""
         is_waiting, results = state
         # The last group is filled up with repetitions of a waiting member.
-        group_size = math.ceil(size / _MAX_GROUPS)
+        group_size = math.ceil(batch_size / _MAX_GROUPS)
         group = jnp.flatnonzero(is_waiting, size=group_size, fill_value=jnp.argmax(is_waiting))
         group_results = jax.vmap(compute_member)(group)
         is_waiting = is_waiting.at[group].set(False)
         return is_waiting, jax.tree.map(lambda old, new: old.at[group].set(new), results, group_results)
 
-    is_waiting, results = jax.tree.map(add_batch_axis, (is_needed, usual), tuple(in_batched[:2]))
-    if size > 0:
+    is_waiting, results = jax.tree.map(add_batch_axis, (is_needed, usual_result), tuple(in_batched[:2]))
+    if batch_size > 0:
         _, results = jax.lax.while_loop(lambda state: jnp.any(state[0]), compute_group, (is_waiting, results))
     return results, jax.tree.map(lambda _: True, results)
 
@@ -91,7 +93,7 @@ def step_where(is_needed: Bool[Array, ""], step: Callable[..., _Result], state: 
 
     A loop under `vmap` continues with all members until the last is done. With this, a member pays for its own steps.
     """
-    data, static = Static.split(parts)
+    data, static = StaticPart.split(parts)
 
     def take_step(data: list[Array], state: _Result) -> _Result:
         return trees.cast_like(step(*static.join(data), state), state)

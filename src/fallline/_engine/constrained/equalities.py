@@ -14,19 +14,19 @@ import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from ...constrained.exact_augmented_lagrangian import AugmentedLagrangianState, System, exact_augmented_lagrangian
-from ...core.algorithms.solver import Solver, State, begin
+from ...core.algorithms.solver import Solver, State, init_solver_state
 from ...core.arrays import trees
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
-from ...core.running.chunk import choose
+from ...core.running.chunk import select_tree
 from ...core.running.stopping import StoppingRule
 from .batched_cond import step_where
-from .interior_point import SHORT, InteriorPoint, InteriorPointState
+from .interior_point import SHORT_RELATIVE_STEP, InteriorPoint, InteriorPointState
 
 __all__ = ["Equations"]
 
-_MAX_FIRST_STEPS = 30  # steps of the augmented Lagrangian
+_MAX_LAGRANGIAN_STEPS = 30  # steps of the augmented Lagrangian
 _REPORTED_FIELDS = ("x", "multipliers", "value", "stationarity", "infeasibility", "done")
 
 
@@ -87,8 +87,8 @@ class Equations(Solver):
         The second is initialized only if this solver `falls_back` to it. The state reports the point and the measures
         of the first. It also keeps the initial value and the norm of `x`, as scales for the test of convergence.
         """
-        first = begin(exact_augmented_lagrangian(), problem, x, None)
-        second = begin(InteriorPoint(), problem, x, None) if self.falls_back else None
+        first = init_solver_state(exact_augmented_lagrangian(), problem, x, None)
+        second = init_solver_state(InteriorPoint(), problem, x, None) if self.falls_back else None
         return EquationsState(
             calls=first.calls + (Calls() if second is None else second.calls),
             first=first,
@@ -103,41 +103,41 @@ class Equations(Solver):
     def step(self, problem: Any, state: EquationsState, *, key: Array | None) -> EquationsState:
         """Take a step of the first method, or of the second once the first has failed."""
         if not self.falls_back:
-            state = _first_step(problem, state)
+            state = _augmented_lagrangian_step(problem, state)
             return dataclasses.replace(state, done=state.done | state.has_failed)
         is_first = ~state.has_failed & ~state.done
         is_second = state.has_failed & ~state.done
-        state = step_where(is_first, _first_step, state, problem)
-        return step_where(is_second, _second_step, state, problem)
+        state = step_where(is_first, _augmented_lagrangian_step, state, problem)
+        return step_where(is_second, _interior_point_step, state, problem)
 
 
-def _first_step(problem: Constrained, state: EquationsState) -> EquationsState:
+def _augmented_lagrangian_step(problem: Constrained, state: EquationsState) -> EquationsState:
     """Take a step of the augmented Lagrangian. It fails at a saddle, at NaN, or after too many steps."""
     new, system, residual = exact_augmented_lagrangian().advance(problem, state.first, None)
     new = trees.cast_like(new, state.first)
     is_finite = jnp.isfinite(new.value) & jnp.isfinite(new.stationarity) & jnp.isfinite(new.infeasibility)
     # The first system knows no multipliers, and so nothing of how the equations bend.
-    is_at_rest = (state.tries > 0) & _is_short(new, state) & _is_solved(new, system, residual, state)
+    is_at_rest = (state.tries > 0) & _is_step_short(new, state) & _is_solved(new, system, residual, state)
     is_minimum = is_finite & is_at_rest & system.is_convex
-    first = dataclasses.replace(choose(is_finite, new, state.first), calls=new.calls, done=is_minimum)
-    has_failed = ~is_minimum & (~is_finite | is_at_rest | (state.tries + 1 >= _MAX_FIRST_STEPS))
+    first = dataclasses.replace(select_tree(is_finite, new, state.first), calls=new.calls, done=is_minimum)
+    has_failed = ~is_minimum & (~is_finite | is_at_rest | (state.tries + 1 >= _MAX_LAGRANGIAN_STEPS))
     return _update_state(state, first=first, tries=state.tries + 1, has_failed=has_failed, **_reported_fields(first))
 
 
-def _is_short(new: AugmentedLagrangianState, state: EquationsState) -> Array:
+def _is_step_short(new_state: AugmentedLagrangianState, state: EquationsState) -> Array:
     """Whether the curvature before the step still holds after it. A long step may land exactly on a saddle."""
-    flat = trees.flatten(new.x)
+    flat = trees.flatten(new_state.x)
     size = jnp.maximum(jnp.linalg.norm(flat), jnp.finfo(flat.dtype).eps ** 0.5 * state.first_norm)
-    return jnp.linalg.norm(flat - trees.flatten(state.x)) <= SHORT * size
+    return jnp.linalg.norm(flat - trees.flatten(state.x)) <= SHORT_RELATIVE_STEP * size
 
 
-def _is_solved(new: AugmentedLagrangianState, system: System, residual: Array, state: EquationsState) -> Array:
+def _is_solved(new_state: AugmentedLagrangianState, system: System, residual: Array, state: EquationsState) -> Array:
     """Whether one more step would change value and equations by rounding errors only, whatever their units are."""
-    flat = trees.flatten(new.x)
+    flat = trees.flatten(new_state.x)
     eps = jnp.finfo(residual.dtype).eps
     gradient, violation = residual[: flat.size], residual[flat.size :]
     step = jnp.linalg.solve(system.matrix, residual)[: flat.size]
-    size = jnp.maximum(jnp.abs(new.value), eps * jnp.abs(state.first_value)) / new.units[0]
+    size = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(state.first_value)) / new_state.units[0]
     lengths = jnp.maximum(jnp.abs(flat), jnp.abs(trees.flatten(state.x)))
     is_feasible = jnp.all(jnp.abs(violation) <= 100 * eps * jnp.abs(system.jacobian) @ lengths)
     return is_feasible & (
@@ -145,15 +145,15 @@ def _is_solved(new: AugmentedLagrangianState, system: System, residual: Array, s
     )
 
 
-def _second_step(problem: Constrained, state: EquationsState) -> EquationsState:
+def _interior_point_step(problem: Constrained, state: EquationsState) -> EquationsState:
     """Take a step of the interior-point method."""
     assert state.second is not None
     second = InteriorPoint().advance(problem, state.second)
     return _update_state(state, second=second, **_reported_fields(second))
 
 
-def _reported_fields(inner: State) -> dict[str, Any]:
-    return {name: getattr(inner, name) for name in _REPORTED_FIELDS}
+def _reported_fields(inner_state: State) -> dict[str, Any]:
+    return {name: getattr(inner_state, name) for name in _REPORTED_FIELDS}
 
 
 def _update_state(state: EquationsState, **changes: Any) -> EquationsState:

@@ -38,26 +38,26 @@ from ...core.errors import InputError
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
-from ...core.running.chunk import choose
+from ...core.running.chunk import select_tree
 from ...core.running.stopping import StoppingRule
 from ...parts.trust_region import boundary_step, next_radius
-from ..certificate.rule import default_tolerance, gain_is_negligible, step_is_short
+from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_short
 from .batched_cond import rarely, step_where
 
 __all__ = ["InteriorPoint"]
 
 MAX_VARIABLES = 5000  # slacks included: the step needs dense matrices
-SHORT = 1e-2  # a step, relative to the point, after which the curvature before it still holds
-_MIN_RATIO = 1e-4  # η: the least ratio of actual to predicted reduction at which a step is accepted
+SHORT_RELATIVE_STEP = 1e-2  # a step, relative to the point, after which the curvature before it still holds
+_MIN_REDUCTION_RATIO = 1e-4  # η: the least ratio of actual to predicted reduction at which a step is accepted
 _NORMAL_FRACTION = 0.8  # ζ of Byrd et al.: the part of the radius for the step toward the constraints
 _BOUND_PUSH = 1e-2  # κ₁ of Wächter and Biegler: the relative distance of a start from its bounds
 _BOUNDARY_MARGIN = 0.005  # 1 − τ of Byrd et al.: the fraction of the distance to a bound that a step leaves
 _BARRIER_FACTOR = 0.2  # their θ: the largest ratio of two barriers
 _MULTIPLIER_RANGE = 1e10  # κ_Σ: by how much z may differ from μ/(v − l)
-_COMPLEMENTARITY = 10.0  # κ_ε: by how many times μ the products z (v − l) may differ from it when it falls
+_COMPLEMENTARITY_FACTOR = 10.0  # κ_ε: by how many times μ the products z (v − l) may differ from it when it falls
 _PENALTY_MARGIN = 0.3  # ρ of Byrd et al.: the part of the predicted reduction of ν‖h‖ that a rise of φ must leave
 _MAX_SCALING_ERROR = 100.0  # by how much ν and the units of the violations may be too large at the end
-_MAX_RENEWALS = 4  # how often they are measured again
+_MAX_RESCALINGS = 4  # how often they are measured again
 
 
 class Point(NamedTuple):
@@ -70,10 +70,10 @@ class Point(NamedTuple):
     jacobian: Float[Array, "m n"]
 
 
-class Model(NamedTuple):
+class BarrierModel(NamedTuple):
     """The quadratic model of φ and the linear one of h, for steps multiplied by `scale`.
 
-    `size` is the size of the point in these coordinates.
+    `scaled_point_norm` is the size of the point in these coordinates.
     """
 
     hessian: Float[Array, "n n"]
@@ -81,10 +81,10 @@ class Model(NamedTuple):
     gradient: Float[Array, " n"]
     violation: Float[Array, " m"]
     scale: Float[Array, " n"]
-    size: Float[Array, ""]
+    scaled_point_norm: Float[Array, ""]
 
 
-class Step(NamedTuple):
+class CompositeStep(NamedTuple):
     """A step in scaled coordinates. `pseudoinverse` maps a violation to the shortest step that causes it."""
 
     change: Float[Array, " n"]
@@ -97,7 +97,7 @@ class Step(NamedTuple):
 class _Prediction(NamedTuple):
     """What the model predicts for the fraction of a step that stays within the bounds."""
 
-    slope: Float[Array, ""]  # of φ along the whole step
+    directional_derivative: Float[Array, ""]  # of φ along the whole step
     penalty: Float[Array, ""]  # ν, raised so that the merit falls
     reduction: Float[Array, ""]  # of the merit φ + ν‖h‖
 
@@ -124,13 +124,13 @@ class _Bounds(NamedTuple):
     upper: Float[Array, " n"]
 
     @property
-    def free(self) -> Bool[Array, " n"]:
+    def is_free(self) -> Bool[Array, " n"]:
         """The mask of the coordinates that are not fixed."""
         return self.lower < self.upper
 
     def distances(self, v: Array) -> Float[Array, "2 n"]:
         """Return the distances to the lower and the upper bounds; infinite without one, or for a fixed coordinate."""
-        return jnp.where(self.free, jnp.stack([v - self.lower, self.upper - v]), jnp.inf)
+        return jnp.where(self.is_free, jnp.stack([v - self.lower, self.upper - v]), jnp.inf)
 
 
 class InteriorPointState(State):
@@ -189,39 +189,41 @@ class InteriorPoint(Solver):
         assert isinstance(problem, Constrained)
         if (n := trees.flat_size(x) + len(problem.inequalities)) > MAX_VARIABLES:
             got = f"{n} variables and inequalities"
-            raise InputError("x0", got, f"at most {MAX_VARIABLES}, whose matrices are dense")
+            raise InputError("x0", got, expected=f"at most {MAX_VARIABLES}, whose matrices are dense")
 
     # ---- the problem of x and its slacks -----------------------------------------------------------
 
-    def bounds(self, problem: Constrained, flat: Array) -> tuple[Array, Array]:
+    def bounds(self, problem: Constrained, flat_point: Array) -> tuple[Array, Array]:
         """Return the lower and the upper bounds of v, for the flat point x."""
-        infinite = jnp.full_like(flat, jnp.inf)
+        infinite = jnp.full_like(flat_point, jnp.inf)
         lower = -infinite if self.lower is None else self.lower
         upper = infinite if self.upper is None else self.upper
         inequalities = jnp.asarray(problem.inequalities, jnp.int32)
         slack_lower, slack_upper = (
-            jnp.asarray(limit, flat.dtype)[inequalities] for limit in (problem.least, problem.most)
+            jnp.asarray(limit, flat_point.dtype)[inequalities] for limit in (problem.least, problem.most)
         )
-        return jnp.concatenate([lower, slack_lower]).astype(flat.dtype), jnp.concatenate([upper, slack_upper]).astype(
-            flat.dtype
-        )
+        return jnp.concatenate([lower, slack_lower]).astype(flat_point.dtype), jnp.concatenate(
+            [upper, slack_upper]
+        ).astype(flat_point.dtype)
 
-    def _evaluate(self, problem: Constrained, v: Array, like: PyTree) -> Point:
-        """Compute f, h and their first derivatives at v. `like` is a point with the structure of x."""
-        n = trees.flat_size(like)
+    def _evaluate(self, problem: Constrained, v: Array, template: PyTree) -> Point:
+        """Compute f, h and their first derivatives at v. `template` is a point with the structure of x."""
+        n = trees.flat_size(template)
         slack_gradient = jnp.zeros(len(problem.inequalities), v.dtype)
-        value, gradient = problem.value_and_gradient(trees.unflatten(v[:n], like))
+        value, gradient = problem.value_and_gradient(trees.unflatten(v[:n], template))
         gradient = jnp.concatenate([trees.flatten(gradient).astype(v.dtype), slack_gradient])
-        violation = problem.violation(v, like)
-        jacobian = problem.slack_jacobian(v, like)
+        violation = problem.violation(v, template)
+        jacobian = problem.slack_jacobian(v, template)
         return Point(v, jnp.asarray(value, v.dtype), gradient, violation, jacobian)
 
-    def lagrangian(self, problem: Constrained, v: Array, multipliers: Array, like: PyTree) -> tuple[Array, Array]:
+    def lagrangian_gradient_and_violation(
+        self, problem: Constrained, v: Array, multipliers: Array, template: PyTree
+    ) -> tuple[Array, Array]:
         """The gradient of f + λᵀh with respect to v, and h(v)."""
-        n = trees.flat_size(like)
+        n = trees.flat_size(template)
         inequalities = jnp.asarray(problem.inequalities, jnp.int32)
-        gradient = problem.lagrangian_gradient(trees.unflatten(v[:n], like), multipliers)[2]
-        return jnp.concatenate([gradient, -multipliers[inequalities]]), problem.violation(v, like)
+        gradient = problem.lagrangian_gradient(trees.unflatten(v[:n], template), multipliers)[2]
+        return jnp.concatenate([gradient, -multipliers[inequalities]]), problem.violation(v, template)
 
     # ---- the run -----------------------------------------------------------------------------------
 
@@ -240,9 +242,9 @@ class InteriorPoint(Solver):
 
         v = jnp.concatenate([flat_x, constraint_values[inequalities]])
         sizes = _coordinate_sizes(problem, v, weights)
-        point = self._evaluate(problem, _strictly_inside(v, lower, upper, sizes), x)
+        point = self._evaluate(problem, _move_strictly_inside(v, lower, upper, sizes), x)
         multipliers = -jnp.linalg.lstsq(point.jacobian.T, point.gradient)[0]  # least squares for ∇f + Jᵀλ = 0
-        barrier, bound_multipliers = _first_barrier(problem, point, multipliers, lower, upper, sizes)
+        barrier, bound_multipliers = _choose_first_barrier(problem, point, multipliers, lower, upper, sizes)
 
         zero = jnp.zeros((), flat_x.dtype)
         state = InteriorPointState(
@@ -262,9 +264,9 @@ class InteriorPoint(Solver):
             infeasibility=zero,
             done=jnp.bool_(False),
         )
-        return self._with_measures(problem, state)
+        return self._with_metrics(problem, state)
 
-    def _with_measures(self, problem: Constrained, state: InteriorPointState) -> InteriorPointState:
+    def _with_metrics(self, problem: Constrained, state: InteriorPointState) -> InteriorPointState:
         """Return the state with its reported fields: x without the slacks, value, stationarity and infeasibility.
 
         `state.here` is the current point, whose `place` is v = (x, slacks), and `state.forces` are the bound
@@ -295,17 +297,19 @@ class InteriorPoint(Solver):
         """
         n = trees.flat_size(state.x)
         bounds = _Bounds(*self.bounds(problem, trees.flatten(state.x)))
-        model = self._model(problem, state, bounds.distances(state.here.place), bounds.free)
+        model = self._build_model(problem, state, bounds.distances(state.here.place), bounds.is_free)
         trial = self._try_step(problem, state, model, bounds)
         is_settled, lowers_barrier, barrier = _update_barrier(state, trial, model.scale, bounds)
 
         # The run ends if the barrier problem is solved and the barrier cannot fall, after a step that is short and
         # inside the radius, or whose gain is lost in rounding. A step at the radius may hide a large gradient, and a
         # long one may land on a saddle.
-        is_short = ~trial.on_boundary & (jnp.linalg.norm(trial.change) <= SHORT * jnp.linalg.norm(trial.point.place))
+        is_short = ~trial.on_boundary & (
+            jnp.linalg.norm(trial.change) <= SHORT_RELATIVE_STEP * jnp.linalg.norm(trial.point.place)
+        )
         would_end = is_settled & ~lowers_barrier & (trial.is_unmeasurable | is_short)
 
-        point, multipliers, bound_multipliers = choose(
+        point, multipliers, bound_multipliers = select_tree(
             trial.is_accepted,
             (trial.point, trial.multipliers, trial.bound_multipliers),
             (state.here, state.multipliers, state.forces),
@@ -319,12 +323,14 @@ class InteriorPoint(Solver):
         lagrangian_scale = _value_scale(state) + jnp.linalg.norm(multipliers / weights)
         has_stale_penalty = (lagrangian_scale > 0) & (state.penalty > _MAX_SCALING_ERROR * lagrangian_scale)
         has_stale_weights = jnp.any(weights > _MAX_SCALING_ERROR * state.weights)
-        renews = would_end & (has_stale_penalty | has_stale_weights) & (state.renewals < _MAX_RENEWALS)
+        renews = would_end & (has_stale_penalty | has_stale_weights) & (state.renewals < _MAX_RESCALINGS)
         done = would_end & ~renews
 
         # With a collapsed radius, steps predict only rounding errors, whatever the gradient is. If the point is not
         # stationary, the final radius is set to exactly 0 to report that the method has given up.
-        dual_residual = jnp.where(bounds.free, _dual_residual(point, multipliers, bound_multipliers), 0) / model.scale
+        dual_residual = (
+            jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0) / model.scale
+        )
         is_stuck = trial.on_boundary & ~_is_stationary(
             dual_residual, model.scale, _value_scale(state), lagrangian_scale
         )
@@ -343,9 +349,11 @@ class InteriorPoint(Solver):
             renewals=state.renewals + renews,
             done=done,
         )
-        return self._with_measures(problem, state)
+        return self._with_metrics(problem, state)
 
-    def _try_step(self, problem: Constrained, state: InteriorPointState, model: Model, bounds: _Bounds) -> _Trial:
+    def _try_step(
+        self, problem: Constrained, state: InteriorPointState, model: BarrierModel, bounds: _Bounds
+    ) -> _Trial:
         """Compute a step, test it by the merit φ + ν‖h‖ (barrier function and violation), and choose a radius."""
         point = state.here
         n = trees.flat_size(state.x)
@@ -356,7 +364,7 @@ class InteriorPoint(Solver):
         distances = bounds.distances(point.place)
         margin = jnp.minimum(_BOUNDARY_MARGIN, 0.1 * _barrier_progress(state))
         fraction = _fraction_to_boundary(distances, change, margin)
-        slope, penalty, predicted = _predict(model, step, fraction, state.penalty, _value_scale(state))
+        slope, penalty, predicted = _predict_merit_reduction(model, step, fraction, state.penalty, _value_scale(state))
 
         def merit(v: Array, value: Array, violation: Array) -> Array:
             distances = bounds.distances(v)
@@ -382,12 +390,14 @@ class InteriorPoint(Solver):
 
         # Accept or reject it. The weighted violations have size 1, so their errors count by the penalty.
         eps = jnp.finfo(point.place.dtype).eps
-        merit_error = 10 * eps * (_value_scale(state) + state.barrier * bounds.free.size + penalty)
+        merit_error = 10 * eps * (_value_scale(state) + state.barrier * bounds.is_free.size + penalty)
         is_unmeasurable = ~(predicted > merit_error)
         ratio = jnp.where(is_unmeasurable, 1, (current_merit - new_merit) / predicted)
         new_point = self._evaluate(problem, new_v, state.x)
         has_derivatives = jnp.all(jnp.isfinite(new_point.gradient)) & jnp.all(jnp.isfinite(new_point.jacobian))
-        is_better = jnp.isfinite(new_merit) & (ratio > _MIN_RATIO) & (new_merit <= current_merit + merit_error)
+        is_better = (
+            jnp.isfinite(new_merit) & (ratio > _MIN_REDUCTION_RATIO) & (new_merit <= current_merit + merit_error)
+        )
         is_accepted = has_derivatives & is_better
 
         length = fraction * jnp.linalg.norm(step.change)
@@ -410,11 +420,13 @@ class InteriorPoint(Solver):
             radius=radius,
         )
 
-    def _model(self, problem: Constrained, state: InteriorPointState, distances: Array, free: Array) -> Model:
+    def _build_model(
+        self, problem: Constrained, state: InteriorPointState, distances: Array, is_free: Array
+    ) -> BarrierModel:
         """Build the quadratic model of the barrier problem at the current point, scaled to curvatures of about 1.
 
         The coordinates are v = (x, slacks). `distances` has a row for their lower and one for their upper bounds, as
-        have the bound multipliers `state.forces`. `free` marks the coordinates that are not fixed. The constraints are
+        have the bound multipliers `state.forces`. `is_free` marks the coordinates that are not fixed. The constraints are
         scaled by `state.weights`.
         """
         point = state.here
@@ -429,17 +441,17 @@ class InteriorPoint(Solver):
         sizes = _coordinate_sizes(problem, point.place, state.weights)
         curvature = jnp.maximum(jnp.abs(jnp.diagonal(hessian)), jnp.abs(gradient) / sizes)
         scale = jnp.sqrt(jnp.maximum(curvature, eps * jnp.max(curvature)))
-        scale = jnp.where(free & (scale > 0), scale, 1)
+        scale = jnp.where(is_free & (scale > 0), scale, 1)
 
         # A fixed coordinate gets unit curvature and no derivatives, so that no step moves it.
-        hessian = jnp.where(jnp.outer(free, free), hessian / jnp.outer(scale, scale), jnp.eye(scale.size))
-        gradient = jnp.where(free, gradient / scale, 0)
-        jacobian = jnp.where(free, point.jacobian / scale, 0) * state.weights[:, None]
+        hessian = jnp.where(jnp.outer(is_free, is_free), hessian / jnp.outer(scale, scale), jnp.eye(scale.size))
+        gradient = jnp.where(is_free, gradient / scale, 0)
+        jacobian = jnp.where(is_free, point.jacobian / scale, 0) * state.weights[:, None]
         size = jnp.maximum(jnp.linalg.norm(scale * sizes), jnp.linalg.norm(gradient))
-        return Model(hessian, jacobian, gradient, state.weights * point.violation, scale, size)
+        return BarrierModel(hessian, jacobian, gradient, state.weights * point.violation, scale, size)
 
 
-def _first_barrier(
+def _choose_first_barrier(
     problem: Constrained, point: Point, multipliers: Array, lower: Array, upper: Array, sizes: Array
 ) -> tuple[Array, Array]:
     """Return the first barrier parameter μ, and the bound multipliers μ / distance that go with it.
@@ -496,11 +508,11 @@ def _update_barrier(
     # What can still be gained must be below the barrier's own effect. And for each bound multiplier z, the product z ·
     # distance must be near μ.
     dual_residual = _dual_residual(trial.point, trial.multipliers, trial.bound_multipliers) / scale
-    remaining_gain = jnp.sum(jnp.where(bounds.free, dual_residual, 0) ** 2) / 2
+    remaining_gain = jnp.sum(jnp.where(bounds.is_free, dual_residual, 0) ** 2) / 2
     remaining_gain += trial.penalty * jnp.linalg.norm(trial.point.violation * state.weights)
     has_small_gain = remaining_gain <= jnp.maximum(barrier * num_bounds, trial.merit_error)
     complementarity = trial.bound_multipliers * jnp.where(has_bound, distances, 0) - barrier
-    is_centered = jnp.max(jnp.where(has_bound, jnp.abs(complementarity), 0)) <= _COMPLEMENTARITY * barrier
+    is_centered = jnp.max(jnp.where(has_bound, jnp.abs(complementarity), 0)) <= _COMPLEMENTARITY_FACTOR * barrier
     is_settled = (trial.is_accepted & has_small_gain & is_centered) | trial.is_unmeasurable
 
     # The smallest μ changes the value by only a rounding error. On the way there, μ falls ever faster.
@@ -519,7 +531,9 @@ def _fraction_to_boundary(distances: Array, change: Array, margin: Array) -> Arr
     return jnp.minimum(1, (1 - margin) * jnp.min(fractions))
 
 
-def _predict(model: Model, step: Step, fraction: Array, penalty: Array, value_scale: Array) -> _Prediction:
+def _predict_merit_reduction(
+    model: BarrierModel, step: CompositeStep, fraction: Array, penalty: Array, value_scale: Array
+) -> _Prediction:
     """Predict the reduction of the merit φ + ν‖h‖ for a fraction of a step.
 
     The penalty ν is raised until a step toward the constraints counts as progress. If it is still 0, it becomes the
@@ -547,9 +561,9 @@ def _is_stationary(dual_residual: Array, scale: Array, value_scale: Array, lagra
     """Whether a step against the scaled dual residual would gain nothing, or would be short beside a value near 0."""
     tolerance = default_tolerance(float(jnp.finfo(dual_residual.dtype).eps))
     gain = jnp.vdot(dual_residual, dual_residual) / 2
-    is_short = step_is_short(dual_residual / scale, jnp.zeros_like(dual_residual), tolerance)
+    is_short = is_step_short(dual_residual / scale, jnp.zeros_like(dual_residual), tolerance)
     is_beside_zero = is_short & (gain >= 0.1 * value_scale)
-    return jnp.asarray(gain_is_negligible(gain, lagrangian_scale, tolerance) | is_beside_zero)
+    return jnp.asarray(is_gain_negligible(gain, lagrangian_scale, tolerance) | is_beside_zero)
 
 
 def _constraint_values(problem: Constrained, point: Point) -> Array:
@@ -559,14 +573,14 @@ def _constraint_values(problem: Constrained, point: Point) -> Array:
     return point.violation + jnp.asarray(problem.least, slacks.dtype).at[inequalities].set(slacks)
 
 
-def _violation_weights(problem: Constrained, flat: Array, values: Array, jacobian: Array) -> Array:
+def _violation_weights(problem: Constrained, flat_point: Array, values: Array, jacobian: Array) -> Array:
     """Return one over the size of each constraint.
 
     That is the largest of its value, its finite limits, and its change when every coordinate moves by its own size.
     """
-    sizes = jnp.linalg.norm(jacobian * jnp.maximum(jnp.abs(flat), 1), axis=1).astype(flat.dtype)
+    sizes = jnp.linalg.norm(jacobian * jnp.maximum(jnp.abs(flat_point), 1), axis=1).astype(flat_point.dtype)
     for numbers in (values, problem.least, problem.most):
-        sizes = jnp.maximum(sizes, jnp.where(jnp.isfinite(numbers), jnp.abs(numbers), 0).astype(flat.dtype))
+        sizes = jnp.maximum(sizes, jnp.where(jnp.isfinite(numbers), jnp.abs(numbers), 0).astype(flat_point.dtype))
     return 1 / jnp.where(sizes > 0, sizes, 1)
 
 
@@ -586,13 +600,13 @@ def _coordinate_sizes(problem: Constrained, v: Array, weights: Array) -> Array:
     return jnp.maximum(jnp.abs(v), jnp.ones_like(v).at[v.size - slacks.size :].set(slacks))
 
 
-def _strictly_inside(v: Array, lower: Array, upper: Array, sizes: Array) -> Array:
+def _move_strictly_inside(v: Array, lower: Array, upper: Array, sizes: Array) -> Array:
     """Move the iterate strictly inside its bounds."""
     margin = _BOUND_PUSH * jnp.where(jnp.isfinite(upper - lower), upper - lower, sizes)
     return jnp.where(lower < upper, jnp.clip(v, lower + margin, upper - margin), lower)
 
 
-def _composite_step(model: Model, radius: Array) -> Step:
+def _composite_step(model: BarrierModel, radius: Array) -> CompositeStep:
     """Return the step that removes the linearized violation and minimizes the quadratic model, within the `radius`.
 
     Where the model is convex along the constraints, this is Newton's step of the KKT system, cut off at the radius. Two
@@ -612,14 +626,16 @@ def _composite_step(model: Model, radius: Array) -> Step:
 
     length = jnp.linalg.norm(change)
     change = change * jnp.minimum(1, radius / jnp.where(length > 0, length, 1))
-    newton_step = Step(change, shifted_multipliers - violation, pseudoinverse, radius, on_boundary=length > radius)
+    newton_step = CompositeStep(
+        change, shifted_multipliers - violation, pseudoinverse, radius, on_boundary=length > radius
+    )
 
     # A failed factorization gives NaN. Without curvature, rounding errors may pass for a factor.
     has_factors = jnp.isfinite(length) & jnp.all(jnp.isfinite(pseudoinverse)) & jnp.any(hessian != 0)
     return rarely(~has_factors, _byrd_omojokun_step, newton_step, model, radius)
 
 
-def _byrd_omojokun_step(model: Model, radius: Array) -> Step:
+def _byrd_omojokun_step(model: BarrierModel, radius: Array) -> CompositeStep:
     """Return Byrd and Omojokun's trust-region step, which needs neither a convex model nor independent constraints.
 
     It is the sum of a normal step toward the linearized constraints, within a fraction of the `radius`, and a
@@ -662,4 +678,4 @@ def _byrd_omojokun_step(model: Model, radius: Array) -> Step:
     change = normal_step + onto_tangents @ (vectors @ tangential_step)
     multipliers = -pseudoinverse.T @ (gradient + hessian @ change)  # by least squares, at the step's end
     on_boundary = (shift > 0) | (normal_length > _NORMAL_FRACTION * radius)
-    return Step(change, multipliers, pseudoinverse, radius, on_boundary)
+    return CompositeStep(change, multipliers, pseudoinverse, radius, on_boundary)

@@ -6,9 +6,9 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.algorithms.solver import begin
+from ...core.algorithms.solver import init_solver_state
 from ...core.arrays import trees
-from ...core.compilation.compiling import with_problem
+from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
 from ..loop import IterationMonitor
 from ..problem.problem import HostProblem
@@ -16,16 +16,16 @@ from .interior_point import InteriorPoint, InteriorPointState
 
 __all__ = ["interior_point_on_host"]
 
-_SCALARS = ("radius", "barrier", "first_barrier", "penalty", "renewals", "first_value")
+_RECORDED_SCALARS = ("radius", "barrier", "first_barrier", "penalty", "renewals", "first_value")
 
 
-@with_problem
-def _begin(problem: Problem, x: PyTree, method: InteriorPoint) -> InteriorPointState:
-    return begin(method, problem, x, None)
+@jit_with_problem
+def _compiled_init(problem: Problem, x: PyTree, method: InteriorPoint) -> InteriorPointState:
+    return init_solver_state(method, problem, x, None)
 
 
-@with_problem
-def _step(problem: Problem, x: PyTree, method: InteriorPoint, state: InteriorPointState) -> InteriorPointState:
+@jit_with_problem
+def _compiled_step(problem: Problem, x: PyTree, method: InteriorPoint, state: InteriorPointState) -> InteriorPointState:
     return trees.cast_like(method.step(problem, state, key=None), state)
 
 
@@ -39,14 +39,14 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
     assert prepared is not None
     method = InteriorPoint(*problem.traced_bounds)
     start = problem.tree(x)
-    state = jax.device_get(_begin(prepared.problem, start, method))
+    state = jax.device_get(_compiled_init(prepared.problem, start, method))
 
     def report(previous_calls: dict[str, int]) -> bool:
         """Count the new calls and record the state. Return whether the monitor ends the run."""
         problem.objective.calls.update(state.calls.as_dict())
         problem.objective.calls.subtract(previous_calls)
         point = problem.form.flatten(state.x).astype(np.float64)
-        scalars = {name: getattr(state, name) for name in _SCALARS}
+        scalars = {name: getattr(state, name) for name in _RECORDED_SCALARS}
         return monitor(point, state.value, state.stationarity, state.infeasibility, done=state.done, **scalars)
 
     def restart_state() -> dict[str, np.ndarray]:
@@ -62,6 +62,6 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
 
     while not monitor.has_ended:  # at its step limit at the latest
         previous_calls = state.calls.as_dict()
-        state = jax.device_get(_step(prepared.problem, start, method, state))
+        state = jax.device_get(_compiled_step(prepared.problem, start, method, state))
         if not report(previous_calls):
-            monitor.mark(restart_state)  # offers a checkpoint
+            monitor.mark_restart_point(restart_state)  # offers a checkpoint

@@ -5,21 +5,21 @@ from __future__ import annotations
 import numpy as np
 
 from ..loop import RunOptions, run_on_host
-from ..problem.active_set import ActiveSet, close_bounds, sizes_of
+from ..problem.active_set import ActiveSetModel, snap_to_nearby_bounds, variable_sizes_of
 from ..problem.functions import Function, Linear
 from ..problem.matrices import Matrix, entries, plus_diagonal, scaled, submatrix, summed
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
 from .barrier import barrier_on_host
 
-__all__ = ["estimate_multipliers", "onto_bounds", "refine_multipliers"]
+__all__ = ["estimate_multipliers", "move_onto_nearby_bounds", "refine_multipliers"]
 
 _MAX_STEPS = 200  # a convex quadratic program takes a few dozen
 
 
-def onto_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
+def move_onto_nearby_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
     """The point on the bounds beside which a barrier method has left it, as far as the objective is defined there."""
-    return problem.defined_part(x, close_bounds(problem, x)[0])
+    return problem.keep_if_defined(x, snap_to_nearby_bounds(problem, x)[0])
 
 
 def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) -> np.ndarray:
@@ -31,14 +31,14 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     """
     constraints = problem.constraints
     assert constraints is not None
-    at_lower, at_upper = constraints.at_limits(x, tolerance)
+    at_lower, at_upper = constraints.find_active_limits(x, tolerance)
     is_active = at_lower | at_upper
     jacobian = constraints.function.jacobian(x)
     multipliers = np.zeros(len(is_active))
 
     # Each entry of d is relative to the size of its variable.
-    gradient = np.nan_to_num(problem.objective.gradient(x) * sizes_of(x), posinf=0, neginf=0)
-    normals = scaled(submatrix(jacobian, is_active, None), None, sizes_of(x))
+    gradient = np.nan_to_num(problem.objective.gradient(x) * variable_sizes_of(x), posinf=0, neginf=0)
+    normals = scaled(submatrix(jacobian, is_active, None), None, variable_sizes_of(x))
     gradient_size = float(np.max(np.abs(gradient)))
     if not (is_active.any() and gradient_size and np.isfinite(entries(normals)).all()):
         return multipliers
@@ -53,7 +53,7 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     lower = np.where(x <= problem.lower, 0, -np.inf)
     upper = np.where(x >= problem.upper, 0, np.inf)
     origin = np.zeros(len(x))
-    projection = HostProblem(Scalar(_Distance(-gradient / gradient_size)), lower, upper, origin, cone)
+    projection = HostProblem(Scalar(_HalfSquaredDistance(-gradient / gradient_size)), lower, upper, origin, cone)
 
     run = run_on_host("InteriorPoint", barrier_on_host, projection, origin, _MAX_STEPS, RunOptions(progress=False))
     assert run.multipliers is not None
@@ -61,19 +61,23 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     return multipliers
 
 
-def refine_multipliers(model: ActiveSet) -> np.ndarray | None:
+def refine_multipliers(model: ActiveSetModel) -> np.ndarray | None:
     """Return the multipliers after Newton's step; None if there is no such step, or if an inequality's changes sign."""
     constraints = model.problem.constraints
     assert constraints is not None
-    factor = model.factor(model.problem.rounding) if model.is_finite and model.num_free and model.num_active else None
+    factor = (
+        model.factorize_shifted(model.problem.rounding)
+        if model.is_finite and model.num_free and model.num_active
+        else None
+    )
     if factor is None:
         return None
-    refined = model.newton(factor)[1]
+    refined = model.newton_step(factor)[1]
     changes_sign = (constraints.least < constraints.most) & (refined * model.multipliers < 0)
     return None if changes_sign.any() else refined
 
 
-class _Distance(Function):
+class _HalfSquaredDistance(Function):
     """½‖d − target‖²."""
 
     def __init__(self, target: np.ndarray):

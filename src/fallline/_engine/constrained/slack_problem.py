@@ -7,18 +7,20 @@ from typing import NamedTuple
 import numpy as np
 
 from ..._deprecated import serve_old_names
-from ..problem.active_set import sizes_of
+from ..problem.active_set import variable_sizes_of
 from ..problem.matrices import Matrix, dense, entries, scaled, summed
-from ..problem.problem import HostProblem, relative_gaps
+from ..problem.problem import HostProblem, relative_violations_of
 
-__all__ = ["Point", "Scaling", "SlackProblem", "scaling_at"]
+__all__ = ["Scaling", "SlackPoint", "SlackProblem", "choose_scaling"]
 
-_NEARBY = 1e-2  # relative distance; the rise over it exceeds the slope only within about this distance of a minimum
+_PROBE_DISTANCE = (
+    1e-2  # relative distance; the rise over it exceeds the slope only within about this distance of a minimum
+)
 _BOUND_PUSH = 1e-2  # κ₁ and κ₂ of Wächter and Biegler: the relative distance of a start from its bounds
-_DAMPING = 1e-5  # their κ_d: a pull toward a bound that is alone, which the barrier would flee without end
+_BARRIER_DAMPING = 1e-5  # their κ_d: a pull toward a bound that is alone, which the barrier would flee without end
 
 
-class Point(NamedTuple):
+class SlackPoint(NamedTuple):
     """v = (x, s) with f and h(v), and perhaps with the gradient by v and the Jacobian by x."""
 
     v: np.ndarray
@@ -28,14 +30,14 @@ class Point(NamedTuple):
     jacobian: Matrix = np.zeros(0)
 
     @property
-    def norm(self) -> float:
+    def violation_norm(self) -> float:
         """θ, the 1-norm of the violation."""
         return float(np.abs(self.violation).sum())
 
     @property
     def is_finite(self) -> bool:
         """Whether values and derivatives are finite."""
-        return bool(np.isfinite(self.value + self.norm + self.gradient.sum() + entries(self.jacobian).sum()))
+        return bool(np.isfinite(self.value + self.violation_norm + self.gradient.sum() + entries(self.jacobian).sum()))
 
 
 class Scaling(NamedTuple):
@@ -46,7 +48,7 @@ class Scaling(NamedTuple):
     rows: np.ndarray
 
 
-def scaling_at(problem: HostProblem, x: np.ndarray) -> Scaling:
+def choose_scaling(problem: HostProblem, x: np.ndarray) -> Scaling:
     """Choose the scaling of the variables, the objective and the constraints for a barrier run from `x`.
 
     Each variable gets its size as its unit, at most the width of its bounds. In these units, the objective's largest
@@ -54,16 +56,16 @@ def scaling_at(problem: HostProblem, x: np.ndarray) -> Scaling:
     """
     constraints = problem.constraints
     assert constraints is not None
-    x = _off_bounds(problem, x)
-    sizes = np.minimum(sizes_of(x), problem.upper - problem.lower)
+    x = _move_off_bounds(problem, x)
+    sizes = np.minimum(variable_sizes_of(x), problem.upper - problem.lower)
 
     value, gradient = problem.objective.first_order(x)
     objective_change = float(np.max(np.abs(np.nan_to_num(gradient, posinf=0, neginf=0)) * sizes))
 
     # At a stationary start, such as the unconstrained minimum, the gradient gives no scale. The value and its rise
     # toward a pseudorandom point nearby stand in, unless a `keep_feasible` constraint forbids that point.
-    nearby = problem.inside(x + _NEARBY * sizes * np.cos(np.arange(len(x)) ** 2))
-    rise = problem.objective.value(nearby) - value if _admits(problem, nearby) else 0.0
+    nearby = problem.inside(x + _PROBE_DISTANCE * sizes * np.cos(np.arange(len(x)) ** 2))
+    rise = problem.objective.value(nearby) - value if _meets_kept_constraints(problem, nearby) else 0.0
     min_change = max(1e-6 * abs(value), abs(rise) if np.isfinite(rise) else 0.0) / len(x)
     objective_change = max(objective_change, min_change) if np.isfinite(value) else 1.0
 
@@ -80,30 +82,30 @@ def scaling_at(problem: HostProblem, x: np.ndarray) -> Scaling:
     )
 
 
-def _admits(problem: HostProblem, x: np.ndarray) -> bool:
+def _meets_kept_constraints(problem: HostProblem, x: np.ndarray) -> bool:
     """Whether a point meets the constraints that have `keep_feasible`."""
     constraints = problem.constraints
     assert constraints is not None
     return not constraints.kept.any() or not constraints.excess(x)[constraints.kept].any()
 
 
-def _off_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
+def _move_off_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
     """The point strictly inside its bounds, as far as the constraints allow that must be kept feasible."""
-    moved = _strictly_inside(x, problem.lower, problem.upper)
+    moved = _move_strictly_inside(x, problem.lower, problem.upper)
     nearer = (problem.inside(x + (moved - x) * 10.0**-k) for k in range(8))
-    return next((point for point in nearer if _admits(problem, point)), x)
+    return next((point for point in nearer if _meets_kept_constraints(problem, point)), x)
 
 
-def _strictly_inside(v: np.ndarray, lower: np.ndarray, upper: np.ndarray) -> np.ndarray:
+def _move_strictly_inside(v: np.ndarray, lower: np.ndarray, upper: np.ndarray) -> np.ndarray:
     v = np.clip(v, lower, upper)
-    margin = _BOUND_PUSH * np.minimum(upper - lower, sizes_of(v))
+    margin = _BOUND_PUSH * np.minimum(upper - lower, variable_sizes_of(v))
     return np.clip(v, lower + margin, upper - margin)
 
 
 class SlackProblem:
     """min f subject to h(v) = 0 and bounds of v = (x, s), with a slack s for each inequality.
 
-    `limits` are the lower and upper bounds of v, and `is_bounded` marks the finite ones; both have shape (2, len(v)).
+    `bounds` are the lower and upper bounds of v, and `is_bounded` marks the finite ones; both have shape (2, len(v)).
     """
 
     def __init__(self, problem: HostProblem, scaling: Scaling):
@@ -118,115 +120,121 @@ class SlackProblem:
         self.scaling = scaling
         self.n = len(problem.lower)
         self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
-        self.inequalities = np.flatnonzero(self.constraints.least < self.constraints.most)
-        self._kept = np.flatnonzero(self.constraints.kept[self.inequalities])  # the slacks with `keep_feasible`
+        self.inequality_indices = np.flatnonzero(self.constraints.least < self.constraints.most)
+        self._keep_feasible_slacks = np.flatnonzero(
+            self.constraints.kept[self.inequality_indices]
+        )  # the slacks with `keep_feasible`
 
-        lower = np.concatenate([problem.lower, self.constraints.least[self.inequalities]])
-        upper = np.concatenate([problem.upper, self.constraints.most[self.inequalities]])
+        lower = np.concatenate([problem.lower, self.constraints.least[self.inequality_indices]])
+        upper = np.concatenate([problem.upper, self.constraints.most[self.inequality_indices]])
 
         # Both arrays have a row for the lower and one for the upper bounds. A fixed variable needs no barrier.
-        self.limits = np.array([lower, upper]) / np.concatenate([self.units, 1 / scaling.rows[self.inequalities]])
-        self.is_bounded = np.isfinite(self.limits) & (self.limits[0] < self.limits[1])
+        self.bounds = np.array([lower, upper]) / np.concatenate([self.units, 1 / scaling.rows[self.inequality_indices]])
+        self.is_bounded = np.isfinite(self.bounds) & (self.bounds[0] < self.bounds[1])
         self.num_bounds = int(self.is_bounded.sum())
 
-    def admits(self, x: np.ndarray) -> bool:
+    def meets_kept_constraints(self, x: np.ndarray) -> bool:
         """Whether a point meets the constraints that have `keep_feasible`."""
-        return _admits(self.problem, x)
+        return _meets_kept_constraints(self.problem, x)
 
-    def is_stale(self, x: np.ndarray, factor: float) -> bool:
+    def is_scaling_stale(self, x: np.ndarray, factor: float) -> bool:
         """Whether the variables at another point are so many times smaller than their units."""
-        return bool(np.any(self.scaling.sizes > factor * sizes_of(x)))
+        return bool(np.any(self.scaling.sizes > factor * variable_sizes_of(x)))
 
-    def start(self, x: np.ndarray) -> np.ndarray:
+    def initial_variables(self, x: np.ndarray) -> np.ndarray:
         """v for a point, strictly inside all bounds."""
-        x = _off_bounds(self.problem, x)
-        (lower, upper) = self.limits[:, self.n :]
-        rows = (self.constraints.function.values(x) * self.scaling.rows)[self.inequalities]
-        slacks = _strictly_inside(rows, lower, upper)
-        slacks[self._kept] = np.clip(rows, lower + 1e-8, upper - 1e-8)[self._kept]
+        x = _move_off_bounds(self.problem, x)
+        (lower, upper) = self.bounds[:, self.n :]
+        rows = (self.constraints.function.values(x) * self.scaling.rows)[self.inequality_indices]
+        slacks = _move_strictly_inside(rows, lower, upper)
+        slacks[self._keep_feasible_slacks] = np.clip(rows, lower + 1e-8, upper - 1e-8)[self._keep_feasible_slacks]
         return np.concatenate([x / self.units, slacks])
 
-    def x_of(self, v: np.ndarray) -> np.ndarray:
+    def to_user_point(self, v: np.ndarray) -> np.ndarray:
         """x in the user's units."""
         return self.problem.inside(v[: self.n] * self.units)
 
-    def unscaled(self, multipliers: np.ndarray) -> np.ndarray:
+    def unscale_multipliers(self, multipliers: np.ndarray) -> np.ndarray:
         """The multipliers in the user's units."""
         return multipliers * self.scaling.rows / self.scaling.objective
 
-    def distances(self, v: np.ndarray) -> np.ndarray:
+    def distances_to_bounds(self, v: np.ndarray) -> np.ndarray:
         """The distances to the lower and to the upper bounds; infinite where there is none."""
-        return np.where(self.is_bounded, [v - self.limits[0], self.limits[1] - v], np.inf)
+        return np.where(self.is_bounded, [v - self.bounds[0], self.bounds[1] - v], np.inf)
 
     def barrier_gradient(self, v: np.ndarray, barrier: float) -> np.ndarray:
         """The gradient of the damped barrier terms (Wächter and Biegler, section 3.7)."""
-        below, above = self.distances(v)
-        return barrier * (1 / above - 1 / below + _DAMPING * (1.0 * self.is_bounded[0] - self.is_bounded[1]))
+        below, above = self.distances_to_bounds(v)
+        return barrier * (1 / above - 1 / below + _BARRIER_DAMPING * (1.0 * self.is_bounded[0] - self.is_bounded[1]))
 
-    def at(self, v: np.ndarray) -> Point:
-        """Return the `Point` at v = (x, slacks), with the scaled objective and the scaled violation of each constraint.
+    def evaluate(self, v: np.ndarray) -> SlackPoint:
+        """Return the `SlackPoint` at v = (x, slacks), with the scaled objective and the scaled violation of each constraint.
 
         The value is infinite if v is not finite, and beyond a `keep_feasible` constraint, where the objective is not
         called. The returned v may have other slacks for such constraints, whose positions among the slacks are
-        `self._kept`.
+        `self._keep_feasible_slacks`.
         """
         if not np.isfinite(v).all():
-            return Point(v, np.inf, np.full(len(self.scaling.rows), np.inf))
-        x = self.x_of(v)
+            return SlackPoint(v, np.inf, np.full(len(self.scaling.rows), np.inf))
+        x = self.to_user_point(v)
         self.problem.objective.calls["constraint"] += 1
         constraint_values = self.constraints.function.values(x) * self.scaling.rows
 
         # The slack of a `keep_feasible` constraint is reset to the constraint's value, so that the barrier on the slack
         # keeps the constraint itself inside its limits.
-        if self._kept.size:
-            indices = self.n + self._kept
-            exact_slacks = constraint_values[self.inequalities[self._kept]]
-            is_inside = (exact_slacks > self.limits[0, indices]) & (exact_slacks < self.limits[1, indices])
+        if self._keep_feasible_slacks.size:
+            indices = self.n + self._keep_feasible_slacks
+            exact_slacks = constraint_values[self.inequality_indices[self._keep_feasible_slacks]]
+            is_inside = (exact_slacks > self.bounds[0, indices]) & (exact_slacks < self.bounds[1, indices])
             v = v.copy()
             v[indices] = np.where(is_inside, exact_slacks, v[indices])
 
         # An equation must equal its limit, and an inequality its slack.
         targets = self.constraints.least * self.scaling.rows
-        targets[self.inequalities] = v[self.n :]
-        value = self.scaling.objective * self.problem.objective.value(x) if self.admits(x) else np.inf
-        return Point(v, value, constraint_values - targets)
+        targets[self.inequality_indices] = v[self.n :]
+        value = self.scaling.objective * self.problem.objective.value(x) if self.meets_kept_constraints(x) else np.inf
+        return SlackPoint(v, value, constraint_values - targets)
 
-    def with_derivatives(self, point: Point) -> Point:
+    def with_derivatives(self, point: SlackPoint) -> SlackPoint:
         """The same point with its first derivatives."""
-        x = self.x_of(point.v)
+        x = self.to_user_point(point.v)
         (sizes, factor, rows) = self.scaling
         gradient = np.where(sizes > 0, self.problem.objective.gradient(x), 0) * factor * sizes
         jacobian = scaled(self.constraints.function.jacobian(x), rows, sizes)
-        return point._replace(gradient=np.concatenate([gradient, np.zeros(len(self.inequalities))]), jacobian=jacobian)
+        return point._replace(
+            gradient=np.concatenate([gradient, np.zeros(len(self.inequality_indices))]), jacobian=jacobian
+        )
 
-    def constraint_gradient(self, point: Point, multipliers: np.ndarray) -> np.ndarray:
+    def constraint_gradient(self, point: SlackPoint, multipliers: np.ndarray) -> np.ndarray:
         """The gradient of λᵀh by v."""
-        return np.concatenate([multipliers @ point.jacobian, -multipliers[self.inequalities]])
+        return np.concatenate([multipliers @ point.jacobian, -multipliers[self.inequality_indices]])
 
-    def hessian(self, point: Point, multipliers: np.ndarray) -> Matrix:
+    def hessian(self, point: SlackPoint, multipliers: np.ndarray) -> Matrix:
         """The Hessian of the scaled Lagrangian by the scaled x, with 0 for entries that are not finite."""
-        x = self.x_of(point.v)
+        x = self.to_user_point(point.v)
         (sizes, factor, _) = self.scaling
-        of_constraints = self.constraints.function.curvature(x, self.unscaled(multipliers))
+        of_constraints = self.constraints.function.curvature(x, self.unscale_multipliers(multipliers))
         hessian = scaled(factor * summed([self.problem.objective.hessian(x), of_constraints], self.n), sizes, sizes)
         np.nan_to_num(entries(hessian), copy=False, nan=0.0, posinf=0.0, neginf=0.0)
         return hessian
 
-    def noise(self, point: Point) -> float:
+    def value_noise(self, point: SlackPoint) -> float:
         """The error of the scaled value beyond its own rounding."""
-        return self.scaling.objective * self.problem.objective.noise(self.x_of(point.v))
+        return self.scaling.objective * self.problem.objective.noise(self.to_user_point(point.v))
 
-    def infeasibility(self, point: Point) -> float:
+    def infeasibility(self, point: SlackPoint) -> float:
         """The largest violation, relative to the change of its constraint when each variable moves by its size."""
-        x = self.x_of(point.v)
+        x = self.to_user_point(point.v)
         return float(
-            np.max(relative_gaps(point.violation / self.scaling.rows, self.constraints.function.jacobian(x), x))
+            np.max(
+                relative_violations_of(point.violation / self.scaling.rows, self.constraints.function.jacobian(x), x)
+            )
         )
 
-    def measures_at(self, point: Point, dual_residual: np.ndarray) -> tuple[float, float, float]:
+    def metrics_at(self, point: SlackPoint, dual_residual: np.ndarray) -> tuple[float, float, float]:
         """Value, stationarity and infeasibility in the user's units."""
         stationarity = np.linalg.norm(dual_residual[: self.n] / self.units) / self.scaling.objective
-        excess = self.constraints.excess(self.x_of(point.v))
+        excess = self.constraints.excess(self.to_user_point(point.v))
         return point.value / self.scaling.objective, float(stationarity), float(np.linalg.norm(excess))
 
 

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._global.batches import compiled_in_blocks
-from ..._global.proof.bounds import Bounder
+from ..._global.batches import compile_in_blocks
+from ..._global.proof.bounds import IntervalBounder
 from ..._global.proof.comparison import compare_with_jax
 from ..._global.proof.intervals import Interval
 from ..._global.unit_cube import Points, Values
@@ -19,21 +19,25 @@ from ...core.objectives.constrained import Constrained
 from ...core.objectives.problem import Problem
 from ...core.objectives.residuals import Residuals
 from ...core.tracing._expression_graph import Untranslatable
-from ...core.tracing._scalar_program import translate
+from ...core.tracing._scalar_program import translate_to_graph
 from ..problem.differences import Numerical
 from ..problem.problem import HostProblem
 
-__all__ = ["Sampler", "bounder_of", "is_compiled"]
+__all__ = ["BatchEvaluator", "is_compiled", "make_interval_bounder"]
 
-_PENALTY = 10.0  # a typical violation costs ten typical differences of the objective; the local solver does the rest
+_PENALTY_FACTOR = (
+    10.0  # a typical violation costs ten typical differences of the objective; the local solver does the rest
+)
 
 
 def is_compiled(problem: HostProblem) -> bool:
     """Whether JAX has traced the objective and all constraints."""
-    return not any(isinstance(part, Numerical) for part in problem.parts) and problem.traced() is not None
+    return not any(isinstance(part, Numerical) for part in problem.unstacked_functions) and problem.traced() is not None
 
 
-def _flat_function(problem: HostProblem, *, is_exact: bool = False) -> tuple[Callable[[Array], list[Array]], Interval]:
+def _make_flat_function(
+    problem: HostProblem, *, is_exact: bool = False
+) -> tuple[Callable[[Array], list[Array]], Interval]:
     """Return a JAX function from a flat point to [objective, constraints], and the limits of the constraints.
 
     Both results of the function are vectors: of length 1, and empty without constraints. With `is_exact`, the objective
@@ -65,7 +69,7 @@ def _exact_value(objective: Problem, x: PyTree) -> Array:
     return jnp.sum(terms if objective.kept is None else terms.ravel()[objective.kept])
 
 
-def bounder_of(problem: HostProblem) -> Bounder:
+def make_interval_bounder(problem: HostProblem) -> IntervalBounder:
     """Translate a problem to interval arithmetic, for bounds of its functions over boxes.
 
     **Raises:** `Untranslatable` if JAX has not traced it, an operation has no rule, or a rule differs from JAX.
@@ -75,14 +79,14 @@ def bounder_of(problem: HostProblem) -> Bounder:
         culprit = "the objective" if is_objective else "a constraint, or it has keep_feasible"
         needs = "jax.numpy, jnp.where in the place of if and try, and no noise"
         raise Untranslatable(f"JAX cannot trace {culprit} (a proof needs {needs})")
-    function, limits = _flat_function(problem, is_exact=True)
-    translation = translate(function, jax.ShapeDtypeStruct(problem.lower.shape, problem.dtype))
+    function, limits = _make_flat_function(problem, is_exact=True)
+    translation = translate_to_graph(function, jax.ShapeDtypeStruct(problem.lower.shape, problem.dtype))
     compare_with_jax(translation, Interval(problem.lower, problem.upper))
     objective, constraints = translation.results
-    return Bounder(translation.graph, objective[0], constraints, limits)
+    return IntervalBounder(translation.graph, objective[0], constraints, limits)
 
 
-class Sampler:
+class BatchEvaluator:
     """Values and constraint violations at rows of points. `objective` replaces the problem's own evaluation."""
 
     def __init__(self, problem: HostProblem, objective: Callable[[Points], Values] | None = None):
@@ -91,8 +95,8 @@ class Sampler:
         self._compiled: Callable[[Points], np.ndarray] | None = None
         self._penalties: np.ndarray | None = None
         if objective is None and is_compiled(problem):
-            function = _flat_function(problem)[0]
-            self._compiled = compiled_in_blocks(lambda flat: jnp.concatenate(function(flat)))
+            function = _make_flat_function(problem)[0]
+            self._compiled = compile_in_blocks(lambda flat: jnp.concatenate(function(flat)))
 
     def __call__(self, points: Points) -> tuple[Values, np.ndarray]:
         """Return the objective at each row of `points`, and a row of absolute constraint violations for each.
@@ -121,7 +125,7 @@ class Sampler:
             constraint_values = np.array([constraints.function.values(x) for x in points])
         return values, np.abs(constraint_values - np.clip(constraint_values, constraints.least, constraints.most))
 
-    def penalized(self, values: Values, violations: np.ndarray) -> Values:
+    def add_penalties(self, values: Values, violations: np.ndarray) -> Values:
         """Add an exact penalty for the violations to the values. Its weights are chosen at the first call."""
         if not violations.size:
             return values
@@ -130,7 +134,7 @@ class Sampler:
             median = np.median(finite_values if finite_values.size else 0)
             typical_difference = _typical_size(np.abs(values - median))
             typical_violations = np.array([_typical_size(column) for column in violations.T])
-            self._penalties = _PENALTY * typical_difference / typical_violations
+            self._penalties = _PENALTY_FACTOR * typical_difference / typical_violations
         return values + violations @ self._penalties
 
 

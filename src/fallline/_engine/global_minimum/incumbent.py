@@ -7,19 +7,23 @@ import time
 import numpy as np
 
 from ...core.results.certificate import Certificate
-from ...core.results.status import OWN_TEST, Ending, Status
+from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
 from ...core.running.progress import compile_clock
 from ..certificate.rule import default_tolerance
-from ..loop import Run, measures_of
+from ..loop import Run, metric_names_of
 from ..multistart import list_minima
 from ..solver import DefaultSolver, Solved
 
 __all__ = ["Incumbent"]
 
-_SHORT_STEPS = 200  # enough to follow the curved valley of an exponential fit
-_SAME_POINT = 1e-4  # of the box, or of a variable's size if that is less: two minima that are this close count as one
+_SHORT_RUN_STEPS = 200  # enough to follow the curved valley of an exponential fit
+_SAME_POINT_TOLERANCE = (
+    1e-4  # of the box, or of a variable's size if that is less: two minima that are this close count as one
+)
 _MIN_LENGTH = 1e-3  # of the box, as the size of a variable near 0
-_FEASIBILITY = 0.01  # of a certificate's tolerance; at the tolerance itself the value could be off by the whole gap
+_FEASIBILITY_FRACTION = (
+    0.01  # of a certificate's tolerance; at the tolerance itself the value could be off by the whole gap
+)
 
 
 class Incumbent:
@@ -29,89 +33,93 @@ class Incumbent:
         self.solver = solver
         self.x: np.ndarray | None = None
         self.value = np.inf
-        self._feasible: list[Solved] = []
-        self._infeasible: list[Solved] = []
+        self._feasible_results: list[Solved] = []
+        self._infeasible_results: list[Solved] = []
 
-    def offer(self, x: np.ndarray, value: float) -> None:
+    def keep_if_lower(self, x: np.ndarray, value: float) -> None:
         """Keep a feasible point if it is lower."""
         if value < self.value:
             self.x = x
             self.value = value
 
-    def descend(self, start: np.ndarray, seconds: float) -> None:
+    def run_short_descent(self, start: np.ndarray, seconds: float) -> None:
         """A short run of the default solver without a certificate, which only looks for a lower value."""
-        self.record(Solved(self._limit_time(seconds).run(start, _SHORT_STEPS)))
+        self.record(Solved(self._solver_with_time_limit(seconds).run_algorithm(start, _SHORT_RUN_STEPS)))
 
-    def finish(self, start: np.ndarray, seconds: float) -> None:
+    def run_and_certify(self, start: np.ndarray, seconds: float) -> None:
         """A whole run of the default solver, with its certificate."""
-        if not any(solved.certificate and np.array_equal(start, solved.run.x) for solved in self._feasible):
-            self.record(self._limit_time(seconds).solve(start))
+        if not any(solved.certificate and np.array_equal(start, solved.run.x) for solved in self._feasible_results):
+            self.record(self._solver_with_time_limit(seconds).solve(start))
 
-    def _limit_time(self, seconds: float) -> DefaultSolver:
+    def _solver_with_time_limit(self, seconds: float) -> DefaultSolver:
         """The solver with a limit on its time, in which compiling does not count."""
 
         def spent() -> float:
             return time.perf_counter() - compile_clock.seconds
 
         deadline = spent() + seconds
-        return DefaultSolver(self.solver.problem, each_step=lambda *_: spent() > deadline)
+        return DefaultSolver(self.solver.problem, step_callback=lambda *_: spent() > deadline)
 
-    def other_starts(self) -> list[np.ndarray]:
+    def short_run_endpoints(self) -> list[np.ndarray]:
         """The ends of the short runs, the lowest first."""
-        return [solved.run.x for solved in sorted(self._feasible, key=lambda solved: solved.run.value)]
+        return [solved.run.x for solved in sorted(self._feasible_results, key=lambda solved: solved.run.value)]
 
-    def record(self, solved: Solved) -> None:
+    def record(self, result: Solved) -> None:
         """Remember the result of a local run with a finite value. A feasible one may become the best point."""
         problem = self.solver.problem
-        run = solved.run
+        run = result.run
         if not np.isfinite(run.value):
             return
 
-        tolerance = max(_FEASIBILITY * default_tolerance(problem.rounding), 10 * problem.rounding)
+        tolerance = max(_FEASIBILITY_FRACTION * default_tolerance(problem.rounding), 10 * problem.rounding)
         if problem.constraints is None or problem.infeasibility(run.x) <= tolerance:
-            self._feasible.append(solved)
-            self.offer(run.x, run.value)
+            self._feasible_results.append(result)
+            self.keep_if_lower(run.x, run.value)
         else:
-            self._infeasible.append(solved)
+            self._infeasible_results.append(result)
 
     def is_near_minimum(self, x: np.ndarray) -> bool:
         """Whether a point is one of the minima that are already known."""
-        return any(self._is_same(x, solved.run.x) for solved in self._feasible if solved.certificate)
+        return any(self._is_same_point(x, solved.run.x) for solved in self._feasible_results if solved.certificate)
 
-    def _is_same(self, x: np.ndarray, other: np.ndarray) -> bool:
+    def _is_same_point(self, x: np.ndarray, other: np.ndarray) -> bool:
         widths = self.solver.problem.upper - self.solver.problem.lower
         lengths = np.clip(np.abs(x), _MIN_LENGTH * widths, widths)
-        return bool(np.all(np.abs(x - other) <= _SAME_POINT * lengths))
+        return bool(np.all(np.abs(x - other) <= _SAME_POINT_TOLERANCE * lengths))
 
-    def best(self, slack: float, *, accepts_same_point: bool) -> Solved | None:
-        """Return the solution to report: a certified one within `slack` of the best value, if possible a converged one.
+    def best_result(self, value_slack: float, *, accepts_same_point: bool) -> Solved | None:
+        """Return the solution to report: a certified one within `value_slack` of the best value, if possible a converged one.
 
         With `accepts_same_point`, a solution at the best point counts too, since a value of 0 leaves no relative slack.
         Without such a solution, return the best point, or else the least infeasible solution, or None.
         """
-        certified = [solved for solved in self._feasible if solved.certificate]
-        candidates = [solved for solved in certified if solved.run.value <= self.value + slack]
+        certified = [solved for solved in self._feasible_results if solved.certificate]
+        candidates = [solved for solved in certified if solved.run.value <= self.value + value_slack]
         if not candidates and accepts_same_point and self.x is not None:
-            candidates = [solved for solved in certified if self._is_same(self.x, solved.run.x)]
+            candidates = [solved for solved in certified if self._is_same_point(self.x, solved.run.x)]
 
         if candidates:
-            converged = [solved for solved in candidates if solved.ending is Ending.CONVERGED]
+            converged = [solved for solved in candidates if solved.termination is Ending.CONVERGED]
             return (converged or candidates)[0]
         if self.x is not None:
-            return Solved(self.unsolved(self.x, self.value))
-        return min(self._infeasible, key=lambda solved: float(solved.run.measures["infeasibility"]), default=None)
+            return Solved(self.result_without_steps(self.x, self.value))
+        return min(
+            self._infeasible_results, key=lambda solved: float(solved.run.measures["infeasibility"]), default=None
+        )
 
-    def unsolved(self, x: np.ndarray, value: float) -> Run:
+    def result_without_steps(self, x: np.ndarray, value: float) -> Run:
         """Describe a point of the search as a run without steps. The measures that need derivatives are NaN."""
         problem = self.solver.problem
         known = {"value": value, "infeasibility": 0.0 if x is self.x else np.nan}
-        measures = {name: problem.dtype.type(known.get(name, np.nan)) for name in measures_of(problem)}
+        measures = {name: problem.dtype.type(known.get(name, np.nan)) for name in metric_names_of(problem)}
         history = {name: np.array([measure]) for name, measure in measures.items()} | {"step": np.zeros(1, int)}
 
         cause = "the default solver has not finished at the lowest point of the search"
-        status = Status(np.int32(Ending.UNCERTIFIED), np.int32(0), np.int32(OWN_TEST), (), "search", cause)
+        status = Status(np.int32(Ending.UNCERTIFIED), np.int32(0), np.int32(SOLVER_TEST_INDEX), (), "search", cause)
         return Run(x, measures, status, history)
 
-    def minima(self, best: Solved) -> tuple[Certificate, ...]:
+    def distinct_minima(self, best: Solved) -> tuple[Certificate, ...]:
         """The certificates of the distinct minima: that of `best`, and then the lowest first."""
-        return list_minima([best, *sorted(self._feasible, key=lambda solved: solved.run.value)], self._is_same)
+        return list_minima(
+            [best, *sorted(self._feasible_results, key=lambda solved: solved.run.value)], self._is_same_point
+        )

@@ -8,21 +8,21 @@ import numpy as np
 
 from ...core.results._proof import Proof
 from ...core.results.certificate import Certificate, Verdict
-from ...core.results.status import OWN_TEST, Ending
+from ...core.results.status import SOLVER_TEST_INDEX, Ending
 from ..certificate.rule import default_tolerance
 from ..solver import DefaultSolver, Solved
 
 __all__ = ["conclude_run"]
 
 
-def conclude_run(solver: DefaultSolver, best: Solved, proof: Proof, *, was_interrupted: bool) -> Solved:
-    """Give the `best` local solution the status of the whole global run, and a certificate if it has none.
+def conclude_run(solver: DefaultSolver, best_result: Solved, proof: Proof, *, was_interrupted: bool) -> Solved:
+    """Give the `best_result` local solution the status of the whole global run, and a certificate if it has none.
 
     A complete `proof` makes it a global minimum. `proof.value` is the best feasible value, and is infinite if no
     feasible point was found. `was_interrupted` says that the user has stopped the run.
     """
-    ending = best.ending
-    cause = best.run.status.cause
+    ending = best_result.termination
+    cause = best_result.run.status.cause
     if was_interrupted and not proof.is_complete:
         ending = Ending.INTERRUPTED
         cause = ""
@@ -30,23 +30,29 @@ def conclude_run(solver: DefaultSolver, best: Solved, proof: Proof, *, was_inter
         ending = Ending.INFEASIBLE
         cause = "no feasible point was found"
     elif proof.is_complete:
-        best = _with_proof(solver, best, proof)
+        best_result = _with_proof(solver, best_result, proof)
         ending = Ending.CONVERGED
         cause = ""
     elif ending is Ending.INTERRUPTED:  # not by the user, but by the time limit of a local run
         ending = Ending.UNCERTIFIED
         cause = "the time limit has ended the default solver"
 
-    # `OWN_TEST` says that no stopping rule of the user's has ended the run.
-    status = dataclasses.replace(best.run.status, code=np.int32(ending), cause=cause, test=np.int32(OWN_TEST))
-    best = best._replace(run=best.run._replace(status=status))
-    return best if best.certificate is not None else best._replace(certificate=_inconclusive(solver, best))
+    # `SOLVER_TEST_INDEX` says that no stopping rule of the user's has ended the run.
+    status = dataclasses.replace(
+        best_result.run.status, code=np.int32(ending), cause=cause, test=np.int32(SOLVER_TEST_INDEX)
+    )
+    best_result = best_result._replace(run=best_result.run._replace(status=status))
+    return (
+        best_result
+        if best_result.certificate is not None
+        else best_result._replace(certificate=_inconclusive_certificate(solver, best_result))
+    )
 
 
-def _inconclusive(solver: DefaultSolver, best: Solved) -> Certificate:
+def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Certificate:
     """Return the certificate of a point that was not examined, since a limit was reached or the solver left it."""
     problem = solver.problem
-    run = best.run
+    run = best_result.run
     return Certificate(
         verdict=Verdict.INCONCLUSIVE,
         reason=str(run.status.cause) or "the run was stopped before its best point was examined",
@@ -59,16 +65,16 @@ def _inconclusive(solver: DefaultSolver, best: Solved) -> Certificate:
     )
 
 
-def _with_proof(solver: DefaultSolver, best: Solved, proof: Proof) -> Solved:
-    """Return the solution `best` with the verdict "global minimum" and the lower bound of a complete proof.
+def _with_proof(solver: DefaultSolver, best_result: Solved, proof: Proof) -> Solved:
+    """Return the solution `best_result` with the verdict "global minimum" and the lower bound of a complete proof.
 
     Its certificate keeps the local measurements, which are made now if it has none. Any step to a lower point is
     removed from it.
     """
-    best = best if best.certificate is not None else solver.certify(best.run)
-    assert best.certificate is not None
+    best_result = best_result if best_result.certificate is not None else solver.certify(best_result.run)
+    assert best_result.certificate is not None
     certificate = dataclasses.replace(
-        best.certificate,
+        best_result.certificate,
         verdict=Verdict.GLOBAL_MINIMUM,
         reason="interval arithmetic excludes a lower value, up to the gap",
         lower_bound=proof.lower_bound,
@@ -77,4 +83,4 @@ def _with_proof(solver: DefaultSolver, best: Solved, proof: Proof) -> Solved:
         step=None,
         decrease=None,
     )
-    return best._replace(certificate=certificate)
+    return best_result._replace(certificate=certificate)

@@ -10,76 +10,76 @@ import math
 
 import numpy as np
 
-from ..._global.proof.bounds import Bounder
+from ..._global.proof.bounds import IntervalBounder
 from ..._global.proof.intervals import EPS
 from ..constrained.multipliers import estimate_multipliers
 from ..problem.problem import HostProblem
-from .forms import Sampler
+from .forms import BatchEvaluator
 
-__all__ = ["GAP", "Tolerance"]
+__all__ = ["DEFAULT_GAP", "GapTolerance"]
 
-GAP = 1e-6  # the tolerance of a local certificate
-_MIN_GAP = 100  # machine epsilons, as the rounding error of a long sum
-_ROUNDINGS = 8  # the enclosure of a small box is wider than that of a point
-_MAX_ROUNDING = 1000  # relative gaps; rounding errors up to this size always widen the gap
-_PROBES = 16  # directions around the best point: one block of the sampler
-_RESOLUTION = 1e-9  # relative distance within which a local solver finds a zero, up to a condition number of 1e7
-_FEASIBILITY = 1e-7  # ten times the relative violation that the best point may have
-_UNDERFLOW = 1e-280  # above what the enclosures allow for it
+DEFAULT_GAP = 1e-6  # the tolerance of a local certificate
+_MIN_GAP_IN_EPSILONS = 100  # machine epsilons, as the rounding error of a long sum
+_ROUNDING_SAFETY_FACTOR = 8  # the enclosure of a small box is wider than that of a point
+_MAX_ROUNDING_IN_GAPS = 1000  # relative gaps; rounding errors up to this size always widen the gap
+_NUM_PROBES = 16  # directions around the best point: one block of the sampler
+_SOLVER_RESOLUTION = 1e-9  # relative distance within which a local solver finds a zero, up to a condition number of 1e7
+_VIOLATION_TOLERANCE = 1e-7  # ten times the relative violation that the best point may have
+_UNDERFLOW_ALLOWANCE = 1e-280  # above what the enclosures allow for it
 
 
-class Tolerance:
+class GapTolerance:
     """The options `gap` and `absolute_gap`, with what has been measured at the best point."""
 
-    def __init__(self, gap: float, absolute_gap: float | None, problem: HostProblem, sampler: Sampler):
+    def __init__(self, gap: float, absolute_gap: float | None, problem: HostProblem, evaluator: BatchEvaluator):
         """Store the options, and draw the directions in which the objective is probed."""
-        self._gap = max(gap, _MIN_GAP * problem.rounding)
+        self._relative_gap = max(gap, _MIN_GAP_IN_EPSILONS * problem.rounding)
         self._absolute_gap = absolute_gap
         self._problem = problem
-        self._sampler = sampler
+        self._evaluator = evaluator
         random = np.random.default_rng(0)
-        shape = _PROBES, len(problem.lower)
+        shape = _NUM_PROBES, len(problem.lower)
         self._directions = random.uniform(0.5, 1, shape) * random.choice([-1, 1], shape)
-        self._range = math.inf  # between typical values and the best one; it only rejects rounding errors
-        self._variation = math.inf  # where the variables change by about their own size
-        self._rounding = 0.0  # of the best value
+        self._value_range = math.inf  # between typical values and the best one; it only rejects rounding errors
+        self._typical_variation = math.inf  # where the variables change by about their own size
+        self._rounding_error = 0.0  # of the best value
         self._zero_gap = 0.0  # for a best value that cannot be told from 0
 
     def measure_range(self, sample: np.ndarray, best_value: float) -> None:
         """Take the objective's range from the first sample that has one."""
         differences = sample - best_value
         differences = differences[(differences > 0) & np.isfinite(differences)]
-        if len(differences) and self._range == math.inf:
-            self._range = float(np.median(differences))
-            if self._variation == math.inf:  # a search without a proof measures no other
-                self._variation = self._range
+        if len(differences) and self._value_range == math.inf:
+            self._value_range = float(np.median(differences))
+            if self._typical_variation == math.inf:  # a search without a proof measures no other
+                self._typical_variation = self._value_range
 
-    def measure_at(self, x: np.ndarray, value: float, bounder: Bounder) -> None:
+    def measure_scales_at(self, x: np.ndarray, value: float, bounder: IntervalBounder) -> None:
         """Measure the scales of the gap's tolerance around a new best point `x`, whose objective is `value`.
 
-        This sets `_variation`, the typical change of the objective when the variables move by their sizes, and
-        `_rounding`, the value's rounding error. If the value cannot be told from 0, it also sets `_zero_gap`, an
+        This sets `_typical_variation`, the typical change of the objective when the variables move by their sizes, and
+        `_rounding_error`, the value's rounding error. If the value cannot be told from 0, it also sets `_zero_gap`, an
         absolute tolerance that stands in for the relative one. `bounder` encloses exact values by interval arithmetic.
         """
         problem = self._problem
         widths = problem.upper - problem.lower
         sizes = np.minimum(np.abs(x), widths)
-        values, _ = self._sampler(self._points_around(x, sizes))
-        self._variation = _median(np.abs(values - value))
+        values, _ = self._evaluator(self._points_around(x, sizes))
+        self._typical_variation = _finite_median(np.abs(values - value))
 
-        self._rounding = 0.0
+        self._rounding_error = 0.0
         self.allow_rounding_at(x, value, bounder)
 
         # A local solver cannot tell a value below this from 0, since it finds the point and meets the constraints only
         # to some accuracy.
-        resolution = self._smallest_change(x, _RESOLUTION * sizes) + self._effect_of_violations(x, sizes)
+        resolution = self._smallest_change(x, _SOLVER_RESOLUTION * sizes) + self._effect_of_violations(x, sizes)
         self._zero_gap = 0.0
-        if abs(value) <= resolution + self._rounding:
+        if abs(value) <= resolution + self._rounding_error:
             # A homogeneous function has no scale at the origin. There the rounding error of the bounds is the step.
             self._zero_gap = 2 * resolution + self._typical_change(x, np.where(x == 0, EPS * widths, 0))
 
-    def allow_rounding_at(self, x: np.ndarray, value: float, bounder: Bounder) -> None:
-        """Raise `_rounding`, the tolerance's part for rounding errors, to cover the `value` computed at `x`.
+    def allow_rounding_at(self, x: np.ndarray, value: float, bounder: IntervalBounder) -> None:
+        """Raise `_rounding_error`, the tolerance's part for rounding errors, to cover the `value` computed at `x`.
 
         The error is estimated as the width of the interval in which `bounder` encloses the exact value, plus the effect
         of rounding `x` itself.
@@ -90,21 +90,21 @@ class Tolerance:
 
         # At a jump, the enclosure at a point is as wide as the jump. So cap it by a multiple of the width beside the
         # point.
-        nearby = self._points_around(x, _RESOLUTION * (problem.upper - problem.lower))[0]
+        nearby = self._points_around(x, _SOLVER_RESOLUTION * (problem.upper - problem.lower))[0]
         nearby_width = np.ptp(bounder.value_range(nearby))
-        error = np.fmin(upper - lower, _MAX_ROUNDING * (nearby_width + point_error))
+        error = np.fmin(upper - lower, _MAX_ROUNDING_IN_GAPS * (nearby_width + point_error))
         if problem.dtype != np.float64:  # the enclosure is in float64, and the value may lie outside it
             error += max(lower - value, value - upper, 0)
 
         if np.isfinite(error):
-            self._rounding = max(self._rounding, _ROUNDINGS * float(error + point_error))
+            self._rounding_error = max(self._rounding_error, _ROUNDING_SAFETY_FACTOR * float(error + point_error))
 
     def _smallest_change(self, x: np.ndarray, steps: np.ndarray) -> float:
         """Return the change of the objective over the step of the variable that matters least.
 
         That of a sensitive variable, such as a phase, would excuse too large a gap.
         """
-        axes = np.flatnonzero(steps)[:_PROBES]
+        axes = np.flatnonzero(steps)[:_NUM_PROBES]
         rises = (self._typical_change(x, steps * (np.arange(len(x)) == axis)) for axis in axes)
         return min((rise for rise in rises if rise > 0), default=0.0)
 
@@ -117,9 +117,9 @@ class Tolerance:
 
     def _typical_change(self, x: np.ndarray, steps: np.ndarray) -> float:
         """The typical change of the objective over these steps, without a jump at the point itself."""
-        near = self._sampler(self._points_around(x, steps))[0]
-        far = self._sampler(self._points_around(x, 2 * steps))[0]
-        return _median(np.abs(far - near))
+        near = self._evaluator(self._points_around(x, steps))[0]
+        far = self._evaluator(self._points_around(x, 2 * steps))[0]
+        return _finite_median(np.abs(far - near))
 
     def _effect_of_violations(self, x: np.ndarray, sizes: np.ndarray) -> float:
         """The change of the minimum when the active constraints move by their tolerance."""
@@ -129,21 +129,26 @@ class Tolerance:
         terms = abs(problem.constraints.function.jacobian(x)) @ sizes
         if not (np.isfinite(terms).all() and np.isfinite(problem.objective.gradient(x)).all()):
             return 0.0
-        multipliers = estimate_multipliers(problem, x, max(GAP, _MIN_GAP * problem.rounding))
-        return max(_FEASIBILITY, 10 * problem.rounding) * float(np.abs(multipliers) @ terms)
+        multipliers = estimate_multipliers(problem, x, max(DEFAULT_GAP, _MIN_GAP_IN_EPSILONS * problem.rounding))
+        return max(_VIOLATION_TOLERANCE, 10 * problem.rounding) * float(np.abs(multipliers) @ terms)
 
-    def at(self, value: float) -> float:
+    def allowed_gap(self, value: float) -> float:
         """The gap for this best value: relative to it, or to the variation where a constant makes the value larger."""
         if not math.isfinite(value):
             return 0.0
         size = abs(value)
-        relative = max(self._gap * min(size, self._variation), _MIN_GAP * self._problem.rounding * size)
-        errors = self._rounding + (self._zero_gap if self._absolute_gap is None else 0.0)
-        errors = min(errors, max(self._gap * self._range, _MAX_ROUNDING * relative))  # lost digits excuse no gap
-        return float(max(relative, errors, self._absolute_gap or 0.0, _UNDERFLOW))
+        relative = max(
+            self._relative_gap * min(size, self._typical_variation),
+            _MIN_GAP_IN_EPSILONS * self._problem.rounding * size,
+        )
+        errors = self._rounding_error + (self._zero_gap if self._absolute_gap is None else 0.0)
+        errors = min(
+            errors, max(self._relative_gap * self._value_range, _MAX_ROUNDING_IN_GAPS * relative)
+        )  # lost digits excuse no gap
+        return float(max(relative, errors, self._absolute_gap or 0.0, _UNDERFLOW_ALLOWANCE))
 
 
-def _median(values: np.ndarray) -> float:
+def _finite_median(values: np.ndarray) -> float:
     """The median of the finite values; 0 without any."""
     finite = values[np.isfinite(values)]
     return float(np.median(finite)) if len(finite) else 0.0

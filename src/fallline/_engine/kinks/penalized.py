@@ -16,7 +16,7 @@ from ..problem.matrices import Matrix, plus_diagonal, scaled, summed
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
 
-__all__ = ["AugmentedLagrangian", "anchored", "penalized"]
+__all__ = ["AugmentedLagrangian", "add_proximal_term", "move_constraints_to_objective"]
 
 
 class AugmentedLagrangian(Function):
@@ -78,7 +78,7 @@ class AugmentedLagrangian(Function):
         return self.objective.noise(x) + np.finfo(float).eps * float(multipliers @ terms)
 
 
-class _Proximal(Function):
+class _ProximalObjective(Function):
     """f + ½ Σ γ (x − center)²."""
 
     is_piecewise = True
@@ -108,14 +108,14 @@ class _Proximal(Function):
         return self.objective.noise(x)
 
 
-def anchored(problem: HostProblem, center: np.ndarray, stiffness: np.ndarray) -> HostProblem:
+def add_proximal_term(problem: HostProblem, center: np.ndarray, stiffness: np.ndarray) -> HostProblem:
     """The problem with a proximal term, unless its stiffness is 0."""
     if not stiffness.any():
         return problem
-    return dataclasses.replace(problem, objective=Scalar(_Proximal(problem.objective, center, stiffness)))
+    return dataclasses.replace(problem, objective=Scalar(_ProximalObjective(problem.objective, center, stiffness)))
 
 
-def penalized(problem: HostProblem, multipliers: np.ndarray, penalties: np.ndarray) -> HostProblem:
+def move_constraints_to_objective(problem: HostProblem, multipliers: np.ndarray, penalties: np.ndarray) -> HostProblem:
     """The problem with its constraints in an `AugmentedLagrangian`; one without constraints stays as it is."""
     if problem.constraints is None:
         return problem

@@ -1,4 +1,4 @@
-"""`Stage`: the state of the method of multipliers for kinks such as |z|, between two smoothed problems."""
+"""`SmoothingStage`: the state of the method of multipliers for kinks such as |z|, between two smoothed problems."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import dataclasses
 
 import numpy as np
 
-from ...core.tracing._relaxed_program import FAR
-from ...core.tracing._slope_sets import SlopeSet
-from ..named_arrays import Arrays
-from ..problem.active_set import sizes_of
+from ...core.tracing._relaxed_program import INFINITY_SUBSTITUTE
+from ...core.tracing._slope_sets import SubgradientSet
+from ..named_arrays import NamedArrays
+from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
-from .relaxation import Relaxation, State, lengths_of, nearby
+from .relaxation import Relaxation, RelaxationState, draw_nearby_points, rounding_length_scales
 
-__all__ = ["Stage"]
+__all__ = ["SmoothingStage"]
 
 _CONCAVE_WIDTH = 1e-2  # of a gap's own size; a wider relaxation of a network is another function, with other minima
-_FIRST_ANCHOR = 1e-2  # of the value: what it costs in the first stage to move a variable by its size
+_FIRST_PROXIMAL_COST = 1e-2  # of the value: what it costs in the first stage to move a variable by its size
 
 
 @dataclasses.dataclass
-class Stage:
+class SmoothingStage:
     """The point `x`, the kinks' `slopes` θ and `widths` 1/ρ, and the constraints' `multipliers` and `penalties`.
 
     `anchor` is the weight of a proximal term, which only a problem with concave kinks has. Without it a network would
@@ -39,43 +39,43 @@ class Stage:
     retries: int = 0
 
     @property
-    def state(self) -> State:
+    def relaxation_state(self) -> RelaxationState:
         """The parameters of the relaxation."""
-        return State(self.slopes, 1 / self.widths)
+        return RelaxationState(self.slopes, 1 / self.widths)
 
     @staticmethod
-    def first(relaxation: Relaxation, x: np.ndarray, factor: float = 1.0) -> Stage:
+    def initial(relaxation: Relaxation, x: np.ndarray, width_factor: float = 1.0) -> SmoothingStage:
         """Return the first stage of the method of multipliers for kinks, at the point `x`.
 
         The kinks of one operation are smoothed over one width: the mean distance of their arguments (gaps) from the
-        kinks. Where that is next to nothing, it is their mean change when each variable moves by its size. `factor`
+        kinks. Where that is next to nothing, it is their mean change when each variable moves by its size. `width_factor`
         multiplies the widths, and divides the constraints' penalties. The slopes start as the derivatives at `x`.
         """
         problem = relaxation.problem
         layout = relaxation.layout
         gaps = relaxation.gaps(x)
-        distances = layout.each(_finite_mean, layout.each(SlopeSet.distance, gaps))
-        changes = layout.each(_finite_mean, relaxation.changes(x, sizes_of(x)))
+        distances = layout.map_blocks(_finite_mean, layout.map_blocks(SubgradientSet.distance_to_kink, gaps))
+        changes = layout.map_blocks(_finite_mean, relaxation.typical_gap_changes(x, variable_sizes_of(x)))
         widths = np.where(distances > 1e-3 * changes, distances, changes)
-        widths = factor * np.where(widths > 0, widths, 1)
+        widths = width_factor * np.where(widths > 0, widths, 1)
 
-        penalties = _first_penalties(problem, x) / factor
-        slopes = layout.each(SlopeSet.slope, gaps)
-        stage = Stage(x, slopes, widths, multipliers=np.zeros(len(penalties)), penalties=penalties, best=x)
+        penalties = _first_penalties(problem, x) / width_factor
+        slopes = layout.map_blocks(SubgradientSet.subgradient, gaps)
+        stage = SmoothingStage(x, slopes, widths, multipliers=np.zeros(len(penalties)), penalties=penalties, best=x)
 
         # A kink is concave if the objective falls with its value. Wide smoothing would then change the minima, so all
         # kinks get narrow widths, and a proximal term of the weight `anchor` is added.
-        has_concave_kinks = np.any(relaxation.weights(x, stage.state, stage.multipliers) < 0)
+        has_concave_kinks = np.any(relaxation.kink_weights(x, stage.relaxation_state, stage.multipliers) < 0)
         if has_concave_kinks:
-            gap_sizes = factor * relaxation.changes(x, lengths_of(x))
+            gap_sizes = width_factor * relaxation.typical_gap_changes(x, rounding_length_scales(x))
             stage.widths = _CONCAVE_WIDTH * np.where(gap_sizes > 1e-3 * widths, gap_sizes, widths)
-            stage.anchor = _FIRST_ANCHOR * abs(problem.objective.value(x))
+            stage.anchor = _FIRST_PROXIMAL_COST * abs(problem.objective.value(x))
         return stage
 
     @staticmethod
-    def restored(state: Arrays) -> Stage:
+    def from_checkpoint(state: NamedArrays) -> SmoothingStage:
         """Rebuild a stage from its fields in a checkpoint."""
-        return Stage(
+        return SmoothingStage(
             x=state["x"],
             slopes=state["slopes"],
             widths=state["widths"],
@@ -89,8 +89,8 @@ class Stage:
         )
 
 
-def _finite_mean(_: SlopeSet, rows: np.ndarray) -> float:
-    finite = rows[rows < FAR / 2]
+def _finite_mean(_: SubgradientSet, rows: np.ndarray) -> float:
+    finite = rows[rows < INFINITY_SUBSTITUTE / 2]
     return float(np.mean(finite)) if finite.size else 0.0
 
 
@@ -110,7 +110,9 @@ def _first_penalties(problem: HostProblem, x: np.ndarray) -> np.ndarray:
     values = evaluate(x)
 
     # Take each function's largest change over a few random steps of a tenth of the variables' sizes.
-    changes = np.fmax.reduce([np.abs(evaluate(point) - values) for point in nearby(problem, x, 0.1 * sizes_of(x))])
+    changes = np.fmax.reduce(
+        [np.abs(evaluate(point) - values) for point in draw_nearby_points(problem, x, 0.1 * variable_sizes_of(x))]
+    )
     changes = np.where((changes > 0) & np.isfinite(changes), changes, 1)
     constraint_changes, objective_change = changes[:-1], changes[-1]
     return 10 * objective_change / constraint_changes**2

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from .factor import Factor
-from .functions import MAX_DENSE
+from .functions import MAX_DENSE_VARIABLES
 from .matrices import (
     Matrix,
     dense,
@@ -28,55 +28,55 @@ from .matrices import (
     summed,
 )
 from .objectives import Squares
-from .problem import HostProblem, relative_gaps
+from .problem import HostProblem, relative_violations_of
 
-__all__ = ["ActiveSet", "close_bounds", "largest_row", "polished", "sizes_of"]
+__all__ = ["ActiveSetModel", "max_absolute_row_sum", "polish_by_newton", "snap_to_nearby_bounds", "variable_sizes_of"]
 
 # The dual regularization δ. Without pivoting, a factorization has errors of about ε/δ.
-_USUAL_DELTA = 1e-9
-_SMALL_DELTA = 1e-13  # for nearly dependent constraints, as in a long chain
-_LARGE_DELTA = 1e-6  # for curvature that the errors of the usual one hide
-_MAX_PIVOTED = 2000  # rows of a sparse matrix that may be factorized as a dense one, with pivoting: 0.1 s
+_USUAL_DUAL_REGULARIZATION = 1e-9
+_SMALL_DUAL_REGULARIZATION = 1e-13  # for nearly dependent constraints, as in a long chain
+_LARGE_DUAL_REGULARIZATION = 1e-6  # for curvature that the errors of the usual one hide
+_MAX_PIVOTED_ROWS = 2000  # rows of a sparse matrix that may be factorized as a dense one, with pivoting: 0.1 s
 _INVERSE_ITERATIONS = 5  # the direction only has to suggest a shift, which a factorization then tests
 _NEGLIGIBLE_CHANGE = 1e-6  # relative change of the value over a variable's size: the tolerance of a certificate
 _POLISHING_STEPS = 4  # quadratic convergence needs no more from the barrier's last point
 
 
-def sizes_of(x: np.ndarray) -> np.ndarray:
+def variable_sizes_of(x: np.ndarray) -> np.ndarray:
     """The size of each variable, at least 1."""
     return np.maximum(np.abs(x), 1)
 
 
-def close_bounds(problem: HostProblem, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def snap_to_nearby_bounds(problem: HostProblem, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Move each variable that is within about √ε of a bound onto it. Return the point, and those thresholds."""
-    thresholds = problem.rounding**0.5 * np.minimum(sizes_of(x), problem.upper - problem.lower)
+    thresholds = problem.rounding**0.5 * np.minimum(variable_sizes_of(x), problem.upper - problem.lower)
     snapped = np.where(x - problem.lower <= thresholds, problem.lower, x)
     snapped = np.where(problem.upper - x <= thresholds, problem.upper, snapped)
     return snapped, thresholds
 
 
-def _row_sums(a: Matrix) -> np.ndarray:
+def _absolute_row_sums(a: Matrix) -> np.ndarray:
     return np.asarray(abs(a).sum(axis=1)).ravel()
 
 
-def largest_row(a: Matrix) -> float:
+def max_absolute_row_sum(a: Matrix) -> float:
     """The largest sum of the magnitudes in a row, which bounds the eigenvalues."""
-    return float(_row_sums(a).max()) if a.shape[0] else 0.0
+    return float(_absolute_row_sums(a).max()) if a.shape[0] else 0.0
 
 
-class ActiveSet:
+class ActiveSetModel:
     """The quadratic model of the Lagrangian at `x`, in the variables that no bound holds.
 
     An inequality is active where its multiplier is not 0. Only the bounds that the mask `holds` marks can be active.
 
     **Attributes in the user's variables:**
-    - `free`, `num_free`: the mask of the variables that no bound holds, and their number.
-    - `active`, `num_active`: the mask of the active constraints, and their number.
+    - `is_free`, `num_free`: the mask of the variables that no bound holds, and their number.
+    - `is_active`, `num_active`: the mask of the active constraints, and their number.
     - `objective_gradient`, `lagrangian_gradient`, and `constraint_jacobian`, which has all constraints.
-    - `residuals`: the signed distances of the active constraints from their limits.
-    - `gaps`, `infeasibility`: the relative violations of all constraints, and the largest one.
+    - `constraint_residuals`: the signed distances of the active constraints from their limits.
+    - `relative_violations`, `infeasibility`: the relative violations of all constraints, and the largest one.
 
-    **Attributes in the model's coordinates:** `hessian`, `jacobian` and `gradient`. `to_variables` converts a step
+    **Attributes in the model's coordinates:** `hessian`, `jacobian` and `gradient`. `step_to_user_units` converts a step
     back.
     """
 
@@ -86,12 +86,12 @@ class ActiveSet:
         x: np.ndarray,
         multipliers: np.ndarray | None = None,
         *,
-        holds: np.ndarray | bool = True,
+        may_be_held: np.ndarray | bool = True,
     ):
         """Find the active set at `x`, and compute the scaled first and second derivatives along it.
 
         A constrained problem needs its `multipliers`. An inequality is active where its multiplier is not 0. A bound is
-        active where descent would cross it, but only for the variables that the mask `holds` marks. The class docstring
+        active where descent would cross it, but only for the variables that the mask `may_be_held` marks. The class docstring
         describes the attributes.
         """
         self.problem = problem
@@ -101,46 +101,48 @@ class ActiveSet:
         # These are the values without constraints. `_linearize_constraints` overwrites them.
         self.lagrangian_gradient = self.objective_gradient
         self.multipliers = np.zeros(0)
-        self.active = np.zeros(0, bool)
-        self.residuals = np.zeros(0)
-        self.gaps = np.zeros(0)
+        self.is_active = np.zeros(0, bool)
+        self.constraint_residuals = np.zeros(0)
+        self.relative_violations = np.zeros(0)
         self.constraint_jacobian = np.zeros((0, len(x)))
         if problem.constraints is not None:
             assert multipliers is not None
             self._linearize_constraints(multipliers)
-        self.infeasibility = float(np.max(self.gaps, initial=0))
+        self.infeasibility = float(np.max(self.relative_violations, initial=0))
 
         # Find the variables that no bound holds. An open bound is one at which the objective is undefined.
         gradient = self.lagrangian_gradient
         is_pushed_out = ((x <= problem.lower) & (gradient > 0)) | ((x >= problem.upper) & (gradient < 0))
-        is_held = (is_pushed_out | self._is_at_open_bound()) & holds
-        self.free = ~is_held & (problem.lower < problem.upper)
+        is_held = (is_pushed_out | self._is_at_open_bound()) & may_be_held
+        self.is_free = ~is_held & (problem.lower < problem.upper)
 
         # A small sum of squares is examined in a basis in which JᵀJ is the identity. `_whiten` finds it, if J has full
         # rank.
-        self.root: np.ndarray | None = None  # R with RᵀR = JᵀJ
-        self.basis: np.ndarray | None = None  # as columns
-        self.condition = 1.0  # of J with unit columns
+        self.gram_factor: np.ndarray | None = None  # R with RᵀR = JᵀJ
+        self.whitening_basis: np.ndarray | None = None  # as columns
+        self.jacobian_condition = 1.0  # of J with unit columns
         self.jacobian_error = 0.0  # of the same matrix
-        if isinstance(problem.objective, Squares) and len(x) <= MAX_DENSE and self.free.any():
-            self.root = problem.objective.triangle(x)[:, :-1][:, self.free]  # the last column has the residuals
-            self._whiten(self.root)
+        if isinstance(problem.objective, Squares) and len(x) <= MAX_DENSE_VARIABLES and self.is_free.any():
+            self.gram_factor = problem.objective.triangle(x)[:, :-1][
+                :, self.is_free
+            ]  # the last column has the residuals
+            self._whiten(self.gram_factor)
 
         # Restrict the derivatives to the free variables and the active constraints.
         self.unscaled_hessian = self.hessian_at(x, self.multipliers)
-        jacobian = submatrix(self.constraint_jacobian, self.active, self.free)
-        if self.basis is not None:
-            jacobian = jacobian @ self.basis[self.free]
+        jacobian = submatrix(self.constraint_jacobian, self.is_active, self.is_free)
+        if self.whitening_basis is not None:
+            jacobian = jacobian @ self.whitening_basis[self.is_free]
         self.num_free = self.unscaled_hessian.shape[0]
         self.num_active = jacobian.shape[0]
-        sum_of_entries = entries(self.unscaled_hessian).sum() + entries(jacobian).sum() + gradient[self.free].sum()
+        sum_of_entries = entries(self.unscaled_hessian).sum() + entries(jacobian).sum() + gradient[self.is_free].sum()
         self.is_finite = bool(np.isfinite(sum_of_entries))
 
         # Scale the variables to curvatures of about 1, and the active constraints to normals of about unit length.
         self.scales, self.row_scales = self._choose_scales(jacobian)
-        self.hessian = self.scaled(self.unscaled_hessian)
+        self.hessian = self.scale_matrix(self.unscaled_hessian)
         self.jacobian = scaled(jacobian, self.row_scales, self.scales)
-        self.gradient = self.to_model(gradient)
+        self.gradient = self.gradient_to_model_units(gradient)
 
     def _linearize_constraints(self, multipliers: np.ndarray) -> None:
         """Find the active constraints from their multipliers, and add their terms to the Lagrangian's gradient."""
@@ -148,11 +150,11 @@ class ActiveSet:
         x = self.x
         assert constraints is not None
         limits = np.where(multipliers > 0, constraints.most, constraints.least)
-        self.active = (constraints.least == constraints.most) | ((multipliers != 0) & np.isfinite(limits))
-        self.multipliers = np.where(self.active, multipliers, 0)
+        self.is_active = (constraints.least == constraints.most) | ((multipliers != 0) & np.isfinite(limits))
+        self.multipliers = np.where(self.is_active, multipliers, 0)
         self.constraint_jacobian = constraints.function.jacobian(x)
-        self.residuals = (constraints.function.values(x) - limits)[self.active]
-        self.gaps = relative_gaps(constraints.excess(x), self.constraint_jacobian, x)
+        self.constraint_residuals = (constraints.function.values(x) - limits)[self.is_active]
+        self.relative_violations = relative_violations_of(constraints.excess(x), self.constraint_jacobian, x)
         self.lagrangian_gradient = self.lagrangian_gradient + self.multipliers @ self.constraint_jacobian
 
     def _is_at_open_bound(self) -> np.ndarray | bool:
@@ -167,13 +169,13 @@ class ActiveSet:
             return False
 
         # Snap the variables that are within their `thresholds` of a bound onto it. `inward` is ±1 for those that moved.
-        on_bounds, thresholds = close_bounds(problem, x)
+        on_bounds, thresholds = snap_to_nearby_bounds(problem, x)
         inward = np.sign(x - on_bounds)
         if not inward.any():
             return False
 
-        # `defined_part` returns `x` itself if the objective is undefined at the snapped point.
-        is_defined_on_bounds = problem.defined_part(x, on_bounds) is not x
+        # `keep_if_defined` returns `x` itself if the objective is undefined at the snapped point.
+        is_defined_on_bounds = problem.keep_if_defined(x, on_bounds) is not x
         if is_defined_on_bounds:
             return False
 
@@ -190,13 +192,13 @@ class ActiveSet:
         return rises_inside & (gain <= _NEGLIGIBLE_CHANGE * abs(self.value))
 
     def _whiten(self, gram_factor: np.ndarray) -> None:
-        """Set `self.basis` to coordinates in which JᵀJ is the identity, unless the Jacobian J is nearly singular.
+        """Set `self.whitening_basis` to coordinates in which JᵀJ is the identity, unless the Jacobian J is nearly singular.
 
         `gram_factor` is a matrix R with RᵀR = JᵀJ, for the free variables. With its column norms D and the SVD R D⁻¹ =
-        U S Vᵀ, the basis is D⁻¹ V S⁻¹. This also sets `jacobian_error` and `condition`, both for J with unit columns.
+        U S Vᵀ, the basis is D⁻¹ V S⁻¹. This also sets `jacobian_error` and `jacobian_condition`, both for J with unit columns.
         """
         column_norms = np.linalg.norm(gram_factor, axis=0)
-        errors = np.broadcast_to(self.problem.objective.function.jacobian_error(self.x), len(self.x))[self.free]
+        errors = np.broadcast_to(self.problem.objective.function.jacobian_error(self.x), len(self.x))[self.is_free]
 
         # Cap each column's relative error, so that one that is all error does not make the others count as dependent.
         relative_errors = np.minimum(errors / column_norms, 1e-3)
@@ -207,9 +209,9 @@ class ActiveSet:
         _, singular_values, right_vectors = np.linalg.svd(gram_factor / column_norms, full_matrices=False)
         rounding_error = 100 * len(column_norms) * self.problem.rounding * singular_values[0]
         if singular_values[-1] > rounding_error + 3 * self.jacobian_error:
-            self.basis = np.zeros((len(self.x), len(column_norms)))
-            self.basis[self.free] = right_vectors.T / singular_values / column_norms[:, None]
-            self.condition = singular_values[0] / singular_values[-1]
+            self.whitening_basis = np.zeros((len(self.x), len(column_norms)))
+            self.whitening_basis[self.is_free] = right_vectors.T / singular_values / column_norms[:, None]
+            self.jacobian_condition = singular_values[0] / singular_values[-1]
 
     def _choose_scales(self, jacobian: Matrix) -> tuple[np.ndarray, np.ndarray]:
         """Return the scales of the free variables and of the active constraints, which have this Jacobian."""
@@ -222,15 +224,17 @@ class ActiveSet:
     def _unconstrained_scales(self) -> np.ndarray:
         """Return the scales of the free variables that equilibrate the Hessian."""
         scales = equilibrated(self.unscaled_hessian)
-        if self.problem.objective.function.is_approximate and self.basis is None and self.value:
+        if self.problem.objective.function.is_approximate and self.whitening_basis is None and self.value:
             # Of a variable with hardly any effect, differences give only errors, which must not pass for curvature.
-            scales = np.minimum(scales, sizes_of(self.x[self.free]) / np.sqrt(_NEGLIGIBLE_CHANGE * abs(self.value)))
+            scales = np.minimum(
+                scales, variable_sizes_of(self.x[self.is_free]) / np.sqrt(_NEGLIGIBLE_CHANGE * abs(self.value))
+            )
         if self.unscaled_hessian.diagonal().all():
             return scales
 
         # A variable without any curvature is scaled as if moving by its size changed the value by its own size.
-        default_scales = sizes_of(self.x[self.free]) / np.sqrt(abs(self.value) or 1)
-        return np.where(_row_sums(self.unscaled_hessian) > 0, scales, default_scales)
+        default_scales = variable_sizes_of(self.x[self.is_free]) / np.sqrt(abs(self.value) or 1)
+        return np.where(_absolute_row_sums(self.unscaled_hessian) > 0, scales, default_scales)
 
     def _constrained_scales(self, jacobian: Matrix) -> tuple[np.ndarray, np.ndarray]:
         """Return the scales of the free variables, and those of the active constraints, which have this `jacobian`.
@@ -238,21 +242,21 @@ class ActiveSet:
         The first make each absolute row sum of the Hessian about 1. A variable without curvature gets the median one,
         relative to its size. The second then make each absolute row sum of the scaled Jacobian 1.
         """
-        sizes = sizes_of(self.x[self.free]) if self.basis is None else np.ones(self.num_free)
-        curvatures = _row_sums(scaled(self.unscaled_hessian, sizes, sizes))
+        sizes = variable_sizes_of(self.x[self.is_free]) if self.whitening_basis is None else np.ones(self.num_free)
+        curvatures = _absolute_row_sums(scaled(self.unscaled_hessian, sizes, sizes))
 
         # Errors of finite differences must not pass for curvature, so they set a floor under it. The floor is capped by
         # the objective's gradient, so that the large errors at a kink remain visible.
-        max_floor = 0.1 * float(np.max(np.abs(self.problem.objective.gradient(self.x)) * sizes_of(self.x)))
+        max_floor = 0.1 * float(np.max(np.abs(self.problem.objective.gradient(self.x)) * variable_sizes_of(self.x)))
         for errors in self._difference_errors:
-            floor = np.minimum(1e3 * _row_sums(scaled(errors, sizes, sizes)), max_floor)
+            floor = np.minimum(1e3 * _absolute_row_sums(scaled(errors, sizes, sizes)), max_floor)
             curvatures = np.maximum(curvatures, floor)
         if self._difference_errors and not max_floor:  # a constant objective, whose multipliers are errors too
             curvatures = np.maximum(curvatures, _NEGLIGIBLE_CHANGE * (abs(self.value) or 1))
 
         typical_curvature = float(np.median(curvatures[curvatures > 0])) if curvatures.any() else abs(self.value) or 1.0
         scales = sizes / np.sqrt(np.where(curvatures > 1e-12 * typical_curvature, curvatures, typical_curvature))
-        row_norms = _row_sums(scaled(jacobian, None, scales))
+        row_norms = _absolute_row_sums(scaled(jacobian, None, scales))
         return scales, 1 / np.where(row_norms > 0, row_norms, 1)
 
     # ---- other points and coordinates --------------------------------------------------------------
@@ -266,43 +270,45 @@ class ActiveSet:
     def hessian_at(self, x: np.ndarray, multipliers: np.ndarray) -> Matrix:
         """The Hessian of the Lagrangian on the free variables, before it is equilibrated."""
         constraints = self.problem.constraints
-        of_constraints = constraints and constraints.function.curvature(x, multipliers, self.basis)
-        return self._restrict_to_free(summed([self.problem.objective.hessian(x, self.basis), of_constraints], len(x)))
+        of_constraints = constraints and constraints.function.curvature(x, multipliers, self.whitening_basis)
+        return self._restrict_to_free(
+            summed([self.problem.objective.hessian(x, self.whitening_basis), of_constraints], len(x))
+        )
 
     def _restrict_to_free(self, matrix: Matrix) -> Matrix:
-        return submatrix(matrix, self.free, self.free) if self.basis is None else matrix
+        return submatrix(matrix, self.is_free, self.is_free) if self.whitening_basis is None else matrix
 
-    def scaled(self, unscaled: Matrix) -> Matrix:
+    def scale_matrix(self, unscaled: Matrix) -> Matrix:
         """Convert a matrix like `unscaled_hessian` to the model's coordinates."""
         return scaled(unscaled, self.scales, self.scales)
 
-    def to_variables(self, step: np.ndarray) -> np.ndarray:
+    def step_to_user_units(self, step: np.ndarray) -> np.ndarray:
         """The change of x for a step in the model's coordinates."""
-        if self.basis is not None:
-            return self.basis @ (self.scales * step)
+        if self.whitening_basis is not None:
+            return self.whitening_basis @ (self.scales * step)
         change = np.zeros(len(self.x))
-        change[self.free] = self.scales * step
+        change[self.is_free] = self.scales * step
         return change
 
-    def to_model(self, gradient: np.ndarray) -> np.ndarray:
+    def gradient_to_model_units(self, gradient: np.ndarray) -> np.ndarray:
         """A gradient in the model's coordinates."""
-        free = gradient[self.free]
-        return self.scales * (free if self.basis is None else free @ self.basis[self.free])
+        free = gradient[self.is_free]
+        return self.scales * (free if self.whitening_basis is None else free @ self.whitening_basis[self.is_free])
 
     @functools.cached_property
-    def tangents(self) -> np.ndarray:
-        """Orthonormal columns along the constraints, in the free variables scaled by `sizes`; dense."""
-        jacobian = dense(submatrix(self.constraint_jacobian, self.active, self.free)) * self.sizes
+    def tangent_basis(self) -> np.ndarray:
+        """Orthonormal columns along the constraints, in the free variables scaled by `balanced_sizes`; dense."""
+        jacobian = dense(submatrix(self.constraint_jacobian, self.is_active, self.is_free)) * self.balanced_sizes
         norms = np.linalg.norm(jacobian, axis=1, keepdims=True)
         _, singular, right = np.linalg.svd(jacobian / np.where(norms > 0, norms, 1))
         return right[np.count_nonzero(singular > 1e-9) :].T
 
     @functools.cached_property
-    def sizes(self) -> np.ndarray:
+    def balanced_sizes(self) -> np.ndarray:
         """For each free variable, a change that counts about as much as those of the others."""
-        if self.root is None:
+        if self.gram_factor is None:
             return self.scales
-        norms = np.linalg.norm(self.root, axis=0)
+        norms = np.linalg.norm(self.gram_factor, axis=0)
         return 1 / np.where(norms > 0, norms, norms.max() or 1)
 
     # ---- errors ------------------------------------------------------------------------------------
@@ -311,22 +317,22 @@ class ActiveSet:
     def _difference_errors(self) -> list[Matrix]:
         """Matrices of about the size of the errors that differences have left in `unscaled_hessian`."""
         constraints = self.problem.constraints
-        parts = [self.problem.objective.hessian_error(self.x, self.basis)]
+        parts = [self.problem.objective.hessian_error(self.x, self.whitening_basis)]
         if constraints is not None:
-            parts.append(constraints.function.curvature_error(self.x, self.multipliers, self.basis))
+            parts.append(constraints.function.curvature_error(self.x, self.multipliers, self.whitening_basis))
         return [self._restrict_to_free(part) for part in parts if part is not None]
 
     @functools.cached_property
-    def error(self) -> float:
+    def eigenvalue_error(self) -> float:
         """A bound on the error of the Hessian's eigenvalues, by rounding and by differences."""
-        of_differences = sum(largest_row(self.scaled(part)) for part in self._difference_errors)
-        of_rounding = 10 * self.problem.rounding * self.condition * max(largest_row(self.hessian), 1)
+        of_differences = sum(max_absolute_row_sum(self.scale_matrix(part)) for part in self._difference_errors)
+        of_rounding = 10 * self.problem.rounding * self.jacobian_condition * max(max_absolute_row_sum(self.hessian), 1)
         return float(of_differences + of_rounding)
 
     # ---- factorizations ----------------------------------------------------------------------------
 
     @functools.cached_property
-    def _kkt(self) -> Matrix:
+    def _kkt_matrix(self) -> Matrix:
         return saddle_matrix(self.hessian, self.jacobian)
 
     def _factorizations(self, shift: float) -> Iterator[Factor]:
@@ -341,21 +347,21 @@ class ActiveSet:
             diagonal = np.repeat([shift, -delta], [self.num_free, self.num_active])
             return Factor(plus_diagonal(matrix, diagonal), definite=not self.num_active)
 
-        usual = factorize(self._kkt, _USUAL_DELTA)
+        usual = factorize(self._kkt_matrix, _USUAL_DUAL_REGULARIZATION)
         yield usual
         if not self.num_active:  # then δ has no effect
             return
-        yield factorize(self._kkt, _SMALL_DELTA)
+        yield factorize(self._kkt_matrix, _SMALL_DUAL_REGULARIZATION)
 
         # A sparse factorization does not pivot. If it was inexact, try a larger δ, and then a dense one.
-        if is_dense(self._kkt) or usual.is_accurate():
+        if is_dense(self._kkt_matrix) or usual.has_reliable_inertia():
             return
-        yield factorize(self._kkt, _LARGE_DELTA)
-        if self._kkt.shape[0] <= _MAX_PIVOTED:
-            yield factorize(dense(self._kkt), _USUAL_DELTA)
-            yield factorize(dense(self._kkt), _SMALL_DELTA)
+        yield factorize(self._kkt_matrix, _LARGE_DUAL_REGULARIZATION)
+        if self._kkt_matrix.shape[0] <= _MAX_PIVOTED_ROWS:
+            yield factorize(dense(self._kkt_matrix), _USUAL_DUAL_REGULARIZATION)
+            yield factorize(dense(self._kkt_matrix), _SMALL_DUAL_REGULARIZATION)
 
-    def factor(self, shift: float) -> Factor | None:
+    def factorize_shifted(self, shift: float) -> Factor | None:
         """A factorization in which H + shift seems positive definite along the constraints. It proves nothing."""
         return next((factor for factor in self._factorizations(shift) if factor.has_inertia(self.num_active)), None)
 
@@ -363,22 +369,23 @@ class ActiveSet:
         """Whether a factorization, whose error was measured, shows no curvature along the constraints below this."""
         if self.num_active:  # Cholesky's factorization is stable, and suffices for a convex Lagrangian
             convex = Factor(plus_diagonal(self.hessian, -bound), definite=True)
-            if convex.has_inertia() and convex.is_accurate():
+            if convex.has_inertia() and convex.has_reliable_inertia():
                 return True
         return any(
-            factor.has_inertia(self.num_active) and factor.is_accurate() for factor in self._factorizations(-bound)
+            factor.has_inertia(self.num_active) and factor.has_reliable_inertia()
+            for factor in self._factorizations(-bound)
         )
 
-    def newton(self, factor: Factor, residuals: np.ndarray | None = None) -> tuple[np.ndarray, np.ndarray]:
+    def newton_step(self, factor: Factor, residuals: np.ndarray | None = None) -> tuple[np.ndarray, np.ndarray]:
         """Newton's step in the model's coordinates, and the multipliers after it.
 
         With other `residuals` of the active constraints, the step removes these and ignores the gradient.
         """
         gradient = self.gradient if residuals is None else np.zeros(self.num_free)
-        violation = self.row_scales * (self.residuals if residuals is None else residuals)
+        violation = self.row_scales * (self.constraint_residuals if residuals is None else residuals)
         solution = factor.refined(-np.concatenate([gradient, violation]))
         multipliers = self.multipliers.copy()
-        multipliers[self.active] += self.row_scales * solution[self.num_free :]
+        multipliers[self.is_active] += self.row_scales * solution[self.num_free :]
         return solution[: self.num_free], multipliers
 
     def inverse_iteration(self, factor: Factor, v: np.ndarray) -> np.ndarray:
@@ -386,7 +393,7 @@ class ActiveSet:
         v = factor.solve(np.concatenate([v, np.zeros(self.num_active)]))[: self.num_free]
         return v / (np.linalg.norm(v) or 1)
 
-    def least_curvature(self, factor: Factor, iterations: int = _INVERSE_ITERATIONS) -> tuple[np.ndarray, float]:
+    def estimate_min_curvature(self, factor: Factor, iterations: int = _INVERSE_ITERATIONS) -> tuple[np.ndarray, float]:
         """About the direction of the least curvature along the constraints, and that curvature."""
         v = np.sin(1.0 + np.arange(self.num_free) ** 2)  # as good as random, and the same in every call
         for _ in range(iterations):
@@ -394,10 +401,10 @@ class ActiveSet:
         return v, float(v @ (self.hessian @ v))
 
 
-def polished(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Refine a nearly optimal point and its multipliers by Newton's method on the active constraints. Return both.
 
-    `ActiveSet` builds the quadratic model at each iterate. An iterate is trusted only if it stays feasible and its own
+    `ActiveSetModel` builds the quadratic model at each iterate. An iterate is trusted only if it stays feasible and its own
     Newton step is less than half as long as the one before. The last trusted one is returned.
     """
     constraints = problem.constraints
@@ -409,16 +416,16 @@ def polished(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tu
     last_trusted = (x, multipliers)
     previous_length = np.inf
     for iteration in range(_POLISHING_STEPS):
-        model = ActiveSet(problem, x, multipliers)
+        model = ActiveSetModel(problem, x, multipliers)
         if not (model.is_finite and model.num_free and model.infeasibility <= 1e-4):
             break
-        factor = model.factor(1e-12) or model.factor(1e-6)  # the shifts allow for flat directions
+        factor = model.factorize_shifted(1e-12) or model.factorize_shifted(1e-6)  # the shifts allow for flat directions
         if factor is None:  # the Hessian is not positive definite along the constraints
             break
 
-        step, new_multipliers = model.newton(factor)
-        change = model.to_variables(step)
-        relative_length = float(np.max(np.abs(change) / sizes_of(x)))
+        step, new_multipliers = model.newton_step(factor)
+        change = model.step_to_user_units(step)
+        relative_length = float(np.max(np.abs(change) / variable_sizes_of(x)))
         has_left_feasible_set = iteration > 0 and model.infeasibility > 1e-9
         if has_left_feasible_set or not relative_length < 0.5 * previous_length:
             break

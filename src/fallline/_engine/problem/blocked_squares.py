@@ -19,11 +19,11 @@ from ...core.arrays import trees
 from ...core.objectives.residuals import Residuals
 from .compiled import Compiled
 from .matrices import Matrix
-from .objectives import Squares, is_safe, triangle_of_gram
+from .objectives import Squares, is_gram_well_conditioned, triangular_factor_from_gram
 
-__all__ = ["BLOCK", "MAX_VARIABLES", "MIN_POINTS", "BlockedSquares", "Blocks"]
+__all__ = ["MAX_VARIABLES", "MIN_POINTS", "POINTS_PER_BLOCK", "BlockedSquares", "Blocks"]
 
-BLOCK = 2048  # points; their residuals and derivatives stay in the second-level cache
+POINTS_PER_BLOCK = 2048  # points; their residuals and derivatives stay in the second-level cache
 MIN_POINTS = 100_000  # from which the saving outweighs compiling a loop
 MAX_VARIABLES = 16  # up to which the products of all pairs of columns are few
 
@@ -35,8 +35,10 @@ class Blocks(NamedTuple):
     data: dict[str, PyTree]
 
 
-def _sum_over_blocks(blocks: Blocks, x: PyTree, sums: Callable[[Callable[[Array], Array], Array], Array]) -> Array:
-    """Add up `sums(residuals, flat_x)` over all blocks of `BLOCK` data points, and return the total as a flat vector.
+def _sum_over_blocks(
+    blocks: Blocks, x: PyTree, block_sums: Callable[[Callable[[Array], Array], Array], Array]
+) -> Array:
+    """Add up `block_sums(residuals, flat_x)` over all blocks of `POINTS_PER_BLOCK` data points, and return the total as a flat vector.
 
     `residuals` maps a flat point to the residuals of one block. `blocks.problem` is the fit traced at the length of a
     block, and `blocks.data` has the full arrays, by the names of the fields that they replace.
@@ -47,26 +49,26 @@ def _sum_over_blocks(blocks: Blocks, x: PyTree, sums: Callable[[Callable[[Array]
     def sum_block(index: Array) -> Array:
         """Return the sums of the block with this index."""
         # All blocks have one length, so the last overlaps the one before. The repeated points count as 0.
-        first = jnp.minimum(index * BLOCK, num_points - BLOCK)
-        is_new = first + jnp.arange(BLOCK) >= index * BLOCK
+        first = jnp.minimum(index * POINTS_PER_BLOCK, num_points - POINTS_PER_BLOCK)
+        is_new = first + jnp.arange(POINTS_PER_BLOCK) >= index * POINTS_PER_BLOCK
 
         def take_block(array: Array) -> Array:
             has_point_axis = np.shape(array)[:1] == (num_points,)
-            return jax.lax.dynamic_slice_in_dim(array, first, BLOCK) if has_point_axis else array
+            return jax.lax.dynamic_slice_in_dim(array, first, POINTS_PER_BLOCK) if has_point_axis else array
 
         problem = blocks.problem.replaced(**jax.tree.map(take_block, blocks.data))
-        return sums(lambda point: jnp.where(is_new, problem.residuals(trees.unflatten(point, x)), 0), flat)
+        return block_sums(lambda point: jnp.where(is_new, problem.residuals(trees.unflatten(point, x)), 0), flat)
 
-    num_blocks = math.ceil(num_points / BLOCK)
+    num_blocks = math.ceil(num_points / POINTS_PER_BLOCK)
     return jnp.sum(jax.lax.map(sum_block, jnp.arange(num_blocks)), axis=0).ravel()
 
 
-def _value(blocks: Blocks, x: PyTree) -> Array:
+def _blocked_value(blocks: Blocks, x: PyTree) -> Array:
     """Return ½ Σ rᵢ²."""
     return _sum_over_blocks(blocks, x, lambda residuals, flat: jnp.sum(residuals(flat) ** 2) / 2)
 
 
-def _normal_equations(blocks: Blocks, x: PyTree) -> Array:
+def _blocked_normal_equations(blocks: Blocks, x: PyTree) -> Array:
     """Return [J r]ᵀ[J r], which contains JᵀJ, Jᵀr and rᵀr."""
 
     def sums(residuals: Callable[[Array], Array], flat: Array) -> Array:
@@ -77,7 +79,7 @@ def _normal_equations(blocks: Blocks, x: PyTree) -> Array:
     return _sum_over_blocks(blocks, x, sums)
 
 
-def _curvature(blocks: Blocks, x: PyTree) -> Array:
+def _blocked_residual_curvature(blocks: Blocks, x: PyTree) -> Array:
     """Return Σ rᵢ ∇²rᵢ, the part of the Hessian that Gauss–Newton leaves out."""
 
     def sums(residuals: Callable[[Array], Array], flat: Array) -> Array:
@@ -90,44 +92,53 @@ def _curvature(blocks: Blocks, x: PyTree) -> Array:
 class BlockedSquares(Squares):
     """½ Σ rᵢ² of the residuals `function`, which are those of the `blocks`."""
 
-    def __init__(self, function: Compiled, magnitude: float, blocks: Blocks, like: PyTree):
+    def __init__(self, function: Compiled, magnitude: float, blocks: Blocks, template: PyTree):
         """Set up the three blocked sums: the value, the normal equations, and the curvature of the residuals."""
         super().__init__(function, None, magnitude)
-        self._size = function.kept
+        self._num_residuals = function.kept
         n = function.n
         self._programs = {
-            output: function.sibling(Compiled, output, blocks, size, like)
-            for output, size in ((_value, 1), (_normal_equations, (n + 1) ** 2), (_curvature, n**2))
+            output: function.derive_function(Compiled, output, blocks, size, template)
+            for output, size in (
+                (_blocked_value, 1),
+                (_blocked_normal_equations, (n + 1) ** 2),
+                (_blocked_residual_curvature, n**2),
+            )
         }
         self._cached_sums: tuple[bytes, np.ndarray | None] = b"", None
 
-    def _sums(self, x: np.ndarray) -> np.ndarray | None:
+    def _augmented_gram(self, x: np.ndarray) -> np.ndarray | None:
         """[J r]ᵀ[J r]; None where it is not finite or JᵀJ is ill-conditioned."""
         if self._cached_sums[0] != x.tobytes():
-            sums = self._programs[_normal_equations].values_alone(x).reshape(len(x) + 1, -1)
-            self._cached_sums = x.tobytes(), sums if np.isfinite(sums).all() and is_safe(sums[:-1, :-1]) else None
+            sums = self._programs[_blocked_normal_equations].values_without_derivatives(x).reshape(len(x) + 1, -1)
+            self._cached_sums = (
+                x.tobytes(),
+                sums if np.isfinite(sums).all() and is_gram_well_conditioned(sums[:-1, :-1]) else None,
+            )
         return self._cached_sums[1]
 
     def uncounted_value(self, x: np.ndarray) -> float:
         if self._cached_sums[0] == x.tobytes() and self._cached_sums[1] is not None:
             return float(self._cached_sums[1][-1, -1]) / 2
-        return float(self._programs[_value].values_alone(x)[0])
+        return float(self._programs[_blocked_value].values_without_derivatives(x)[0])
 
     def gradient(self, x: np.ndarray) -> np.ndarray:
-        if (sums := self._sums(x)) is None:
+        if (sums := self._augmented_gram(x)) is None:
             return super().gradient(x)
         self.calls["gradient"] += 1
         return sums[-1, :-1]
 
-    def _triangle(self, x: np.ndarray) -> np.ndarray:
-        sums = self._sums(x)
-        return super()._triangle(x) if sums is None else triangle_of_gram(sums[:-1, :-1], sums[-1, :-1])
+    def _compute_triangle(self, x: np.ndarray) -> np.ndarray:
+        sums = self._augmented_gram(x)
+        return (
+            super()._compute_triangle(x) if sums is None else triangular_factor_from_gram(sums[:-1, :-1], sums[-1, :-1])
+        )
 
     def gauss_newton(self, x: np.ndarray) -> Matrix:
         return self.triangle(x)[:, :-1].T @ self.triangle(x)[:, :-1]
 
     def _residual_curvature(self, x: np.ndarray, basis: np.ndarray | None) -> Matrix | None:
-        matrix = self._programs[_curvature].values_alone(x).reshape(len(x), len(x))
+        matrix = self._programs[_blocked_residual_curvature].values_without_derivatives(x).reshape(len(x), len(x))
         if not np.isfinite(matrix).all():
             return super()._residual_curvature(x, basis)
         self.calls["hvp"] += len(x)
@@ -137,7 +148,7 @@ class BlockedSquares(Squares):
         return super().hessian_error(x, basis) if self.function.is_approximate else None
 
     def bend(self, x: np.ndarray, change: np.ndarray) -> np.ndarray:
-        return super().bend(x, change) if self._sums(x) is None else np.zeros(len(x))
+        return super().bend(x, change) if self._augmented_gram(x) is None else np.zeros(len(x))
 
     def _root_mean_square(self, x: np.ndarray) -> float:
-        return float(np.sqrt(2 * self.uncounted_value(x) / self._size))
+        return float(np.sqrt(2 * self.uncounted_value(x) / self._num_residuals))

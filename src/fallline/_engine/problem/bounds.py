@@ -15,7 +15,7 @@ from ...core.errors import InputError, is_traced
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.host_functions import Flattener
 
-__all__ = ["check_inside", "flat_bounds", "held_at_start", "moved_inside"]
+__all__ = ["check_within_bounds", "clip_to_bounds", "fix_variables_at_start", "flat_bounds"]
 
 
 def flat_bounds(lower: PyTree, upper: PyTree, x: PyTree) -> tuple[Any, Any]:
@@ -32,11 +32,13 @@ def flat_bounds(lower: PyTree, upper: PyTree, x: PyTree) -> tuple[Any, Any]:
     flat_upper = _flatten_argument("upper", upper, x, np.inf)
     if not is_traced((flat_lower, flat_upper)) and np.any(flat_lower > flat_upper):
         i = int(np.argmax(flat_lower > flat_upper))
-        raise InputError("lower", f"{flat_lower[i]:g} at variable {i}", f"at most the upper bound, {flat_upper[i]:g}")
+        raise InputError(
+            "lower", got=f"{flat_lower[i]:g} at variable {i}", expected=f"at most the upper bound, {flat_upper[i]:g}"
+        )
     return flat_lower, flat_upper
 
 
-def check_inside(x: PyTree, lower: Any, upper: Any) -> None:
+def check_within_bounds(x: PyTree, lower: Any, upper: Any) -> None:
     """Raise an `InputError` if a point is beyond its flat bounds. Traced values cannot be checked."""
     if lower is None or is_traced((lower, upper, x)):
         return
@@ -45,10 +47,10 @@ def check_inside(x: PyTree, lower: Any, upper: Any) -> None:
     if np.any(is_outside):
         i = int(np.argmax(is_outside))
         got = f"{point[i]:g} at variable {i}, with bounds {lower[i]:g}, {upper[i]:g}"
-        raise InputError("x", got, "a point within the bounds")
+        raise InputError("x", got, expected="a point within the bounds")
 
 
-def moved_inside(x: PyTree, lower: Any, upper: Any) -> PyTree:
+def clip_to_bounds(x: PyTree, lower: Any, upper: Any) -> PyTree:
     """The nearest point within flat bounds."""
     if lower is None:
         return x
@@ -58,7 +60,7 @@ def moved_inside(x: PyTree, lower: Any, upper: Any) -> PyTree:
     return form.unflatten(np.clip(form.flatten(x), lower, upper), keeps_dtypes=True)
 
 
-def held_at_start(fixed: PyTree, x: PyTree, lower: Any, upper: Any) -> tuple[Any, Any]:
+def fix_variables_at_start(fixed: PyTree, x: PyTree, lower: Any, upper: Any) -> tuple[Any, Any]:
     """Return flat bounds that hold the variables that `fixed` marks at their values in `x`.
 
     `fixed` has flags in a pytree like `x`, in which leaves may be missing. `lower` and `upper` are flat bounds, or both
@@ -66,7 +68,7 @@ def held_at_start(fixed: PyTree, x: PyTree, lower: Any, upper: Any) -> tuple[Any
     """
     if fixed is None:
         return lower, upper
-    is_fixed = _flatten_argument("fixed", fixed, x, 0, kinds="b") != 0
+    is_fixed = _flatten_argument("fixed", fixed, x, 0, dtype_kinds="b") != 0
     flat = trees.flatten(x)
     if not is_traced((is_fixed, flat)):
         flat = np.asarray(flat)
@@ -75,16 +77,16 @@ def held_at_start(fixed: PyTree, x: PyTree, lower: Any, upper: Any) -> tuple[Any
     return where(is_fixed, flat, flat_lower).astype(flat.dtype), where(is_fixed, flat, flat_upper).astype(flat.dtype)
 
 
-def _flatten_argument(name: str, argument: PyTree, x: PyTree, default: float, kinds: str = "fiu") -> Any:
+def _flatten_argument(name: str, argument: PyTree, x: PyTree, default: float, dtype_kinds: str = "fiu") -> Any:
     """Broadcast an argument such as `lower` to one flat vector with an entry for each coordinate of the pytree `x`.
 
     The argument is one number for all coordinates, or a pytree like `x` whose missing leaves get `default`. `name` is
-    its name in error messages. `kinds` has the allowed NumPy kinds of dtypes: "fiu" for numbers, or "b" for flags. The
+    its name in error messages. `dtype_kinds` has the allowed NumPy kinds of dtypes: "fiu" for numbers, or "b" for flags. The
     result has the real dtype of `x`.
     """
     dtype = trees.real_dtype(x)
     if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(x)):
-        raise InputError(name, "a bound of complex numbers", "None: only real numbers have bounds")
+        raise InputError(name, got="a bound of complex numbers", expected="None: only real numbers have bounds")
 
     # Match the argument's leaves to those of `x` by their paths in the pytree.
     leaves = dict(jax.tree_util.tree_leaves_with_path(x))
@@ -95,23 +97,27 @@ def _flatten_argument(name: str, argument: PyTree, x: PyTree, default: float, ki
     unknown_paths = given.keys() - leaves.keys()
     if unknown_paths:
         got = jax.tree_util.keystr(next(iter(unknown_paths))) or "an array"
-        raise InputError(name, got, "a number, or a pytree like x0")
+        raise InputError(name, got, expected="a number, or a pytree like x0")
 
-    default_bound = np.asarray(default, bool if kinds == "b" else float)
-    parts = [_broadcast_leaf(name, given.get(path, default_bound), leaf.shape, kinds) for path, leaf in leaves.items()]
+    default_bound = np.asarray(default, bool if dtype_kinds == "b" else float)
+    parts = [
+        _broadcast_leaf(name, given.get(path, default_bound), leaf.shape, dtype_kinds) for path, leaf in leaves.items()
+    ]
     concatenate = jnp.concatenate if is_traced(parts) else np.concatenate  # traced bounds need JAX
     return concatenate(parts).astype(dtype)
 
 
-def _broadcast_leaf(name: str, bound: PyTree, shape: tuple[int, ...], kinds: str) -> np.ndarray | jax.Array:
+def _broadcast_leaf(name: str, bound: PyTree, shape: tuple[int, ...], dtype_kinds: str) -> np.ndarray | jax.Array:
     """Broadcast the bound of one leaf to its shape, check its kind of dtype, and flatten it."""
     try:
         array = jnp.broadcast_to(bound, shape) if is_traced(bound) else np.broadcast_to(bound, shape)
     except (ValueError, TypeError):
-        raise InputError(name, trees.describe(bound), f"a number or an array of shape {shape}") from None
-    if not is_traced(array) and (array.dtype.kind not in kinds or np.isnan(array).any()):
-        expected = "flags, such as True" if kinds == "b" else "numbers, not NaN"
-        raise InputError(name, trees.describe(bound), expected)
+        raise InputError(
+            name, got=trees.describe_array(bound), expected=f"a number or an array of shape {shape}"
+        ) from None
+    if not is_traced(array) and (array.dtype.kind not in dtype_kinds or np.isnan(array).any()):
+        expected = "flags, such as True" if dtype_kinds == "b" else "numbers, not NaN"
+        raise InputError(name, got=trees.describe_array(bound), expected=expected)
     return array.ravel()
 
 

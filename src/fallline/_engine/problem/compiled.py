@@ -15,45 +15,45 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.arrays.memory import check_allocation
-from ...core.tracing.program import Static
-from ..named_arrays import Arrays, joined, section
+from ...core.arrays.memory import check_fits_in_memory
+from ...core.tracing.program import StaticPart
+from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
 from .fill import prefers_products
-from .functions import MAX_DENSE, Function
-from .linearized import MIN_WORK, linearize_gradient
+from .functions import MAX_DENSE_VARIABLES, Function
+from .linearized import MIN_WORK_TO_LINEARIZE, linearize_gradient
 from .matrices import Matrix, as_csr, entries, is_dense, submatrix
 from .programs import (
-    Derivative,
-    Mode,
-    Output,
-    Signature,
-    derivative_of,
-    forward,
+    CompiledDerivative,
+    DifferentiationMode,
+    OutputFunction,
+    ProgramSignature,
+    forward_mode,
     forward_over_forward,
     forward_over_reverse,
-    plain,
-    reverse,
+    reverse_mode,
+    shared_derivative,
+    value_mode,
 )
-from .sparsity import MAX_FILL, Coloring, VerifiedColoring, detected
+from .sparsity import MAX_SPARSE_DENSITY, Coloring, VerifiedColoring, detected
 
-__all__ = ["Compiled", "Output"]
+__all__ = ["Compiled", "OutputFunction"]
 
-_QUICK_WORK = 20_000  # numbers in data and derivatives up to which compiling takes longer than computing
-_MAX_FUSED = 16  # variables up to which a Jacobian costs less than compiling the values separately
-_MAX_BLOCK = 256  # products at once; more gain no speed
+_MAX_QUICK_WORK = 20_000  # numbers in data and derivatives up to which compiling takes longer than computing
+_MAX_FUSED_VARIABLES = 16  # variables up to which a Jacobian costs less than compiling the values separately
+_MAX_PRODUCTS_PER_BLOCK = 256  # products at once; more gain no speed
 _MAX_BLOCK_NUMBERS = 200_000_000  # in a block of products, if each is as large as the data: 1.6 GB
-_MAX_FACTORIZED = 3000  # variables of a dense Hessian, whose factorization then takes a quarter of a second
+_MAX_FACTORIZED_VARIABLES = 3000  # variables of a dense Hessian, whose factorization then takes a quarter of a second
 _MAX_JACOBIAN_ENTRIES = 200_000_000  # of a dense Jacobian: 1.6 GB
 _MAX_PATTERN_ENTRIES = 50_000_000  # detection holds a set of indices for each, at about 100 bytes
 _MAX_REVERSE_PASSES = 10  # for each variable; a difference takes two values, and a reverse pass costs three or more
 _MAX_ROW_ENTRIES = 20_000_000  # of single rows of a Jacobian, and of their seeds: 160 MB
 _MAX_ASYMMETRY = 1e-3  # of a Hessian, relative to its largest entry; far above rounding errors, also in float32
-_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
+_NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
 
 
 @dataclasses.dataclass
-class _Structure:
+class _SparsityStructure:
     """The colorings of the Jacobian and of the curvature, each None where that matrix is dense."""
 
     is_known: bool = False
@@ -62,9 +62,9 @@ class _Structure:
 
 
 @functools.lru_cache(maxsize=16)
-def _shared_structure(signature: Signature, data_digest: bytes) -> _Structure:
+def _shared_structure(signature: ProgramSignature, data_digest: bytes) -> _SparsityStructure:
     """The place for the structure of a function with these data."""
-    return _Structure()
+    return _SparsityStructure()
 
 
 class Compiled(Function):
@@ -81,7 +81,7 @@ class Compiled(Function):
 
     def __init__(
         self,
-        output: Output,
+        output: OutputFunction,
         problem: PyTree,
         like: PyTree,
         size: int,
@@ -109,58 +109,63 @@ class Compiled(Function):
 
         # For a function that may differ from its trace, `is_faithful` sets this to a comparison of the two near a
         # point.
-        self.agrees_near: Callable[[np.ndarray], bool] | None = None
+        self.matches_plain_calls_near: Callable[[np.ndarray], bool] | None = None
 
         # Functions with equal signatures share their compiled code, to which the data are arguments.
-        data, static = Static.split(problem)
+        data, static = StaticPart.split(problem)
         leaves, tree = jax.tree.flatten(like)
         shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
         settings = jax.config.read("jax_enable_x64"), jax.default_matmul_precision.value
-        self.signature = Signature(output, static, trees.signature(data), tree, shapes, settings)
-        self.data = _on_device(data)
+        self.signature = ProgramSignature(output, static, trees.shapes_and_dtypes(data), tree, shapes, settings)
+        self.data = _move_to_device(data)
 
         # A small (quick) function is compiled without optimization. A tiny (fused) one always computes its Jacobian
         # with its values, which saves a compilation.
-        self._work = sum(map(np.size, data)) + size + self.n
-        self._is_quick = self._work * min(self.n, _MAX_FUSED) <= _QUICK_WORK
-        self._is_fused = self._is_quick and self.n <= _MAX_FUSED
+        self._work_estimate = sum(map(np.size, data)) + size + self.n
+        self._uses_quick_compilation = self._work_estimate * min(self.n, _MAX_FUSED_VARIABLES) <= _MAX_QUICK_WORK
+        self._fuses_values_with_jacobian = self._uses_quick_compilation and self.n <= _MAX_FUSED_VARIABLES
 
-        self._derivatives: dict[tuple[Mode, int], Derivative] = {}  # by mode and number of seeds
-        self._missing_modes: set[Mode] = set()  # those that JAX cannot take
+        self._derivatives: dict[tuple[DifferentiationMode, int], CompiledDerivative] = {}  # by mode and number of seeds
+        self._missing_modes: set[DifferentiationMode] = set()  # those that JAX cannot take
         self._methods_used: dict[str, None] = {}  # an ordered set of descriptions
 
         # The colorings of the Jacobian and of the Hessian are found on demand.
         self._colorings: tuple[VerifiedColoring | None, VerifiedColoring | None] | None = None
-        self._forget_points()  # creates the empty caches
+        self._clear_point_caches()  # creates the empty caches
 
-    def _forget_points(self) -> None:
+    def _clear_point_caches(self) -> None:
         """Clear all that was cached or measured at earlier points."""
         # The last point with its values, and the last one with values and Jacobian.
-        self._evaluated = (b"", np.zeros(0))
-        self._linearized: tuple[bytes, np.ndarray, Matrix] = (b"", np.zeros(0), None)
+        self._cached_values = (b"", np.zeros(0))
+        self._cached_linearization: tuple[bytes, np.ndarray, Matrix] = (b"", np.zeros(0), None)
         self._may_have_nan = True  # whether that Jacobian has yet to be searched for NaN
         self._has_differenced_jacobian = False
         self._has_differenced_curvature = False
         for name in ("_value_differences", "_gradient_differences"):
             vars(self).pop(name, None)
 
-    def sibling(
-        self, kind: type[Compiled], output: Output, problem: PyTree, size: int | None = None, like: PyTree = None
+    def derive_function(
+        self,
+        function_class: type[Compiled],
+        output: OutputFunction,
+        problem: PyTree,
+        size: int | None = None,
+        template: PyTree = None,
     ) -> Compiled:
-        """Return the function `output(problem, x)` as a new instance of `kind`, with this one's variables and bounds.
+        """Return the function `output(problem, x)` as a new instance of `function_class`, with this one's variables and bounds.
 
-        Its x is a flat vector, unless `like` gives a pytree structure. `size` is the length of its output. Without a
+        Its x is a flat vector, unless `template` gives a pytree structure. `size` is the length of its output. Without a
         `size`, the output is described as this function's is: by the same length, padding, `is_scalar` and `magnitude`.
         """
-        if like is None:
-            like = np.zeros(self.n, self.dtype)
+        if template is None:
+            template = np.zeros(self.n, self.dtype)
         if size is not None:
-            return kind(output, problem, like, size, *self._bounds)
+            return function_class(output, problem, template, size, *self._bounds)
 
-        return kind(
+        return function_class(
             output,
             problem,
-            like,
+            template,
             self.size,
             *self._bounds,
             kept=self.kept,
@@ -172,22 +177,26 @@ class Compiled(Function):
         """The same function with other arrays of the same shapes. It shares the sparsity patterns detected so far."""
         other = copy.copy(self)
         other.replace_data(problem)
-        other._forget_points()
+        other._clear_point_caches()
         return other
 
     def replace_data(self, problem: PyTree) -> None:
         """Take other arrays of the same shapes, with which the values and the Jacobian are the same."""
         self.problem = problem
-        self.data = _on_device(Static.split(problem)[0])
+        self.data = _move_to_device(StaticPart.split(problem)[0])
 
     @functools.cached_property
     def _value_differences(self) -> Numerical:
         """Differences of the values. They hold several vectors, and most functions never need them."""
-        return Numerical(self.values_alone, *self._bounds, magnitude=self.magnitude, is_scalar=self.is_scalar)
+        return Numerical(
+            self.values_without_derivatives, *self._bounds, magnitude=self.magnitude, is_scalar=self.is_scalar
+        )
 
     @functools.cached_property
     def _gradient_differences(self) -> Numerical:
-        return Numerical(self.values_alone, *self._bounds, jacobian=self.jacobian, is_scalar=self.is_scalar)
+        return Numerical(
+            self.values_without_derivatives, *self._bounds, jacobian=self.jacobian, is_scalar=self.is_scalar
+        )
 
     @property
     def is_approximate(self) -> bool:  # type: ignore[override]
@@ -212,36 +221,38 @@ class Compiled(Function):
         """Whether JAX has given exact second derivatives so far, forward over reverse."""
         return not (self._missing_modes or self._has_differenced_jacobian or self._has_differenced_curvature)
 
-    def memory(self) -> Arrays:
+    def export_state(self) -> NamedArrays:
         """Return the state of the finite differences for a checkpoint; nothing if none have been needed."""
         if not (self._has_differenced_jacobian or self._has_differenced_curvature):
             return {}
         flags = {"jacobian": self._has_differenced_jacobian, "curvature": self._has_differenced_curvature}
-        of_values = self._value_differences.memory()
-        of_gradients = self._gradient_differences.memory()
-        return joined({"values": of_values, "gradients": of_gradients, "flags": flags})
+        of_values = self._value_differences.export_state()
+        of_gradients = self._gradient_differences.export_state()
+        return join_sections({"values": of_values, "gradients": of_gradients, "flags": flags})
 
-    def recall(self, memory: Arrays) -> None:
+    def restore_state(self, memory: NamedArrays) -> None:
         if memory:
-            self._value_differences.recall(section(memory, "values"))
-            self._gradient_differences.recall(section(memory, "gradients"))
+            self._value_differences.restore_state(extract_section(memory, "values"))
+            self._gradient_differences.restore_state(extract_section(memory, "gradients"))
             self._has_differenced_jacobian = bool(memory["flags/jacobian"])
             self._has_differenced_curvature = bool(memory["flags/curvature"])
 
-    def _run(self, mode: Mode, x: np.ndarray, *arrays: np.ndarray) -> tuple[Array | None, Array | None] | None:
+    def _run_mode(
+        self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
+    ) -> tuple[Array | None, Array | None] | None:
         """Run a mode of differentiation on `x` and its seeds. Return None if JAX cannot take that derivative."""
         if mode in self._missing_modes:
             return None
         key = mode, len(arrays[0]) if arrays else 0
         if key not in self._derivatives:
-            self._derivatives[key] = derivative_of(self.signature, *key, self._is_quick)
+            self._derivatives[key] = shared_derivative(self.signature, *key, self._uses_quick_compilation)
         result = self._derivatives[key](self.data, *(np.asarray(a, self.dtype) for a in (x, *arrays)))
         if result is None:
             self._missing_modes.add(mode)
         return result
 
     def _run_in_blocks(
-        self, mode: Mode, x: np.ndarray, seeds: np.ndarray, *weights: np.ndarray
+        self, mode: DifferentiationMode, x: np.ndarray, seeds: np.ndarray, *weights: np.ndarray
     ) -> tuple[Array | None, np.ndarray] | None:
         """Multiply a derivative at `x` with each row of `seeds`, in blocks that bound the memory.
 
@@ -250,7 +261,9 @@ class Compiled(Function):
         as rows. Return None instead if JAX lacks this mode.
         """
         num_seeds = len(seeds)
-        max_block_size = min(_MAX_BLOCK, max(1, _MAX_BLOCK_NUMBERS // self._work))  # `_work` numbers for each seed
+        max_block_size = min(
+            _MAX_PRODUCTS_PER_BLOCK, max(1, _MAX_BLOCK_NUMBERS // self._work_estimate)
+        )  # `_work_estimate` numbers for each seed
         num_blocks = math.ceil(num_seeds / max_block_size)
         block_size = math.ceil(num_seeds / num_blocks)
         if num_seeds % block_size:  # pad the last block, since a smaller one would be compiled separately
@@ -259,7 +272,7 @@ class Compiled(Function):
         values = None
         blocks = []
         for first in range(0, len(seeds), block_size):
-            result = self._run(mode, x, seeds[first : first + block_size], *weights)
+            result = self._run_mode(mode, x, seeds[first : first + block_size], *weights)
             if result is None:
                 return None
             values, products = result
@@ -270,28 +283,28 @@ class Compiled(Function):
 
     # ---- values ------------------------------------------------------------------------------------
 
-    def values_alone(self, x: np.ndarray) -> np.ndarray:
+    def values_without_derivatives(self, x: np.ndarray) -> np.ndarray:
         """The values, from a program that computes no derivative."""
-        result = self._run(plain, x)
+        result = self._run_mode(value_mode, x)
         assert result is not None
         return np.asarray(result[0], np.float64)[: self.kept]
 
     def values(self, x: np.ndarray) -> np.ndarray:
         """Return the cached values at `x`. A tiny function computes its Jacobian with them."""
         key = x.tobytes()
-        if self._linearized[0] != key and self._is_fused:
+        if self._cached_linearization[0] != key and self._fuses_values_with_jacobian:
             self._linearize(x)
-        if self._linearized[0] == key:
-            return self._linearized[1]
-        if self._evaluated[0] != key:
-            self._evaluated = key, self.values_alone(x)
-        return self._evaluated[1]
+        if self._cached_linearization[0] == key:
+            return self._cached_linearization[1]
+        if self._cached_values[0] != key:
+            self._cached_values = key, self.values_without_derivatives(x)
+        return self._cached_values[1]
 
     def probe(self, x: np.ndarray) -> np.ndarray:
         """Return the values at `x`, and leave the cached Jacobian of another point in place."""
-        cache = self._linearized, self._may_have_nan
+        cache = self._cached_linearization, self._may_have_nan
         values = self.values(x)
-        self._linearized, self._may_have_nan = cache
+        self._cached_linearization, self._may_have_nan = cache
         return values
 
     # ---- first derivatives -------------------------------------------------------------------------
@@ -299,12 +312,12 @@ class Compiled(Function):
     def jacobian(self, x: np.ndarray) -> Matrix:
         """Return the Jacobian at `x`. Finite differences replace it where JAX has none, or gives NaN for finite values.
 
-        `_linearized` caches the last point as bytes, with its values and its Jacobian, which is None if JAX has none.
+        `_cached_linearization` caches the last point as bytes, with its values and its Jacobian, which is None if JAX has none.
         The repaired Jacobian is written back, so that each point is checked only once.
         """
-        if self._linearized[0] != x.tobytes():
+        if self._cached_linearization[0] != x.tobytes():
             self._linearize(x)
-        key, values, jacobian = self._linearized
+        key, values, jacobian = self._cached_linearization
 
         is_missing = jacobian is None
         if is_missing or (self._may_have_nan and _has_spurious_nan(jacobian, values)):
@@ -314,15 +327,17 @@ class Compiled(Function):
 
             # A dense Jacobian keeps its finite entries. A sparse or a missing one is replaced as a whole.
             jacobian = np.where(np.isnan(jacobian), differences, jacobian) if is_dense(jacobian) else differences
-            self._linearized = (key, values, jacobian)
+            self._cached_linearization = (key, values, jacobian)
             self._has_differenced_jacobian = True
         self._may_have_nan = False
         return jacobian
 
     def _linearize(self, x: np.ndarray) -> None:
         """Compute and cache the values with JAX's Jacobian: sparse, else dense, else None."""
-        values, jacobian = self._sparse_jacobian(x) or self._dense_jacobian(x) or (self.values_alone(x), None)
-        self._linearized = x.tobytes(), np.asarray(values, np.float64)[: self.kept], jacobian
+        values, jacobian = (
+            self._sparse_jacobian(x) or self._dense_jacobian(x) or (self.values_without_derivatives(x), None)
+        )
+        self._cached_linearization = x.tobytes(), np.asarray(values, np.float64)[: self.kept], jacobian
         self._may_have_nan = True
 
     def _sparse_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
@@ -333,11 +348,11 @@ class Compiled(Function):
         """
         if self.is_scalar:
             return None
-        coloring, _ = self._colored(x)  # the second coloring is the Hessian's
+        coloring, _ = self._get_colorings(x)  # the second coloring is the Hessian's
         if coloring is None:
             return None
 
-        mode, transposed_mode = (forward, reverse) if coloring.by_columns else (reverse, forward)
+        mode, transposed_mode = (forward_mode, reverse_mode) if coloring.by_columns else (reverse_mode, forward_mode)
         result = self._run_in_blocks(mode, x, coloring.seeds)
         if result is None:
             return None
@@ -350,7 +365,7 @@ class Compiled(Function):
             return result[1]
 
         self._methods_used["automatic differentiation, sparse"] = None  # an ordered set, for the report
-        jacobian = coloring.matrix(products, multiply_transposed)
+        jacobian = coloring.recover_matrix(products, multiply_transposed)
         return values, submatrix(jacobian, np.arange(self.size) < self.kept, None)  # without the padding rows
 
     def _dense_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
@@ -361,24 +376,24 @@ class Compiled(Function):
         `self.kept` are padding, and are dropped.
         """
         # Raise an `InputError` if the matrix would not fit into memory.
-        if self.n > MAX_DENSE:
+        if self.n > MAX_DENSE_VARIABLES:
             got = f"a dense Jacobian of {self.size} rows and {self.n} columns"
-            check_allocation("x0", got, 16.0 * self.size * self.n, "fewer variables")
+            check_fits_in_memory("x0", got, 16.0 * self.size * self.n, "fewer variables")
 
         prefers_forward = self.size >= self.n and not self.is_scalar
-        modes = (forward, reverse) if prefers_forward else (reverse, forward)
+        modes = (forward_mode, reverse_mode) if prefers_forward else (reverse_mode, forward_mode)
         for mode in modes:
             is_fallback = mode is not modes[0]
-            if is_fallback and mode is reverse and self._prefers_differences:  # differences cost far less
+            if is_fallback and mode is reverse_mode and self._prefers_differences:  # differences cost far less
                 return None
-            result = self._run_in_blocks(mode, x, _identity(self.n if mode is forward else self.size))
+            result = self._run_in_blocks(mode, x, _identity(self.n if mode is forward_mode else self.size))
             if result is None:
                 continue
 
             restriction = f", {mode.__name__} mode only" if is_fallback else ""
             self._methods_used[f"automatic differentiation{restriction}"] = None  # an ordered set, for the report
             values, products = result
-            jacobian = products.T if mode is forward else products
+            jacobian = products.T if mode is forward_mode else products
             return values, jacobian[: self.kept]
         return None
 
@@ -395,11 +410,13 @@ class Compiled(Function):
         rows = np.flatnonzero(selected)
 
         # A few rows of a large Jacobian cost one reverse pass each.
-        if self.n > MAX_DENSE and len(rows) * max(self.n, self.size) <= _MAX_ROW_ENTRIES:
-            num_seeds = math.ceil(len(rows) / _MAX_BLOCK) * _MAX_BLOCK  # whole blocks need only one compilation
+        if self.n > MAX_DENSE_VARIABLES and len(rows) * max(self.n, self.size) <= _MAX_ROW_ENTRIES:
+            num_seeds = (
+                math.ceil(len(rows) / _MAX_PRODUCTS_PER_BLOCK) * _MAX_PRODUCTS_PER_BLOCK
+            )  # whole blocks need only one compilation
             seeds = np.zeros((num_seeds, self.size), self.dtype)
             seeds[np.arange(len(rows)), rows] = 1
-            result = self.with_data(problem)._run_in_blocks(reverse, x, seeds)
+            result = self.with_data(problem)._run_in_blocks(reverse_mode, x, seeds)
             if result is not None:
                 # The result is (values, products). The products of the zero seeds at the end are dropped.
                 return as_csr(result[1][: len(rows)])
@@ -413,17 +430,17 @@ class Compiled(Function):
 
     # ---- second derivatives ------------------------------------------------------------------------
 
-    def _pad(self, weights: np.ndarray) -> np.ndarray:
+    def _pad_weights(self, weights: np.ndarray) -> np.ndarray:
         return weights if self.kept == self.size else np.concatenate([weights, np.zeros(self.size - self.kept)])
 
-    def _second_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
+    def _curvature_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
         """The products of the curvature with the seeds; None where JAX has no second derivatives."""
-        if forward in self._missing_modes and self._prefers_differences:
+        if forward_mode in self._missing_modes and self._prefers_differences:
             return None
-        padded = self._pad(weights)
+        padded = self._pad_weights(weights)
         result = self._run_in_blocks(forward_over_reverse, x, seeds, padded)
         self.num_products += len(seeds)
-        if result is None and self.n <= MAX_DENSE:
+        if result is None and self.n <= MAX_DENSE_VARIABLES:
             result = self._run_in_blocks(forward_over_forward, x, seeds, padded)
             if result is not None:
                 self._methods_used["second derivatives in forward mode"] = None
@@ -436,20 +453,20 @@ class Compiled(Function):
         """
 
         def multiply(seeds: np.ndarray) -> np.ndarray:
-            products = self._second_products(x, weights, seeds)
+            products = self._curvature_products(x, weights, seeds)
             assert products is not None  # a pattern is detected only where they exist
             return products
 
-        # With a coloring of its pattern, a few products determine the Hessian. `matrix` checks the result, and calls
+        # With a coloring of its pattern, a few products determine the Hessian. `recover_matrix` checks the result, and calls
         # `multiply` again for rows that are wrong.
-        _, coloring = self._colored(x)
+        _, coloring = self._get_colorings(x)
         if coloring is not None:
-            return coloring.matrix(multiply(coloring.seeds), multiply)
+            return coloring.recover_matrix(multiply(coloring.seeds), multiply)
 
         # Otherwise take one product for each variable, unless the matrix would not fit into memory.
-        if self.n > MAX_DENSE:
-            check_allocation("x0", f"a dense Hessian of {self.n} variables", 32.0 * self.n**2, "fewer variables")
-        hessian = self._second_products(x, weights, _identity(self.n))
+        if self.n > MAX_DENSE_VARIABLES:
+            check_fits_in_memory("x0", f"a dense Hessian of {self.n} variables", 32.0 * self.n**2, "fewer variables")
+        hessian = self._curvature_products(x, weights, _identity(self.n))
         if hessian is None or self._is_miscompiled(x, weights, hessian):
             return None
         return (hessian + hessian.T) / 2
@@ -515,17 +532,17 @@ class Compiled(Function):
         """Return the map v ↦ Hv for the Hessian H of weights · F at `x`, where F is this vector function.
 
         The map returns None if JAX has no second derivatives. For a large function the gradient is linearized once, so
-        that later products need not evaluate it again. `self._work` counts the numbers in the data, the point and the
+        that later products need not evaluate it again. `self._work_estimate` counts the numbers in the data, the point and the
         output.
         """
 
         @functools.cache
         def linearize() -> Callable[[np.ndarray], np.ndarray] | None:
             """Linearize the gradient at the first product, if the problem is large enough for that to pay."""
-            if self._work < MIN_WORK or self._missing_modes:
+            if self._work_estimate < MIN_WORK_TO_LINEARIZE or self._missing_modes:
                 return None
             return linearize_gradient(
-                self.signature, self.data, x.astype(self.dtype), self._pad(weights).astype(self.dtype)
+                self.signature, self.data, x.astype(self.dtype), self._pad_weights(weights).astype(self.dtype)
             )
 
         def product(v: np.ndarray) -> np.ndarray | None:
@@ -533,7 +550,7 @@ class Compiled(Function):
             if linear_map is not None:
                 self.num_products += 1
                 return linear_map(v)
-            rows = self._second_products(x, weights, v[None])  # products with a block of one vector
+            rows = self._curvature_products(x, weights, v[None])  # products with a block of one vector
             return None if rows is None else rows[0]
 
         return product
@@ -541,17 +558,17 @@ class Compiled(Function):
     # ---- sparsity ----------------------------------------------------------------------------------
 
     def has_matrices(self, x: np.ndarray) -> bool:
-        is_small = self.n <= _MAX_FACTORIZED and self.n * self.size <= _MAX_JACOBIAN_ENTRIES
-        return not self.is_filling and (is_small or self._colored(x)[1] is not None)
+        is_small = self.n <= _MAX_FACTORIZED_VARIABLES and self.n * self.size <= _MAX_JACOBIAN_ENTRIES
+        return not self.has_large_fill_in and (is_small or self._get_colorings(x)[1] is not None)
 
     def detect_sparsity(self, x: np.ndarray) -> None:
         """Detect the patterns now, so that functions `with_data` share them."""
-        self._colored(x)
+        self._get_colorings(x)
 
-    def _colored(self, x: np.ndarray) -> tuple[VerifiedColoring | None, VerifiedColoring | None]:
+    def _get_colorings(self, x: np.ndarray) -> tuple[VerifiedColoring | None, VerifiedColoring | None]:
         """The colorings of the Jacobian and of the curvature, each None where that matrix is dense."""
         if self._colorings is None:
-            structure = _Structure() if self.n <= MAX_DENSE else self._find_structure(x)
+            structure = _SparsityStructure() if self.n <= MAX_DENSE_VARIABLES else self._find_structure(x)
             eps = float(np.finfo(self.dtype).eps)
             self._colorings = (
                 structure.jacobian and VerifiedColoring(structure.jacobian, eps, is_symmetric=False),
@@ -559,11 +576,11 @@ class Compiled(Function):
             )
         return self._colorings
 
-    def _find_structure(self, x: np.ndarray) -> _Structure:
+    def _find_structure(self, x: np.ndarray) -> _SparsityStructure:
         """Return the colorings, which are detected once for all functions with the same code and the same data."""
         digest = hashlib.blake2b()
         for array in self.data:
-            is_key = hasattr(array, "dtype") and trees.is_key(array)
+            is_key = hasattr(array, "dtype") and trees.is_random_key(array)
             digest.update(np.ascontiguousarray(jax.random.key_data(array) if is_key else array).tobytes())
         shared = _shared_structure(self.signature, digest.digest())
         if not shared.is_known:
@@ -573,16 +590,16 @@ class Compiled(Function):
 
     def estimate_fill(self, x: np.ndarray) -> bool:
         """Use only products with the Hessian of an objective if its factor would fill in; whether it would."""
-        exact = self._exact_products(self._move_nearby(x), np.ones(1))
+        exact = self._exact_products(self._draw_nearby_point(x), np.ones(1))
 
         def multiply(v: np.ndarray) -> np.ndarray:
             image = exact(v)
             return np.zeros(self.n) if image is None else image
 
-        self.is_filling = prefers_products(multiply, self.n)
-        return self.is_filling
+        self.has_large_fill_in = prefers_products(multiply, self.n)
+        return self.has_large_fill_in
 
-    def _move_nearby(self, x: np.ndarray) -> np.ndarray:
+    def _draw_nearby_point(self, x: np.ndarray) -> np.ndarray:
         """A random point near the start. At the start itself, often 0, many derivatives vanish by accident."""
         offset = 1e-3 * np.maximum(np.abs(x), 1) * np.random.default_rng(0).standard_normal(self.n)
         return np.clip(x + offset, *self._bounds)
@@ -594,7 +611,7 @@ class Compiled(Function):
         slow on dense patterns, so cheap probes rule those out first.
         """
         # Probe at a random point nearby, since at the start many derivatives may vanish by accident.
-        nearby = self._move_nearby(x)
+        nearby = self._draw_nearby_point(x)
         if not self._has_sparse_columns(nearby):
             return None, None
 
@@ -607,7 +624,9 @@ class Compiled(Function):
             return pull_back(jnp.ones(self.size, x.dtype))[0]
 
         def keep_if_sparse(pattern: Matrix | None) -> Matrix | None:
-            return pattern if pattern is not None and pattern.nnz <= MAX_FILL * np.prod(pattern.shape) else None
+            return (
+                pattern if pattern is not None and pattern.nnz <= MAX_SPARSE_DENSITY * np.prod(pattern.shape) else None
+            )
 
         point = np.asarray(x, self.dtype)
         jacobian = None
@@ -635,7 +654,7 @@ class Compiled(Function):
         weights = random.standard_normal(self.kept)
 
         # One product with a random vector shows which columns are not 0.
-        products = self._second_products(x, weights, random.standard_normal((1, self.n)))
+        products = self._curvature_products(x, weights, random.standard_normal((1, self.n)))
         if products is None:  # JAX has no second derivatives
             return False
         nonzero_columns = np.flatnonzero(products[0])
@@ -643,23 +662,28 @@ class Compiled(Function):
             return True
 
         # The product with the i-th unit vector is column i.
-        probed = random.choice(nonzero_columns, _PROBED_COLUMNS)
-        columns = [self._second_products(x, weights, np.eye(1, self.n, i)) for i in probed]
+        probed = random.choice(nonzero_columns, _NUM_PROBED_COLUMNS)
+        columns = [self._curvature_products(x, weights, np.eye(1, self.n, i)) for i in probed]
         typical_count = np.median([np.count_nonzero(column) for column in columns if column is not None])
-        return bool(typical_count <= MAX_FILL * self.n and typical_count * len(nonzero_columns) <= _MAX_PATTERN_ENTRIES)
+        return bool(
+            typical_count <= MAX_SPARSE_DENSITY * self.n
+            and typical_count * len(nonzero_columns) <= _MAX_PATTERN_ENTRIES
+        )
 
     def _changes_few_outputs(self, x: np.ndarray) -> bool:
         """Whether a typical variable changes few of the outputs."""
-        values = self.values_alone(x)
+        values = self.values_without_derivatives(x)
         counts = []
-        for i in np.random.default_rng(1).integers(self.n, size=_PROBED_COLUMNS):
+        for i in np.random.default_rng(1).integers(self.n, size=_NUM_PROBED_COLUMNS):
             point = x + np.eye(1, self.n, i)[0] * 1e-3 * max(abs(x[i]), 1)
-            counts.append(np.count_nonzero(self.values_alone(self._value_differences.inside(point)) != values))
-        return bool(np.median(counts) <= MAX_FILL * self.kept)
+            counts.append(
+                np.count_nonzero(self.values_without_derivatives(self._value_differences.inside(point)) != values)
+            )
+        return bool(np.median(counts) <= MAX_SPARSE_DENSITY * self.kept)
 
 
-def _on_device(data: list[Array]) -> list[Array]:
-    return [jax.device_put(a) if np.size(a) > _QUICK_WORK else a for a in data]
+def _move_to_device(data: list[Array]) -> list[Array]:
+    return [jax.device_put(a) if np.size(a) > _MAX_QUICK_WORK else a for a in data]
 
 
 def _has_spurious_nan(derivatives: Matrix, values: np.ndarray) -> bool:

@@ -12,14 +12,14 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.errors import InputError, in_one_line
+from ...core.errors import InputError, summarize_error
 from ...core.objectives._plain_calls import real_vector
-from ...core.objectives.constrained import traced_constraints
-from ...core.objectives.constraint_forms import ConstraintSpec, check_rows, parse_constraints
+from ...core.objectives.constrained import trace_constraints
+from ...core.objectives.constraint_forms import ConstraintSpec, check_constraint_output, parse_constraints
 from .compiled import Compiled
 from .differences import Numerical
-from .faithfulness import is_faithful
-from .functions import MAX_DENSE, Function, Linear, Stacked
+from .faithfulness import trace_matches_plain_calls
+from .functions import MAX_DENSE_VARIABLES, Function, Linear, Stacked
 from .matrices import Matrix, dense
 from .problem import Constraints, HostProblem
 
@@ -48,7 +48,9 @@ def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, 
             function, shapes = compiled or _numerical_constraint(constraint, problem, args)
 
         # Check the shapes of the results, and broadcast the limits to them. An equation cannot be kept feasible.
-        lower, upper = check_rows(constraint.name, constraint.function, shapes, constraint.lower, constraint.upper)
+        lower, upper = check_constraint_output(
+            constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
+        )
         keeps_feasible = np.broadcast_to(constraint.keep_feasible, len(lower)) & (lower < upper)
         functions.append(function)
         limits.append((lower, upper, keeps_feasible))
@@ -59,10 +61,12 @@ def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, 
 
     # Check the initial point. `kept` marks the constraints with `keep_feasible`.
     if not np.isfinite(function.values(start)).all():
-        raise InputError("constraints", "values that are not finite at x0", "finite numbers")
+        raise InputError("constraints", got="values that are not finite at x0", expected="finite numbers")
     violated = np.flatnonzero(result.kept & (result.excess(start) != 0))
     if violated.size:
-        raise InputError("x0", f"a point that violates constraint {violated[0]}", "a feasible one, for keep_feasible")
+        raise InputError(
+            "x0", got=f"a point that violates constraint {violated[0]}", expected="a feasible one, for keep_feasible"
+        )
     return result
 
 
@@ -72,7 +76,7 @@ def as_matrix(matrix: Any, n: int) -> Matrix:
         from scipy import sparse
 
         matrix = sparse.csr_array(matrix, dtype=np.float64)
-        return matrix if n > MAX_DENSE else dense(matrix)
+        return matrix if n > MAX_DENSE_VARIABLES else dense(matrix)
     if hasattr(matrix, "matvec"):  # SciPy's LinearOperator
         return matrix @ np.eye(n)
     return np.asarray(matrix, np.float64).reshape(-1, n)
@@ -98,25 +102,27 @@ def _compile_constraint(
     bounds = (problem.lower, problem.upper)
     traced_args = args if constraint.takes_args else ()
     trace = functools.partial(
-        traced_constraints, constraint.function, problem.like, problem.rebuild, traced_args, is_checked=False
+        trace_constraints, constraint.function, problem.like, problem.rebuild, traced_args, is_checked=False
     )
     try:
         traced = trace()
     except InputError:
         return None
 
-    shapes = traced.program.results
+    shapes = traced.program.output_types
     compiled = Compiled(_flat_values, traced, problem.like, sum(shape.size for shape in shapes), *bounds)
-    compiled.is_smooth = not traced.program.kinks()
+    compiled.is_smooth = not traced.program.nonsmooth_operations()
 
-    # An empty or Boolean result cannot be compared below. The caller's `check_rows` will raise the error for it.
+    # An empty or Boolean result cannot be compared below. The caller's `check_constraint_output` will raise the error for it.
     if not compiled.size or any(shape.dtype == bool for shape in shapes):
         return compiled, shapes
 
     def call_plainly(x: PyTree) -> np.ndarray:
         return real_vector(constraint.evaluate(problem.rebuild(x), *args))
 
-    agrees = is_faithful(compiled, compiled.probe, call_plainly, problem.like, bounds, constraint.function, trace)
+    agrees = trace_matches_plain_calls(
+        compiled, compiled.probe, call_plainly, problem.like, bounds, constraint.function, trace
+    )
     return (compiled, shapes) if agrees else None
 
 
@@ -137,8 +143,8 @@ def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args
     try:
         first_values = jax.tree.leaves(constraint.evaluate(to_point(problem.form.flatten(problem.like)), *args))
     except Exception as error:
-        got = f"{constraint.label}, which fails at x0 with {in_one_line(error)}"
-        raise InputError(constraint.name, got, "a function that accepts x0") from error
+        got = f"{constraint.label}, which fails at x0 with {summarize_error(error)}"
+        raise InputError(constraint.name, got, expected="a function that accepts x0") from error
 
     # `jacobian and ...` passes None on if that derivative is not given.
     function = Numerical(

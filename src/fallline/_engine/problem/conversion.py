@@ -14,23 +14,23 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import inputs, trees
-from ...core.errors import InputError, in_one_line
+from ...core.errors import InputError, summarize_error
 from ...core.objectives._plain_calls import real_vector
-from ...core.objectives.binding import TracedSquares, bind, may_differ_from_trace
+from ...core.objectives.binding import TracedSquares, may_differ_from_trace, trace_problem
 from ...core.objectives.derivative_check import check_derivatives
 from ...core.objectives.host_functions import Flattener, HostObjective
 from ...core.objectives.losses import LOSSES, loss_derivatives
 from ...core.objectives.oracles import Oracles
-from ...core.objectives.prepared import Prepared
+from ...core.objectives.prepared import PreparedProblem
 from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.residuals import Residuals
 from ...core.objectives.squares import LeastSquares
-from ...core.tracing.pointwise import is_pointwise, same_arithmetic
-from .blocked_squares import BLOCK, MAX_VARIABLES, MIN_POINTS, BlockedSquares, Blocks
+from ...core.tracing.pointwise import has_same_arithmetic, treats_rows_independently
+from .blocked_squares import MAX_VARIABLES, MIN_POINTS, POINTS_PER_BLOCK, BlockedSquares, Blocks
 from .compiled import Compiled
 from .differences import Numerical
-from .faithfulness import is_faithful
-from .fill import MIN_FILLING
+from .faithfulness import trace_matches_plain_calls
+from .fill import MIN_ROWS_FOR_FILL_TEST
 from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .problem import HostProblem, Statistics
@@ -50,7 +50,7 @@ _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Resid
 _Rebuild = Callable[[PyTree], PyTree]
 """Gives a pytree of arrays the form of the user's point."""
 
-_Aux = Callable[[np.ndarray], PyTree]
+_AuxFunction = Callable[[np.ndarray], PyTree]
 """Returns the auxiliary output of the user's function at a flat point."""
 
 
@@ -74,11 +74,11 @@ def host_problem(
     # `traced` is the problem for JAX, or None. `aux` computes the auxiliary output of the user's function.
     if isinstance(problem, Oracles):  # the user has given the derivatives
         traced = problem
-        objective = _oracle_objective(problem, x, lower, upper)
+        objective = _objective_from_oracles(problem, x, lower, upper)
         aux = _no_aux
     else:
-        traced, objective, aux = _traced_or_numerical(problem, x, rebuild, lower, upper, needs_factor)
-    prepared = None if traced is None else Prepared(traced, x, rebuild, problem)
+        traced, objective, aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
+    prepared = None if traced is None else PreparedProblem(traced, x, rebuild, problem)
 
     # Fits and likelihoods say how the errors of the parameters are to be estimated.
     statistics = None
@@ -111,7 +111,7 @@ def _no_aux(x: np.ndarray) -> None:
     return None
 
 
-def _oracle_objective(problem: Oracles, x: PyTree, lower: np.ndarray, upper: np.ndarray) -> Scalar:
+def _objective_from_oracles(problem: Oracles, x: PyTree, lower: np.ndarray, upper: np.ndarray) -> Scalar:
     """Return the objective of functions that the user has given with their derivatives, after checking those."""
     form = Flattener(x)
     if type(problem) is Oracles:
@@ -121,14 +121,14 @@ def _oracle_objective(problem: Oracles, x: PyTree, lower: np.ndarray, upper: np.
     return Scalar(of_oracles(problem, form, lower, upper))
 
 
-def _traced_or_numerical(
+def _compile_or_difference(
     problem: Problem,
     x: PyTree,
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
     needs_factor: bool,
-) -> tuple[Problem | None, Scalar, _Aux]:
+) -> tuple[Problem | None, Scalar, _AuxFunction]:
     """Compile a problem if JAX can trace it correctly, and otherwise give it finite differences.
 
     `x` is the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
@@ -138,7 +138,7 @@ def _traced_or_numerical(
     auxiliary output at a flat point.
     """
 
-    def without_tracing(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _Aux]:
+    def without_tracing(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _AuxFunction]:
         """Return the result with finite differences. An error in the function is reported under `argument`."""
         objective, aux = _numerical_objective(problem, x, rebuild, lower, upper, argument)
         return None, objective, aux
@@ -148,7 +148,7 @@ def _traced_or_numerical(
         return without_tracing(problem, "model")
 
     try:
-        traced = bind(problem, x, rebuild)
+        traced = trace_problem(problem, x, rebuild)
         objective = _compile_objective(problem, traced, x, rebuild, lower, upper, needs_factor)
     except InputError as error:
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
@@ -163,15 +163,17 @@ def _traced_or_numerical(
         raise
 
     # A trace whose values differ from those of plain calls is discarded.
-    if isinstance(problem, Objective | Residuals) and not _is_faithful(problem, objective, x, rebuild, (lower, upper)):
+    if isinstance(problem, Objective | Residuals) and not _matches_plain_calls(
+        problem, objective, x, rebuild, (lower, upper)
+    ):
         return without_tracing(problem, "problem")
     if not getattr(traced, "has_aux", False):
         return traced, objective, _no_aux
     return traced, objective, lambda flat: traced.aux(Flattener(x).unflatten(flat, keeps_dtypes=True))
 
 
-def _is_faithful(
-    declared: Objective | Residuals,
+def _matches_plain_calls(
+    declared_problem: Objective | Residuals,
     objective: Scalar,
     x: PyTree,
     rebuild: _Rebuild,
@@ -179,32 +181,32 @@ def _is_faithful(
 ) -> bool:
     """Return whether the compiled `objective` has the same values near `x` as plain calls of the user's function.
 
-    `declared` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form. A fit is
-    compared by its residuals, and any other problem by its value. `is_faithful` makes the comparison within the
+    `declared_problem` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form. A fit is
+    compared by its residuals, and any other problem by its value. `trace_matches_plain_calls` makes the comparison within the
     `bounds`, and may call `retrace` to watch the function being traced.
     """
     function = objective.function
     assert isinstance(function, Compiled)
-    user_function = declared.model if isinstance(declared, Residuals) else declared.fn
-    retrace = functools.partial(bind, declared, x, rebuild)
+    user_function = declared_problem.model if isinstance(declared_problem, Residuals) else declared_problem.fn
+    retrace = functools.partial(trace_problem, declared_problem, x, rebuild)
 
-    if isinstance(declared, Residuals) and isinstance(objective, Squares):
+    if isinstance(declared_problem, Residuals) and isinstance(objective, Squares):
         # The plain call gets the padded data too, so that JAX compiles no operation again for each length.
         padded_data = {name: getattr(function.problem, name) for name in _DATA_FIELDS}
-        residuals = declared.replaced(**padded_data).in_numpy()
+        residuals = declared_problem.replaced(**padded_data).in_numpy()
 
         def plain_residuals(point: PyTree) -> np.ndarray:
             return real_vector(residuals(rebuild(point)))[: function.kept]  # without the padding
 
-        return is_faithful(function, function.probe, plain_residuals, x, bounds, user_function, retrace)
+        return trace_matches_plain_calls(function, function.probe, plain_residuals, x, bounds, user_function, retrace)
 
     def traced_value(flat: np.ndarray) -> np.ndarray:
         return np.array([objective.uncounted_value(flat)])
 
     def plain_value(point: PyTree) -> Array:
-        return declared.value(rebuild(point))
+        return declared_problem.value(rebuild(point))
 
-    return is_faithful(function, traced_value, plain_value, x, bounds, user_function, retrace)
+    return trace_matches_plain_calls(function, traced_value, plain_value, x, bounds, user_function, retrace)
 
 
 def robust_loss(name: str, scale: float) -> Loss | None:
@@ -219,14 +221,14 @@ def robust_loss(name: str, scale: float) -> Loss | None:
     return loss
 
 
-def _squares(problem: Residuals, function: Function) -> Squares:
+def _make_squares_objective(problem: Residuals, function: Function) -> Squares:
     return Squares(function, robust_loss(problem.loss, float(problem.loss_scale)), problem.magnitude)
 
 
 # ---- functions of JAX --------------------------------------------------------------------------------
 
 
-def _value(problem: Problem, x: PyTree) -> Array:
+def _differentiable_value(problem: Problem, x: PyTree) -> Array:
     """Return the problem's value at `x` as a vector of length 1, in a form that JAX can differentiate twice.
 
     If the problem's class defines its own derivatives, custom JVP rules make JAX use those: the derivative of the value
@@ -257,53 +259,70 @@ def _value(problem: Problem, x: PyTree) -> Array:
     return value(trees.flatten(x))[None]
 
 
-def _residuals(problem: LeastSquares, x: PyTree) -> Array:
+def _flat_residuals(problem: LeastSquares, x: PyTree) -> Array:
     return problem.residuals(x)
 
 
 def _compile_objective(
-    declared: Problem,
-    traced: Problem,
+    declared_problem: Problem,
+    traced_problem: Problem,
     x: PyTree,
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
     needs_factor: bool,
 ) -> Scalar:
-    """Compile the `traced` form of the user's `declared` problem to the objective that the host solvers minimize.
+    """Compile the `traced_problem` form of the user's `declared_problem` problem to the objective that the host solvers minimize.
 
     It becomes a sum of squares if it is one and its Jacobian fits into memory, and otherwise a scalar function. `x` is
     the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
     bounds. `needs_factor` says that the solver must factorize the Hessian.
     """
-    is_smooth = not traced.kinks(x)
+    is_smooth = not traced_problem.kinks(x)
     start = Flattener(x).flatten(x).astype(np.float64)
 
     def compile_scalar() -> Compiled:
-        function = Compiled(_value, traced, x, 1, lower, upper, is_scalar=True)
+        function = Compiled(_differentiable_value, traced_problem, x, 1, lower, upper, is_scalar=True)
         function.is_smooth = is_smooth
         return function
 
     # A large Hessian whose factor would fill in is used through products only. Standard errors and kinks need a factor.
     # `estimate_fill` marks the scalar function accordingly.
-    needs_factor |= isinstance(declared, Residuals) or getattr(declared, "is_likelihood", False) or not is_smooth
-    scalar = None if needs_factor or len(lower) < MIN_FILLING else compile_scalar()
+    needs_factor |= (
+        isinstance(declared_problem, Residuals) or getattr(declared_problem, "is_likelihood", False) or not is_smooth
+    )
+    scalar = None if needs_factor or len(lower) < MIN_ROWS_FOR_FILL_TEST else compile_scalar()
     fills_in = scalar is not None and scalar.estimate_fill(start)
 
     squares = None
-    if isinstance(declared, Residuals) and isinstance(traced, Residuals):
+    if isinstance(declared_problem, Residuals) and isinstance(traced_problem, Residuals):
         # A fit has its data padded to a standard length, to share compiled code. `kept` counts the real residuals.
-        padded = _pad_data(declared, traced, x, rebuild)
+        padded = _pad_data(declared_problem, traced_problem, x, rebuild)
         size = _count_residuals(padded)
         function = Compiled(
-            _residuals, padded, x, size, lower, upper, kept=_count_residuals(traced), magnitude=traced.magnitude
+            _flat_residuals,
+            padded,
+            x,
+            size,
+            lower,
+            upper,
+            kept=_count_residuals(traced_problem),
+            magnitude=traced_problem.magnitude,
         )
-        squares = _blocked_objective(declared, traced, function, x, rebuild) or _squares(traced, function)
-    elif not fills_in and isinstance(traced, LeastSquares) and type(traced).weights is LeastSquares.weights:
+        squares = _blocked_objective(declared_problem, traced_problem, function, x, rebuild) or _make_squares_objective(
+            traced_problem, function
+        )
+    elif (
+        not fills_in
+        and isinstance(traced_problem, LeastSquares)
+        and type(traced_problem).weights is LeastSquares.weights
+    ):
         # Another sum of squares, without weights. If it adds a constant, the scalar function supplies the total value.
-        size = jax.eval_shape(traced.residuals, x).size
-        has_no_constant = isinstance(traced, TracedSquares) and bool(traced.program.squares(up_to_constant=False))
-        function = Compiled(_residuals, traced, x, size, lower, upper)
+        size = jax.eval_shape(traced_problem.residuals, x).size
+        has_no_constant = isinstance(traced_problem, TracedSquares) and bool(
+            traced_problem.program.squares(up_to_constant=False)
+        )
+        function = Compiled(_flat_residuals, traced_problem, x, size, lower, upper)
         squares = Squares(function, total=None if has_no_constant else compile_scalar(), as_scalar=compile_scalar)
 
     if squares is not None and squares.function.has_matrices(start):
@@ -316,74 +335,83 @@ def _compile_objective(
     return objective
 
 
-def _count_residuals(traced: Residuals) -> int:
+def _count_residuals(traced_problem: Residuals) -> int:
     """The number of real residuals."""
-    results = traced.model.results  # type: ignore[attr-defined]
-    if traced.targets is None:
+    results = traced_problem.model.results  # type: ignore[attr-defined]
+    if traced_problem.targets is None:
         return trees.flat_size(results)
-    is_complex = jnp.iscomplexobj(results[0]) or jnp.iscomplexobj(traced.targets)
-    return np.size(traced.targets if traced.kept is None else traced.kept) * (1 + is_complex)
+    is_complex = jnp.iscomplexobj(results[0]) or jnp.iscomplexobj(traced_problem.targets)
+    return np.size(traced_problem.targets if traced_problem.kept is None else traced_problem.kept) * (1 + is_complex)
 
 
 def _blocked_objective(
-    declared: Residuals, traced: Residuals, function: Compiled, x: PyTree, rebuild: _Rebuild
+    declared_problem: Residuals, traced_problem: Residuals, function: Compiled, x: PyTree, rebuild: _Rebuild
 ) -> Squares | None:
     """The objective that sums over blocks of points; None unless the fit is large, plain and provably pointwise."""
     is_large = function.kept >= MIN_POINTS and function.n <= MAX_VARIABLES
-    if not is_large or traced.is_robust or traced.sigma_x is not None or function.dtype != np.float64:
+    if not is_large or traced_problem.is_robust or traced_problem.sigma_x is not None or function.dtype != np.float64:
         return None
-    if (block := _resize_data(declared, traced, x, rebuild, BLOCK)) is traced:
+    if (block := _resize_data(declared_problem, traced_problem, x, rebuild, POINTS_PER_BLOCK)) is traced_problem:
         return None
     data = {name: getattr(function.problem_on_device, name) for name in _DATA_FIELDS}
     return BlockedSquares(function, function.magnitude, Blocks(block, data), x)
 
 
-def _pad_data(declared: Residuals, traced: Residuals, x: PyTree, rebuild: _Rebuild) -> Residuals:
+def _pad_data(declared_problem: Residuals, traced_problem: Residuals, x: PyTree, rebuild: _Rebuild) -> Residuals:
     """The traced problem at the next of the lengths that fits share."""
-    count = np.size(traced.targets)
+    count = np.size(traced_problem.targets)
     return _resize_data(
-        declared, traced, x, rebuild, next((length for length in _PADDED_LENGTHS if length >= count), count)
+        declared_problem,
+        traced_problem,
+        x,
+        rebuild,
+        next((length for length in _PADDED_LENGTHS if length >= count), count),
     )
 
 
-def _resize_data(declared: Residuals, traced: Residuals, x: PyTree, rebuild: _Rebuild, length: int) -> Residuals:
-    """Return the `traced` fit with its data cut to `length` points, or padded to it by repeating the last point.
+def _resize_data(
+    declared_problem: Residuals, traced_problem: Residuals, x: PyTree, rebuild: _Rebuild, length: int
+) -> Residuals:
+    """Return the `traced_problem` fit with its data cut to `length` points, or padded to it by repeating the last point.
 
-    That is safe only if the model provably treats each point separately. Otherwise `traced` itself is returned.
-    `declared` is the fit as the user gave it, which is traced again at the new length, at the point `x`. `rebuild`
+    That is safe only if the model provably treats each point separately. Otherwise `traced_problem` itself is returned.
+    `declared_problem` is the fit as the user gave it, which is traced again at the new length, at the point `x`. `rebuild`
     gives that point the user's form.
     """
-    num_points = np.size(traced.targets)
-    has_one_residual_each = np.ndim(traced.targets) == 1 and num_points == _count_residuals(traced)
+    num_points = np.size(traced_problem.targets)
+    has_one_residual_each = np.ndim(traced_problem.targets) == 1 and num_points == _count_residuals(traced_problem)
 
     # Only a fit with one real residual for each point qualifies, without correlated errors or a selection of points.
-    is_plain = has_one_residual_each and traced.whitener is None and traced.kept is None
+    is_plain = has_one_residual_each and traced_problem.whitener is None and traced_problem.kept is None
     if not is_plain or num_points in (1, length):
-        return traced
+        return traced_problem
 
-    program: Any = traced.model
+    program: Any = traced_problem.model
 
     # This shared list is empty, or holds the model's trace at the new length from an earlier call that verified it.
     resized_programs = _resized_program_cache(program, length)
-    if not (resized_programs or is_pointwise(program.jaxpr, num_points, len(jax.tree.leaves(traced.inputs)))):
-        return traced
+    if not (
+        resized_programs
+        or treats_rows_independently(program.jaxpr, num_points, len(jax.tree.leaves(traced_problem.inputs)))
+    ):
+        return traced_problem
 
     def resize(array: PyTree) -> PyTree:
         has_point_axis = np.shape(array)[:1] == (num_points,)
         return np.asarray(array)[np.minimum(np.arange(length), num_points - 1)] if has_point_axis else array
 
-    data = {name: jax.tree.map(resize, getattr(traced, name)) for name in _DATA_FIELDS}
+    data = {name: jax.tree.map(resize, getattr(traced_problem, name)) for name in _DATA_FIELDS}
     if not resized_programs:
         # Trace the model at the new length. It must not depend on that length, as a mean over the points would.
         try:
-            resized: Any = declared.replaced(**data, integers=()).of_arrays(x, rebuild)
+            resized: Any = declared_problem.replaced(**data, integers=()).of_arrays(x, rebuild)
         except InputError:
-            return traced
-        has_same_constants = trees.signature(resized.consts) == trees.signature(traced.consts)
-        if not (has_same_constants and same_arithmetic(program.jaxpr, resized.model.jaxpr)):
-            return traced
+            return traced_problem
+        has_same_constants = trees.shapes_and_dtypes(resized.consts) == trees.shapes_and_dtypes(traced_problem.consts)
+        if not (has_same_constants and has_same_arithmetic(program.jaxpr, resized.model.jaxpr)):
+            return traced_problem
         resized_programs.append(resized.model)
-    return traced.replaced(**data, model=resized_programs[0])
+    return traced_problem.replaced(**data, model=resized_programs[0])
 
 
 @functools.lru_cache(maxsize=32)
@@ -401,13 +429,13 @@ def _numerical_objective(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    argument: str,
-) -> tuple[Scalar, _Aux]:
+    argument_name: str,
+) -> tuple[Scalar, _AuxFunction]:
     """Return the objective of a function that JAX cannot trace, and the function for its auxiliary output.
 
     The objective takes flat NumPy vectors, and gets finite differences within the bounds `lower` and `upper`. `x` is
     the initial point as a pytree of arrays, and `rebuild` gives it the user's form. If the function fails there, the
-    `InputError` names this `argument`, and has the first exception as its cause.
+    `InputError` names this `argument_name`, and has the first exception as its cause.
     """
     flattener = Flattener(x)
     start = flattener.flatten(x).astype(np.float64)
@@ -439,8 +467,8 @@ def _numerical_objective(
             variant.check_predictions([np.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(predicted)], x)
             return _numerical_squares(variant, to_point, lower, upper), _no_aux
 
-    got = f"{problem.label}, which fails at x0 with {in_one_line(errors[0])}"
-    raise InputError(argument, got, "a function that accepts x0") from errors[0]
+    got = f"{problem.label}, which fails at x0 with {summarize_error(errors[0])}"
+    raise InputError(argument_name, got, expected="a function that accepts x0") from errors[0]
 
 
 def _numerical_squares(
@@ -449,7 +477,7 @@ def _numerical_squares(
     """Return a fit's objective with finite differences. `to_point` gives a flat point the user's form."""
     residuals = problem.in_numpy()
     function = Numerical(lambda flat: real_vector(residuals(to_point(flat))), lower, upper, magnitude=problem.magnitude)
-    return _squares(problem, function)
+    return _make_squares_objective(problem, function)
 
 
 def of_oracles(problem: Oracles, form: Flattener, lower: np.ndarray, upper: np.ndarray) -> Numerical:

@@ -9,17 +9,17 @@ import numpy as np
 
 from ...core.errors import InputError
 from ...core.objectives._differences import (
-    EPS,
+    FLOAT64_EPS,
     MAX_RELATIVE_STEP,
-    Derivative,
-    distant_noise_level,
-    noise_level,
-    partial_derivative,
+    DerivativeEstimate,
+    estimate_noise,
+    estimate_noise_over_step,
+    estimate_partial_derivative,
 )
-from ...core.tracing.sparsity_library import sparsity_library
-from ..named_arrays import Arrays
+from ...core.tracing.sparsity_library import import_asdex
+from ..named_arrays import NamedArrays
 from .domain_errors import is_domain_error, log_failure
-from .functions import MAX_DENSE, Function
+from .functions import MAX_DENSE_VARIABLES, Function
 from .matrices import Matrix, dense, is_dense
 from .sparsity import Coloring
 
@@ -27,9 +27,9 @@ __all__ = ["Numerical"]
 
 _TINY = float(np.finfo(np.float64).tiny)
 _SECOND_STEP_RATIO = 30.0  # ratio of the steps of second and first differences, about ε^(1/4) / ε^(1/3)
-_MAX_DIFFERENCED = 1000  # variables of a dense Hessian from differences of a given gradient
+_MAX_DIFFERENCED_VARIABLES = 1000  # variables of a dense Hessian from differences of a given gradient
 _MAX_ASYMMETRY = 1e-5  # of that Hessian, relative; the differences of an exact gradient have about 1e-10
-_FLOAT32_PROBE = 1e-4  # relative; it changes a function of float32 by a thousand units of rounding
+_FLOAT32_PROBE_STEP = 1e-4  # relative; it changes a function of float32 by a thousand units of rounding
 _FLOAT32_STEP = 5e-3  # relative, of its central differences: ε^(1/3) of float32
 _NOISE_MARGIN = 5.0  # the noise varies between points, and too low an estimate would shorten the steps
 
@@ -77,14 +77,14 @@ class Numerical(Function):
         self.given_product = product
 
         # A pattern is of use only if the optional library that colors it is installed.
-        self.pattern = None if pattern is None or not sparsity_library() else pattern
+        self.pattern = None if pattern is None or not import_asdex() else pattern
         self.is_approximate = curvature is None and product is None  # second derivatives come from differences
 
-        self.steps = np.zeros(len(lower))  # of each variable's differences; 0 until they are measured
-        self._errors = np.zeros(len(lower))  # of each column of the Jacobian
-        self._noise = 0.0  # of the values
-        self._has_started = False  # whether a call has succeeded
-        self._size = 0  # of the function's result
+        self.difference_steps = np.zeros(len(lower))  # of each variable's differences; 0 until they are measured
+        self._column_errors = np.zeros(len(lower))  # of each column of the Jacobian
+        self._value_noise = 0.0  # of the values
+        self._has_succeeded_once = False  # whether a call has succeeded
+        self._output_size = 0  # of the function's result
         self._cache: dict[str, tuple[bytes, Matrix]] = {}  # for each quantity, its last point and its value there
 
     @property
@@ -112,7 +112,7 @@ class Numerical(Function):
         try:
             values = self.function(x.copy())
         except Exception as error:
-            if not self._has_started:
+            if not self._has_succeeded_once:
                 raise
 
             # Unwrap the user's own exception. The log keeps the first one, and repeats the call to see if it fails
@@ -121,14 +121,16 @@ class Numerical(Function):
             log_failure(cause, lambda: self.function(x.copy()))
             if not is_domain_error(cause):
                 raise
-            return np.full(self._size, np.nan)
+            return np.full(self._output_size, np.nan)
 
-        self._has_started = True
-        self._size = values.size
+        self._has_succeeded_once = True
+        self._output_size = values.size
         return np.array(values, np.float64)  # a copy, since a function may fill the same array at each call
 
     def has_matrices(self, x: np.ndarray) -> bool:
-        max_variables = _MAX_DIFFERENCED if self.is_approximate and self.given_jacobian else MAX_DENSE
+        max_variables = (
+            _MAX_DIFFERENCED_VARIABLES if self.is_approximate and self.given_jacobian else MAX_DENSE_VARIABLES
+        )
         return not self.is_scalar or self.given_curvature is not None or len(x) <= max_variables
 
     # ---- rounding errors ---------------------------------------------------------------------------
@@ -138,15 +140,17 @@ class Numerical(Function):
 
     def _measure_noise(self, x: np.ndarray) -> float:
         """Estimate the error of the values at `x` from their scatter at nearby points."""
-        self._noise = noise_level(self.probe, x, self.values(x), self.lower, self.upper)
-        has_noisy_gradient = self.given_jacobian is not None and self._errors.any()
+        self._value_noise = estimate_noise(self.probe, x, self.values(x), self.lower, self.upper)
+        has_noisy_gradient = self.given_jacobian is not None and self._column_errors.any()
         if self.is_scalar and (self.given_jacobian is None or has_noisy_gradient):
-            self._noise = max(self._noise, distant_noise_level(self.probe, x, self.values(x), self.lower, self.upper))
+            self._value_noise = max(
+                self._value_noise, estimate_noise_over_step(self.probe, x, self.values(x), self.lower, self.upper)
+            )
         if has_noisy_gradient:  # then the value has no more than single precision either
-            self._noise = max(self._noise, float(np.finfo(np.float32).eps * np.linalg.norm(self.values(x))))
-        return self._noise
+            self._value_noise = max(self._value_noise, float(np.finfo(np.float32).eps * np.linalg.norm(self.values(x))))
+        return self._value_noise
 
-    def scatter(self, x: np.ndarray) -> float:
+    def measure_nondeterminism(self, x: np.ndarray) -> float:
         """Norm of the difference of two calls at the same point, where that is more than rounding explains; else 0."""
         first = self.values(x)
         if not np.array_equal(beside := self.inside(x + 1e-10 * np.maximum(np.abs(x), 1)), x):
@@ -155,18 +159,22 @@ class Numerical(Function):
         # Threads may sum in any order, which changes the last few digits.
         return difference if difference > 1e-12 * (np.linalg.norm(first) + self.magnitude) else 0.0
 
-    def memory(self) -> Arrays:
+    def export_state(self) -> NamedArrays:
         """Return the measured steps and errors for a checkpoint, with the last Jacobian by differences."""
-        memory = {"steps": self.steps.copy(), "errors": self._errors.copy(), "noise": np.array(self._noise)}
+        memory = {
+            "steps": self.difference_steps.copy(),
+            "errors": self._column_errors.copy(),
+            "noise": np.array(self._value_noise),
+        }
         if self.given_jacobian is None and self.pattern is None and "jacobian" in self._cache:
             point, memory["jacobian"] = self._cache["jacobian"]  # with today's steps it would come out differently
             memory["point"] = np.frombuffer(point)
         return memory
 
-    def recall(self, memory: Arrays) -> None:
-        self.steps = np.array(memory["steps"])
-        self._errors = np.array(memory["errors"])
-        self._noise = float(memory["noise"])
+    def restore_state(self, memory: NamedArrays) -> None:
+        self.difference_steps = np.array(memory["steps"])
+        self._column_errors = np.array(memory["errors"])
+        self._value_noise = float(memory["noise"])
         self._cache = {"jacobian": (memory["point"].tobytes(), memory["jacobian"])} if "point" in memory else {}
 
     def inside(self, x: np.ndarray) -> np.ndarray:
@@ -182,7 +190,7 @@ class Numerical(Function):
             "jacobian", x, self._dense_differences if self.pattern is None else self._sparse_differences
         )
 
-    def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float = EPS**0.5) -> Matrix:
+    def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float = FLOAT64_EPS**0.5) -> Matrix:
         """Return the given Jacobian, or else a cheap one from one-sided differences with this relative `step`.
 
         The differences go forward, or backward where that would cross the upper bound. A variable that cannot move gets
@@ -205,19 +213,19 @@ class Numerical(Function):
 
     def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
         if self.given_jacobian is not None:
-            return self._errors  # 0 unless it has turned out to be noisy
+            return self._column_errors  # 0 unless it has turned out to be noisy
         self.jacobian(x)
-        return self._errors
+        return self._column_errors
 
     def _dense_differences(self, x: np.ndarray) -> np.ndarray:
         """Return the Jacobian by adaptive differences in each variable, and store their steps and errors."""
         at_x = self.values(x)
-        if self.is_scalar or not self.steps.any():
+        if self.is_scalar or not self.difference_steps.any():
             self.noise(x)
-        noise = max(self._noise, EPS * (float(np.linalg.norm(at_x)) + self.magnitude), _TINY)
+        noise = max(self._value_noise, FLOAT64_EPS * (float(np.linalg.norm(at_x)) + self.magnitude), _TINY)
         columns = np.zeros((len(x), len(at_x)))
         for i in np.flatnonzero(self.lower < self.upper).tolist():
-            columns[i], self.steps[i], self._errors[i] = self._partial_derivative(
+            columns[i], self.difference_steps[i], self._column_errors[i] = self._partial_derivative(
                 self.probe, x, at_x, i, noise, self.is_scalar
             )
         return columns.T
@@ -226,18 +234,20 @@ class Numerical(Function):
         self,
         function: Callable[[np.ndarray], np.ndarray],
         x: np.ndarray,
-        at_x: np.ndarray,
+        values_at_x: np.ndarray,
         i: int,
         noise: float,
-        five_points: bool,
-    ) -> Derivative:
+        uses_five_points: bool,
+    ) -> DerivativeEstimate:
         """The derivative with respect to one variable, starting from its last step."""
         bounds = (self.lower[i], self.upper[i])
-        step = self.steps[i]
-        if self.given_jacobian is not None and self._errors[i]:  # noise would lead to steps beyond all curvature
+        step = self.difference_steps[i]
+        if self.given_jacobian is not None and self._column_errors[i]:  # noise would lead to steps beyond all curvature
             reach = _FLOAT32_STEP * max(abs(x[i]), 1)
             bounds = max(bounds[0], x[i] - reach), min(bounds[1], x[i] + reach)
-        return partial_derivative(function, x, at_x, i, noise, five_points=five_points, bounds=bounds, first_step=step)
+        return estimate_partial_derivative(
+            function, x, values_at_x, i, noise, uses_five_points=uses_five_points, bounds=bounds, first_step=step
+        )
 
     @functools.cached_property
     def _coloring(self) -> Coloring:
@@ -250,7 +260,7 @@ class Numerical(Function):
         `coloring.seeds` marks. With Δ(t) = F(x + t) − F(x), the derivative is (Δ(h) − Δ(−h)) / 2h. Beside a bound it is
         the one-sided (4Δ(h) − Δ(2h)) / 2h, with h toward the interior.
         """
-        steps = np.minimum(EPS ** (1 / 3) * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 3)
+        steps = np.minimum(FLOAT64_EPS ** (1 / 3) * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 3)
         is_central = np.minimum(x - self.lower, self.upper - x) >= steps
         signs = np.where(self.upper - x >= x - self.lower, 1, -1)  # toward the side with more room
         coloring = self._coloring
@@ -270,7 +280,7 @@ class Numerical(Function):
         signed_steps = signs * np.where(steps > 0, steps, np.inf)  # a fixed variable gets the derivative 0
         numerators = np.where(is_central[columns], first_changes - second_changes, 4 * first_changes - second_changes)
         jacobian.data = numerators / (2 * signed_steps[columns])
-        self.steps = steps
+        self.difference_steps = steps
         return jacobian
 
     # ---- second derivatives ------------------------------------------------------------------------
@@ -282,7 +292,7 @@ class Numerical(Function):
             return self._cached("curvature", key, lambda _: self._differenced_curvature(x, weights, basis, 1.0))
         if self.given_curvature is not None:
             matrix = self.given_curvature(x.copy(), weights)
-            matrix = matrix if is_dense(matrix) or len(x) > _MAX_DIFFERENCED else dense(matrix)
+            matrix = matrix if is_dense(matrix) or len(x) > _MAX_DIFFERENCED_VARIABLES else dense(matrix)
         else:
             matrix = np.array([self.products(x, weights)(v) for v in np.eye(len(x))])
         return matrix if basis is None else basis.T @ (matrix @ basis)
@@ -300,7 +310,7 @@ class Numerical(Function):
             return lambda v: self.given_product(x.copy(), weights, v.copy())  # type: ignore[misc]
         if not self.is_approximate:
             return super().products(x, weights)
-        return lambda v: self._gradient_change(x, weights, v, EPS ** (1 / 3) * np.maximum(np.abs(x), 1))
+        return lambda v: self._gradient_change(x, weights, v, FLOAT64_EPS ** (1 / 3) * np.maximum(np.abs(x), 1))
 
     def _gradient_change(self, x: np.ndarray, weights: np.ndarray, v: np.ndarray, steps: np.ndarray) -> np.ndarray:
         """The derivative of Jᵀw along `v`, with no variable moved by more than its step."""
@@ -315,21 +325,21 @@ class Numerical(Function):
         return (ahead - behind) / (2 * length)
 
     def _differenced_curvature(
-        self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, stretch: float
+        self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, step_factor: float
     ) -> Matrix:
         """Return the Hessian H of weights · F at `x`, or BᵀHB for a `basis` B of columns, by finite differences.
 
         F is this vector function. Without a given Jacobian or a sparsity pattern, second differences of the values are
-        taken. Otherwise they are first differences of the Jacobian. All steps are multiplied by `stretch`, so that
+        taken. Otherwise they are first differences of the Jacobian. All steps are multiplied by `step_factor`, so that
         comparing two stretches shows the error.
         """
-        if basis is None and len(x) <= MAX_DENSE and not weights.any():  # as for inactive constraints
+        if basis is None and len(x) <= MAX_DENSE_VARIABLES and not weights.any():  # as for inactive constraints
             return np.zeros((len(x), len(x)))
         if self.given_jacobian is None and self.pattern is None:
-            return self._hessian_from_values(x, weights, basis, stretch)
+            return self._hessian_from_values(x, weights, basis, step_factor)
         jacobian = self.jacobian(x)
         if self.is_scalar and basis is None:
-            return self._hessian_from_gradients(x, weights, stretch)
+            return self._hessian_from_gradients(x, weights, step_factor)
 
         # Choose the steps for differences of the Jacobian. No variable's size exceeds the change with which it would
         # double F. A Jacobian that itself comes from differences needs longer steps.
@@ -340,24 +350,24 @@ class Numerical(Function):
             function_size = float(np.linalg.norm(self.values(x)) + self.magnitude + np.median(column_norms * np.abs(x)))
             if function_size:
                 sizes = np.fmin(sizes, function_size / column_norms)
-        steps = stretch * EPS ** (1 / 3 if has_exact_jacobian else 1 / 4) * sizes
+        steps = step_factor * FLOAT64_EPS ** (1 / 3 if has_exact_jacobian else 1 / 4) * sizes
 
         def multiply(vectors: np.ndarray) -> np.ndarray:
             """Return the product of H with each row of `vectors`."""
             return np.array([self._gradient_change(x, weights, v, steps) for v in vectors])
 
-        if basis is None and not is_dense(jacobian) and sparsity_library():
+        if basis is None and not is_dense(jacobian) and import_asdex():
             coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))  # JᵀJ contains the Hessian's pattern
             return coloring.matrix(multiply(coloring.seeds))
         columns = np.eye(len(x)) if basis is None else basis
         hessian = multiply(columns.T) @ columns
         return (hessian + hessian.T) / 2
 
-    def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, stretch: float) -> np.ndarray:
+    def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, step_factor: float) -> np.ndarray:
         """Return the Hessian of weights · F for an objective F, from differences of its given gradient.
 
-        With a `stretch` of 1, each variable's step is chosen adaptively and stored in `self.steps`. Any other stretch
-        multiplies the stored steps. If the gradient turns out to be noisy, its error is stored in `self._errors`, and
+        With a `step_factor` of 1, each variable's step is chosen adaptively and stored in `self.difference_steps`. Any other stretch
+        multiplies the stored steps. If the gradient turns out to be noisy, its error is stored in `self._column_errors`, and
         the Hessian is computed again with longer steps.
         """
 
@@ -365,42 +375,48 @@ class Numerical(Function):
             return weights @ self.given_jacobian(point)  # type: ignore[misc]
 
         at_x = weights @ self.jacobian(x)
-        noise = max(EPS * float(np.linalg.norm(at_x)), float(np.linalg.norm(weights * self._errors)), _TINY)
+        noise = max(
+            FLOAT64_EPS * float(np.linalg.norm(at_x)), float(np.linalg.norm(weights * self._column_errors)), _TINY
+        )
         is_free = self.lower < self.upper
         hessian = np.zeros((len(x), len(x)))
         for i in np.flatnonzero(is_free).tolist():
-            if stretch == 1:
-                hessian[i], self.steps[i], _ = self._partial_derivative(gradient, x, at_x, i, noise, five_points=False)
+            if step_factor == 1:
+                hessian[i], self.difference_steps[i], _ = self._partial_derivative(
+                    gradient, x, at_x, i, noise, uses_five_points=False
+                )
             else:
-                hessian[i] = self._gradient_change(x, weights, np.eye(1, len(x), i)[0], stretch * self.steps)
+                hessian[i] = self._gradient_change(
+                    x, weights, np.eye(1, len(x), i)[0], step_factor * self.difference_steps
+                )
 
         # Asymmetry may come from a noisy gradient, as one computed in float32. If so, start again with longer steps.
         free_block = hessian[:, is_free][is_free]
         is_symmetric = np.linalg.norm(free_block - free_block.T) <= _MAX_ASYMMETRY * np.linalg.norm(free_block)
-        if stretch == 1 and not is_symmetric and not self._errors.any():
-            measured_noise = distant_noise_level(gradient, x, at_x, self.lower, self.upper, _FLOAT32_PROBE)
-            if measured_noise > _MAX_ASYMMETRY * np.linalg.norm(hessian * self.steps[:, None]) / len(x):
+        if step_factor == 1 and not is_symmetric and not self._column_errors.any():
+            measured_noise = estimate_noise_over_step(gradient, x, at_x, self.lower, self.upper, _FLOAT32_PROBE_STEP)
+            if measured_noise > _MAX_ASYMMETRY * np.linalg.norm(hessian * self.difference_steps[:, None]) / len(x):
                 # The errors are now positive, so this recursion happens only once.
-                self._errors[:] = _NOISE_MARGIN * measured_noise / np.sqrt(len(x)) / np.linalg.norm(weights)
-                self.steps[:] = _FLOAT32_STEP * np.maximum(np.abs(x), 1)
+                self._column_errors[:] = _NOISE_MARGIN * measured_noise / np.sqrt(len(x)) / np.linalg.norm(weights)
+                self.difference_steps[:] = _FLOAT32_STEP * np.maximum(np.abs(x), 1)
                 self._cache.pop("noise", None)
-                return self._hessian_from_gradients(x, weights, stretch)
+                return self._hessian_from_gradients(x, weights, step_factor)
         return (hessian + hessian.T) / 2
 
     def _hessian_from_values(
-        self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, stretch: float
+        self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, step_factor: float
     ) -> np.ndarray:
         """Return the Hessian H of weights · F from second differences of values, or BᵀHB for a `basis` B of columns.
 
-        F is this vector function. The steps derive from those of the first differences, times `stretch`. Each axis or
+        F is this vector function. The steps derive from those of the first differences, times `step_factor`. Each axis or
         column of the basis is scaled to an offset of that size, and the scaling is divided out at the end.
         """
-        self.jacobian(x)  # measures `self.steps`
+        self.jacobian(x)  # measures `self.difference_steps`
 
         # Second differences need longer steps, except for an objective, whose five-point steps are long already.
-        steps = self.steps * (1 if self.is_scalar else _SECOND_STEP_RATIO)
+        steps = self.difference_steps * (1 if self.is_scalar else _SECOND_STEP_RATIO)
         max_steps = np.minimum(MAX_RELATIVE_STEP * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 9)
-        steps = stretch * np.minimum(steps, max_steps)
+        steps = step_factor * np.minimum(steps, max_steps)
 
         # Scale each direction so that no variable moves by more than its step.
         directions = np.where(steps > 0, np.eye(len(x)) if basis is None else basis.T, 0)

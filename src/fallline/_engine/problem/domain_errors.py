@@ -44,10 +44,10 @@ def is_domain_error(error: BaseException) -> bool:
     # A function of `math` is written in C and has no frame, so its caller's is the last. The error is attributed to it
     # if the failing instruction is no `raise`, and its line refers to `math`.
     is_raise_statement = dis.opname[frame.f_code.co_code[innermost.tb_lasti]] == "RAISE_VARARGS"
-    return not is_raise_statement and _names_math(frame, innermost.tb_lineno)
+    return not is_raise_statement and _line_uses_math_module(frame, innermost.tb_lineno)
 
 
-def _names_math(frame: FrameType, line: int) -> bool:
+def _line_uses_math_module(frame: FrameType, line: int) -> bool:
     """Whether a line of a frame's code loads the module `math`, or one of its functions."""
     variables = frame.f_globals | frame.f_locals
     for instruction in dis.get_instructions(frame.f_code):
@@ -74,28 +74,28 @@ class FailureLog:
             raise self.error
 
 
-_log = contextvars.ContextVar[FailureLog | None]("failure_log", default=None)
+_current_failure_log = contextvars.ContextVar[FailureLog | None]("failure_log", default=None)
 
 
 @contextmanager
 def log_failures() -> Generator[FailureLog]:
     """Keep the first exception of the functions in this block, for callers that must not hide it."""
     log = FailureLog()
-    token = _log.set(log)
+    token = _current_failure_log.set(log)
     try:
         yield log
     finally:
-        _log.reset(token)
+        _current_failure_log.reset(token)
 
 
-def log_failure(error: BaseException, repeat: Callable[[], object]) -> None:
-    """Note an exception in the current log, if there is one. `repeat` makes the failed call again."""
-    log = _log.get()
+def log_failure(error: BaseException, repeat_call: Callable[[], object]) -> None:
+    """Note an exception in the current log, if there is one. `repeat_call` makes the failed call again."""
+    log = _current_failure_log.get()
     if log is None or log.error is not None:
         return
     log.error = error
     try:
-        repeat()
+        repeat_call()
     except Exception:  # of any kind, since it is the user's
         return
     log.is_repeatable = False

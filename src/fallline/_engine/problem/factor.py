@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from .fill import MAX_DENSE_FACTOR, has_large_fill
-from .matrices import SMALL, Matrix, as_csr, entries, equilibrated, is_dense
+from .fill import MAX_DENSE_FACTOR_ROWS, has_large_fill
+from .matrices import MAX_SMALL_MATRIX_ROWS, Matrix, as_csr, entries, equilibrated, is_dense
 
 __all__ = ["Factor"]
 
@@ -41,26 +41,26 @@ class Factor:
         self.positive = 0
         self.negative = 0
         self._solve: Solve = lambda b: np.full_like(b, np.nan)
-        self._sparse: tuple[Any, tuple[np.ndarray, np.ndarray]] | None = None  # qdldl's solver, and its pattern
-        self._pivoted: Solve | None = None  # SuperLU's solver, once `refined` has needed it
+        self._qdldl_state: tuple[Any, tuple[np.ndarray, np.ndarray]] | None = None  # qdldl's solver, and its pattern
+        self._pivoted_solve: Solve | None = None  # SuperLU's solver, once `refined` has needed it
         if not np.isfinite(entries(matrix)).all():
             return
 
         # A sparse matrix whose factor would fill in is quicker as a dense one.
-        has_ordering = before is not None and before._sparse is not None
-        may_become_dense = not is_dense(matrix) and not has_ordering and matrix.shape[0] <= MAX_DENSE_FACTOR
+        has_ordering = before is not None and before._qdldl_state is not None
+        may_become_dense = not is_dense(matrix) and not has_ordering and matrix.shape[0] <= MAX_DENSE_FACTOR_ROWS
         if may_become_dense and has_large_fill(matrix.dot, matrix.shape[0]):
             self.matrix = matrix.toarray()
 
         # Each method sets `self._solve`, and returns numbers with the signs of the eigenvalues, or none on a breakdown.
         if not is_dense(self.matrix):
-            pivots = self._by_qdldl(before)
-        elif len(self.matrix) <= SMALL:
-            pivots = self._by_eigenvalues()
+            pivots = self._factorize_by_qdldl(before)
+        elif len(self.matrix) <= MAX_SMALL_MATRIX_ROWS:
+            pivots = self._factorize_by_eigenvalues()
         elif definite:
-            pivots = self._by_cholesky()
+            pivots = self._factorize_by_cholesky()
         else:
-            pivots = self._by_pivoting()
+            pivots = self._factorize_by_bunch_kaufman()
 
         if np.isfinite(pivots).all():
             self.positive = int(np.count_nonzero(pivots > 0))
@@ -70,7 +70,7 @@ class Factor:
         """Whether so many eigenvalues are negative, and all others positive."""
         return self.negative == negative and self.positive == self.matrix.shape[0] - negative
 
-    def is_accurate(self) -> bool:
+    def has_reliable_inertia(self) -> bool:
         """Whether the counted inertia is that of the matrix K itself, not only of F = K + E, which was factorized.
 
         Iterative refinement multiplies an error by I − F⁻¹K. If that removes a random vector, this matrix has a
@@ -84,7 +84,7 @@ class Factor:
                 return bool(size <= _MAX_REMAINING_ERROR)  # False for NaN
         return False
 
-    def _by_eigenvalues(self) -> np.ndarray:
+    def _factorize_by_eigenvalues(self) -> np.ndarray:
         """Diagonalize the equilibrated matrix. Return its eigenvalues, with 0 for those that are rounding errors."""
         scales = equilibrated(self.matrix)
         values, vectors = np.linalg.eigh(self.matrix * scales * scales[:, None])
@@ -92,19 +92,19 @@ class Factor:
         self._solve = lambda b: vectors @ ((b.T @ vectors) / values).T
         return np.where(np.abs(values) > 4 * np.finfo(float).eps * np.max(np.abs(values), initial=0), values, 0)
 
-    def _by_cholesky(self) -> np.ndarray:
+    def _factorize_by_cholesky(self) -> np.ndarray:
         """Factorize by Cholesky's method. Return the pivots, or none if it breaks down."""
-        lapack = _lapack()
+        lapack = _import_lapack()
         triangle, failed = lapack.dpotrf(self.matrix.T, lower=True, clean=False)
         self._solve = lambda b: lapack.dpotrs(triangle, b, lower=True)[0]
         return np.zeros(0) if failed else np.diagonal(triangle)
 
-    def _by_pivoting(self) -> np.ndarray:
+    def _factorize_by_bunch_kaufman(self) -> np.ndarray:
         """Equilibrate the dense matrix, factorize it by Bunch and Kaufman's method, and set `_solve`.
 
         Return numbers with the signs of its eigenvalues, or an empty array if the factorization fails.
         """
-        lapack = _lapack()
+        lapack = _import_lapack()
         scales = equilibrated(self.matrix, sweeps=3)
         matrix = self.matrix * scales * scales[:, None]
         factors, pivots, failed = lapack.dsytrf(matrix.T, lower=True, lwork=64 * len(scales))
@@ -124,10 +124,10 @@ class Factor:
         signs[block_rows[1::2]] = -1
         return np.zeros(0) if failed else signs
 
-    def _by_qdldl(self, before: Factor | None) -> np.ndarray:
+    def _factorize_by_qdldl(self, previous_factor: Factor | None) -> np.ndarray:
         """Factorize the sparse matrix as LDLᵀ without pivoting, by the library qdldl, and set `_solve`.
 
-        If the earlier factor `before` has the same pattern, its solver is overwritten, which saves the ordering. Return
+        If the earlier factor `previous_factor` has the same pattern, its solver is overwritten, which saves the ordering. Return
         the diagonal of D, or an empty array if the factorization breaks down.
         """
         import qdldl
@@ -147,7 +147,7 @@ class Factor:
         upper = sparse.csc_matrix((matrix.data[is_lower], matrix.indices[is_lower], column_starts), shape=matrix.shape)
         pattern = upper.indptr, upper.indices
 
-        previous = None if before is None else before._sparse  # a pair (solver, pattern)
+        previous = None if previous_factor is None else previous_factor._qdldl_state  # a pair (solver, pattern)
         try:
             if previous is not None and all(map(np.array_equal, previous[1], pattern)):
                 solver = previous[0]
@@ -157,7 +157,7 @@ class Factor:
         except RuntimeError:  # a pivot is 0
             return np.zeros(0)
 
-        self._sparse = solver, pattern
+        self._qdldl_state = solver, pattern
         self._solve = lambda b: solver.solve(b) if b.ndim == 1 else np.stack([solver.solve(c) for c in b.T], axis=1)
         _, pivots, _ = solver.factors()
         return pivots
@@ -170,9 +170,9 @@ class Factor:
         """Return the solution of `self.matrix @ x = b` for a vector, with iterative refinement.
 
         The sparse factorization does not pivot, and may be inexact for an indefinite matrix. If refinement does not
-        cure that, SuperLU factorizes the matrix with pivoting. Its solver is kept in `_pivoted` for all later calls.
+        cure that, SuperLU factorizes the matrix with pivoting. Its solver is kept in `_pivoted_solve` for all later calls.
         """
-        solve = self._pivoted or self.solve
+        solve = self._pivoted_solve or self.solve
         b_norm = float(np.max(np.abs(b), initial=0))
         x = solve(b)
         residual_norm = np.inf
@@ -185,7 +185,7 @@ class Factor:
             x = x + solve(residual)
 
         # Accept the solution if it is accurate, or if pivoting could not improve it.
-        has_used_pivoting = is_dense(self.matrix) or self._pivoted is not None
+        has_used_pivoting = is_dense(self.matrix) or self._pivoted_solve is not None
         if residual_norm <= _MAX_RESIDUAL * b_norm or has_used_pivoting:
             return x
 
@@ -197,13 +197,13 @@ class Factor:
         from scipy.sparse.linalg import splu
 
         try:
-            self._pivoted = splu(self.matrix.tocsc()).solve
+            self._pivoted_solve = splu(self.matrix.tocsc()).solve
         except RuntimeError:  # the matrix is singular
             return x
         return self.refined(b)
 
 
-def _lapack() -> ModuleType:
+def _import_lapack() -> ModuleType:
     from scipy.linalg import lapack
 
     return lapack

@@ -11,22 +11,22 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import trees
-from ...core.objectives._plain_calls import disagreement
+from ...core.objectives._plain_calls import find_trace_mismatch
 from ...core.objectives.binding import may_differ_from_trace
 from ...core.objectives.host_functions import Flattener
 from .compiled import Compiled
 from .swallowed_errors import swallows_tracing_error
 
-__all__ = ["is_faithful"]
+__all__ = ["trace_matches_plain_calls"]
 
-_MAX_REMEMBERED = 32  # as many problems as keep their compiled code
-_faithful: collections.OrderedDict[Hashable, None] = collections.OrderedDict()
+_MAX_VERIFIED_FUNCTIONS = 32  # as many problems as keep their compiled code
+_verified_functions: collections.OrderedDict[Hashable, None] = collections.OrderedDict()
 
 
-def is_faithful(
+def trace_matches_plain_calls(
     function: Compiled,
-    traced: Callable[[np.ndarray], np.ndarray],
-    plain: Callable[[PyTree], PyTree],
+    evaluate_traced: Callable[[np.ndarray], np.ndarray],
+    evaluate_plain: Callable[[PyTree], PyTree],
     start: PyTree,
     bounds: tuple[np.ndarray, np.ndarray],
     user_function: object,
@@ -34,38 +34,40 @@ def is_faithful(
 ) -> bool:
     """Return whether a compiled function gives the same values near `start` as plain calls of the user's function.
 
-    `traced` evaluates the compiled `function` at a flat point, and `plain` calls `user_function` at a pytree. They are
+    `evaluate_traced` evaluates the compiled `function` at a flat point, and `evaluate_plain` calls `user_function` at a pytree. They are
     compared within the `bounds`. `retrace()` traces the user's function again.
 
-    As a side effect, a function that may differ from its trace gets `function.agrees_near`, with which the certificate
+    As a side effect, a function that may differ from its trace gets `function.matches_plain_calls_near`, with which the certificate
     repeats the comparison at the solution.
     """
 
     def agrees_near(point: PyTree) -> bool:
         with np.errstate(all="ignore"):
-            return not disagreement(plain, traced, point, *bounds)
+            return not find_trace_mismatch(evaluate_plain, evaluate_traced, point, *bounds)
 
     # A function with a `try`, for example, may catch a tracer's error and be traced as its handler. Agreement at the
     # start does not rule that out, since the function may really fail there. So also watch what it catches.
     if callable(user_function) and may_differ_from_trace(user_function):
-        function.agrees_near = lambda flat_x: agrees_near(Flattener(start).unflatten(flat_x, keeps_dtypes=True))
+        function.matches_plain_calls_near = lambda flat_x: agrees_near(
+            Flattener(start).unflatten(flat_x, keeps_dtypes=True)
+        )
         return agrees_near(start) and not swallows_tracing_error(retrace)
 
     # A plain call compiles each `scan` anew, so agreement is remembered for the same program with the same captured
     # arrays. Random noise that tracing has frozen changes one of these at each trace.
     constants_digest = hashlib.blake2b()
     for array in function.problem.consts:
-        constants_digest.update(b"" if trees.is_key(array) else np.ascontiguousarray(array).tobytes())
+        constants_digest.update(b"" if trees.is_random_key(array) else np.ascontiguousarray(array).tobytes())
     key = function.signature, getattr(user_function, "__code__", type(user_function)), constants_digest.digest()
-    if key in _faithful:
+    if key in _verified_functions:
         return True
 
     if not agrees_near(start):
         return False
 
-    # `_faithful` is an ordered set, which forgets its oldest key.
-    _faithful[key] = None
-    if len(_faithful) > _MAX_REMEMBERED:
+    # `_verified_functions` is an ordered set, which forgets its oldest key.
+    _verified_functions[key] = None
+    if len(_verified_functions) > _MAX_VERIFIED_FUNCTIONS:
         with contextlib.suppress(KeyError):  # another thread was quicker
-            _faithful.popitem(last=False)
+            _verified_functions.popitem(last=False)
     return True

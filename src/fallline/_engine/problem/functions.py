@@ -10,12 +10,12 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ..._deprecated import serve_old_names
-from ..named_arrays import Arrays, joined, section
+from ..named_arrays import NamedArrays, extract_section, join_sections
 from .matrices import Matrix, dense, is_dense, stacked, summed
 
-__all__ = ["MAX_DENSE", "Function", "Linear", "Stacked"]
+__all__ = ["MAX_DENSE_VARIABLES", "Function", "Linear", "Stacked"]
 
-MAX_DENSE = 200  # variables up to which dense matrices cost less than detecting a pattern
+MAX_DENSE_VARIABLES = 200  # variables up to which dense matrices cost less than detecting a pattern
 
 
 class Function:
@@ -30,7 +30,9 @@ class Function:
     is_approximate: bool = False
     is_smooth: bool = True
     is_piecewise: bool = False
-    is_filling: bool = False  # whether the factor of its sparse curvature would cost more than conjugate gradients
+    has_large_fill_in: bool = (
+        False  # whether the factor of its sparse curvature would cost more than conjugate gradients
+    )
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
 
     @property
@@ -71,11 +73,11 @@ class Function:
         """The functions that this one consists of, each with its own variables."""
         return [(self, x)]
 
-    def memory(self) -> Arrays:
+    def export_state(self) -> NamedArrays:
         """Return copies of all that earlier calls have measured and later ones depend on, for a checkpoint."""
         return {}
 
-    def recall(self, memory: Arrays) -> None:
+    def restore_state(self, memory: NamedArrays) -> None:
         """Restore the measurements that `memory` has returned."""
 
     def noise(self, x: np.ndarray) -> float:
@@ -116,7 +118,7 @@ class Stacked(Function):
     def __init__(self, parts: Sequence[Function], sizes: Sequence[int], places: Sequence[np.ndarray] | None = None):
         self.parts = parts
         self.places = places
-        self.ends = np.cumsum(sizes)[:-1]
+        self.part_ends = np.cumsum(sizes)[:-1]
         self.is_smooth = all(part.is_smooth for part in parts)
 
     @property
@@ -151,9 +153,9 @@ class Stacked(Function):
         """Stack the parts' Jacobians. The result is dense for few variables."""
         if self.places is None:
             matrix = stacked(blocks)
-            return dense(matrix) if len(x) <= MAX_DENSE else matrix
+            return dense(matrix) if len(x) <= MAX_DENSE_VARIABLES else matrix
         count = sum(block.shape[0] for block in blocks)
-        return _assemble(blocks, np.split(np.arange(count), self.ends), self.places, (count, len(x)))
+        return _assemble_blocks(blocks, np.split(np.arange(count), self.part_ends), self.places, (count, len(x)))
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
         return self._sum_curvatures("curvature", x, weights, basis)
@@ -161,8 +163,10 @@ class Stacked(Function):
     def curvature_error(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
         return self._sum_curvatures("curvature_error", x, weights, basis)
 
-    def _sum_curvatures(self, name: str, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None) -> Matrix | None:
-        """Return the sum of the square matrices from the parts' method `name`: "curvature" or "curvature_error".
+    def _sum_curvatures(
+        self, method_name: str, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None
+    ) -> Matrix | None:
+        """Return the sum of the square matrices from the parts' method `method_name`: "curvature" or "curvature_error".
 
         Each part gets its own slice of `weights`, and returns None for a zero matrix. The result is None if all do.
         With a `basis` B of columns, the sum H is returned as BᵀHB. `self.places` holds the indices of each part's
@@ -170,8 +174,10 @@ class Stacked(Function):
         """
         # Parts on different variables cannot apply the basis themselves, so it is applied to their sum.
         part_basis = basis if self.places is None else None
-        pairs = zip(self._split_point(x), np.split(weights, self.ends), strict=True)
-        blocks = [getattr(part, name)(part_x, part_weights, part_basis) for (part, part_x), part_weights in pairs]
+        pairs = zip(self._split_point(x), np.split(weights, self.part_ends), strict=True)
+        blocks = [
+            getattr(part, method_name)(part_x, part_weights, part_basis) for (part, part_x), part_weights in pairs
+        ]
         nonzero = [i for i, block in enumerate(blocks) if block is not None]
         if not nonzero:
             return None
@@ -180,18 +186,18 @@ class Stacked(Function):
 
         # Add each block into the rows and columns of its variables.
         indices = [self.places[i] for i in nonzero]
-        matrix = _assemble([blocks[i] for i in nonzero], indices, indices, (len(x), len(x)))
+        matrix = _assemble_blocks([blocks[i] for i in nonzero], indices, indices, (len(x), len(x)))
         return matrix if basis is None else basis.T @ (matrix @ basis)
 
     def has_matrices(self, x: np.ndarray) -> bool:
         return all(part.has_matrices(part_x) for part, part_x in self._split_point(x))
 
-    def memory(self) -> Arrays:
-        return joined({str(i): part.memory() for i, part in enumerate(self.parts)})
+    def export_state(self) -> NamedArrays:
+        return join_sections({str(i): part.export_state() for i, part in enumerate(self.parts)})
 
-    def recall(self, memory: Arrays) -> None:
+    def restore_state(self, memory: NamedArrays) -> None:
         for i, part in enumerate(self.parts):
-            part.recall(section(memory, str(i)))
+            part.restore_state(extract_section(memory, str(i)))
 
     def noise(self, x: np.ndarray) -> float:
         return float(np.linalg.norm([part.noise(part_x) for part, part_x in self._split_point(x)]))
@@ -203,14 +209,14 @@ class Stacked(Function):
         return np.sqrt(total)
 
 
-def _assemble(
+def _assemble_blocks(
     blocks: Sequence[Matrix], rows: Sequence[np.ndarray], columns: Sequence[np.ndarray], shape: tuple[int, int]
 ) -> Matrix:
     """The sum of blocks, each in its rows and columns."""
     data = np.concatenate([(block if is_dense(block) else dense(block)).ravel() for block in blocks])
     row = np.concatenate([np.repeat(r, len(c)) for r, c in zip(rows, columns, strict=True)])
     column = np.concatenate([np.tile(c, len(r)) for r, c in zip(rows, columns, strict=True)])
-    if shape[1] <= MAX_DENSE:
+    if shape[1] <= MAX_DENSE_VARIABLES:
         return np.bincount(row * shape[1] + column, data, shape[0] * shape[1]).reshape(shape)
     from scipy import sparse
 

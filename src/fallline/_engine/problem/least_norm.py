@@ -1,4 +1,4 @@
-"""`LeastNorm`: least-squares solutions of least norm, for one matrix of any rank and many right-hand sides."""
+"""`LeastNormSolver`: least-squares solutions of least norm, for one matrix of any rank and many right-hand sides."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import numpy as np
 
 from .factor import Factor
 from .matrices import Matrix, as_csr, dense, plus_diagonal
-from .sparsity import MAX_FILL
+from .sparsity import MAX_SPARSE_DENSITY
 
-__all__ = ["LeastNorm", "inverse_row_sizes"]
+__all__ = ["LeastNormSolver", "inverse_row_sizes"]
 
 _MAX_SVD_WORK = 2e8  # rows times columns times the smaller of both, up to which the SVD takes a fifth of a second
 _RANK_CUTOFF = 1e-10  # relative singular value that counts as 0
-_SHIFT = 1e-11  # of the normal equations, whose entries are about 1: far above their rounding errors
+_DIAGONAL_SHIFT = 1e-11  # of the normal equations, whose entries are about 1: far above their rounding errors
 
 
 def inverse_row_sizes(matrix: Matrix) -> np.ndarray:
@@ -21,7 +21,7 @@ def inverse_row_sizes(matrix: Matrix) -> np.ndarray:
     return np.divide(1, sizes, out=np.zeros(len(sizes)), where=sizes > 0)
 
 
-class LeastNorm:
+class LeastNormSolver:
     """b ↦ A⁺b for a matrix whose rows and columns have about unit length.
 
     A small matrix gets the singular value decomposition, a large one the regularized normal equations of its shorter
@@ -35,16 +35,16 @@ class LeastNorm:
         shift of its diagonal that allows for any rank.
         """
         rows, columns = matrix.shape
-        self._inverse = None
+        self._pseudoinverse = None
         self._factor = None
         if rows * columns * min(rows, columns) <= _MAX_SVD_WORK:
-            self._inverse = np.linalg.pinv(dense(matrix), _RANK_CUTOFF)
+            self._pseudoinverse = np.linalg.pinv(dense(matrix), _RANK_CUTOFF)
         else:
             matrix = as_csr(matrix)
-            if matrix.nnz > MAX_FILL * rows * columns:  # too many entries for sparse algebra to pay
+            if matrix.nnz > MAX_SPARSE_DENSITY * rows * columns:  # too many entries for sparse algebra to pay
                 matrix = dense(matrix)
             gram = matrix.T @ matrix if columns <= rows else matrix @ matrix.T
-            self._factor = Factor(plus_diagonal(gram, _SHIFT), definite=True)
+            self._factor = Factor(plus_diagonal(gram, _DIAGONAL_SHIFT), definite=True)
         self._matrix = matrix
 
         # The columns are independent if a generic vector is recovered from its image.
@@ -53,11 +53,11 @@ class LeastNorm:
 
     def __call__(self, b: np.ndarray) -> np.ndarray:
         if self._factor is None:
-            return self._inverse @ b
-        x = self._regularized(b)
-        return x + self._regularized(b - self._matrix @ x)  # removes the bias of the shift
+            return self._pseudoinverse @ b
+        x = self._solve_regularized(b)
+        return x + self._solve_regularized(b - self._matrix @ x)  # removes the bias of the shift
 
-    def _regularized(self, b: np.ndarray) -> np.ndarray:
+    def _solve_regularized(self, b: np.ndarray) -> np.ndarray:
         assert self._factor is not None
         rows, columns = self._matrix.shape
         return self._factor.solve(b @ self._matrix) if columns <= rows else self._factor.solve(b) @ self._matrix

@@ -14,11 +14,13 @@ import numpy as np
 from jaxtyping import Array
 
 from ...core.errors import InputError
-from .programs import NO_DERIVATIVE, Signature
+from .programs import NO_DERIVATIVE_ERRORS, ProgramSignature
 
-__all__ = ["MIN_WORK", "linearize_gradient"]
+__all__ = ["MIN_WORK_TO_LINEARIZE", "linearize_gradient"]
 
-MIN_WORK = 500_000  # numbers in data and variables; below, a hundred products save less than compiling this takes
+MIN_WORK_TO_LINEARIZE = (
+    500_000  # numbers in data and variables; below, a hundred products save less than compiling this takes
+)
 
 _MAX_STORED_BYTES = 256_000_000  # of intermediate arrays; larger ones are computed again in each product
 _MAX_PROGRAMS = 8  # large problems whose code is kept
@@ -27,20 +29,20 @@ _LinearMap = Callable[[Array], Array]
 
 
 def linearize_gradient(
-    signature: Signature, data: list[Array], x: np.ndarray, weights: np.ndarray
+    signature: ProgramSignature, data: list[Array], x: np.ndarray, weights: np.ndarray
 ) -> Callable[[np.ndarray], np.ndarray] | None:
     """The product with the Hessian of weights · f at x; None if JAX lacks it, or it would store too much."""
-    programs = _programs_of(signature)
+    programs = _cached_programs(signature)
     if not programs.is_usable(data, x, weights):
         return None
     linear_map = programs.linearize(data, x, weights)
     return lambda v: np.asarray(programs.apply(linear_map, np.asarray(v, x.dtype)), np.float64)
 
 
-class _Programs:
+class _LinearizationPrograms:
     """The compiled linearization of one function's gradient, and its application to a vector."""
 
-    def __init__(self, signature: Signature):
+    def __init__(self, signature: ProgramSignature):
         def linearize(data: list[Array], x: Array, weights: Array) -> _LinearMap:
             def gradient(x: Array) -> Array:
                 return jax.vjp(functools.partial(signature.call, data), x)[1](weights)[0]
@@ -58,11 +60,11 @@ class _Programs:
                 stored = jax.tree.leaves(self.linearize.eval_shape(data, x, weights))
             except InputError:  # a problem may refuse derivatives that would mislead
                 raise
-            except NO_DERIVATIVE:
+            except NO_DERIVATIVE_ERRORS:
                 self._is_usable = False
             else:
                 self._is_usable = sum(array.size * array.dtype.itemsize for array in stored) <= _MAX_STORED_BYTES
         return self._is_usable
 
 
-_programs_of = functools.lru_cache(maxsize=_MAX_PROGRAMS)(_Programs)
+_cached_programs = functools.lru_cache(maxsize=_MAX_PROGRAMS)(_LinearizationPrograms)

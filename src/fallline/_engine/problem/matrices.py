@@ -13,9 +13,9 @@ import numpy as np
 from ..._deprecated import serve_old_names
 
 __all__ = [
-    "SMALL",
-    "as_csr",
+    "MAX_SMALL_MATRIX_ROWS",
     "Matrix",
+    "as_csr",
     "dense",
     "entries",
     "equilibrated",
@@ -30,7 +30,7 @@ __all__ = [
 
 Matrix: TypeAlias = Any  # a NumPy array with two axes, or a sparse array of SciPy's
 
-SMALL = 32  # rows up to which NumPy's eigenvalues are quicker than importing SciPy
+MAX_SMALL_MATRIX_ROWS = 32  # rows up to which NumPy's eigenvalues are quicker than importing SciPy
 
 
 def is_dense(a: Matrix) -> bool:
@@ -92,7 +92,7 @@ def summed(parts: Sequence[Matrix | None], n: int) -> Matrix:
     """The sum of square matrices, in which None stands for 0; sparse if all are."""
     terms = [part for part in parts if part is not None]
     if not terms:
-        return np.zeros((n, n)) if n <= SMALL else as_csr((n, n))
+        return np.zeros((n, n)) if n <= MAX_SMALL_MATRIX_ROWS else as_csr((n, n))
     if any(map(is_dense, terms)):
         terms = [dense(part) for part in terms]
     return sum(terms[1:], start=terms[0])

@@ -10,18 +10,30 @@ import numpy as np
 from .functions import Function
 from .matrices import Matrix, dense, is_dense, scaled, summed
 
-__all__ = ["MIN_GRAM", "PROBE", "Loss", "Scalar", "Squares", "is_safe", "triangle_of_gram"]
+__all__ = [
+    "GEODESIC_PROBE_FRACTION",
+    "MIN_ENTRIES_FOR_GRAM",
+    "Loss",
+    "Scalar",
+    "Squares",
+    "is_gram_well_conditioned",
+    "triangular_factor_from_gram",
+]
 
 Loss = Callable[[np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
 """ρ, ρ' and ρ'' of the squared residuals."""
 
-_ONE = np.ones(1)
+_UNIT_WEIGHT = np.ones(1)
 _EPS = float(np.finfo(np.float64).eps)
-MIN_GRAM = 20_000  # entries of a Jacobian from which its Gram matrix replaces its QR factorization, where that is safe
+MIN_ENTRIES_FOR_GRAM = (
+    20_000  # entries of a Jacobian from which its Gram matrix replaces its QR factorization, where that is safe
+)
 _MIN_GRAM_EIGENVALUE = (
     1e-7  # least eigenvalue of that matrix with a unit diagonal, with which half of the digits are left
 )
-PROBE = 0.1  # fraction of a step for the second difference of the residuals along it (Transtrum and Sethna 2012)
+GEODESIC_PROBE_FRACTION = (
+    0.1  # fraction of a step for the second difference of the residuals along it (Transtrum and Sethna 2012)
+)
 
 
 class Scalar:
@@ -54,7 +66,7 @@ class Scalar:
 
     def hessian(self, x: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
         """H, or BᵀHB for a basis B."""
-        return summed([self._curvature(x, _ONE, basis)], len(x) if basis is None else basis.shape[1])
+        return summed([self._curvature(x, _UNIT_WEIGHT, basis)], len(x) if basis is None else basis.shape[1])
 
     def _curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None) -> Matrix | None:
         """The function's curvature. It counts as a product for each variable, or for each color of a sparse one."""
@@ -65,13 +77,13 @@ class Scalar:
 
     def hessian_error(self, x: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
         """A matrix of about the size of the error of `hessian`; None where that is exact."""
-        return self.function.curvature_error(x, _ONE, basis)
+        return self.function.curvature_error(x, _UNIT_WEIGHT, basis)
 
     def products(self, x: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
         """v ↦ Hv."""
-        return self._counted(self.function.products(x, _ONE))
+        return self._count_products(self.function.products(x, _UNIT_WEIGHT))
 
-    def _counted(self, product: Callable[[np.ndarray], np.ndarray]) -> Callable[[np.ndarray], np.ndarray]:
+    def _count_products(self, product: Callable[[np.ndarray], np.ndarray]) -> Callable[[np.ndarray], np.ndarray]:
         def counted(v: np.ndarray) -> np.ndarray:
             self.calls["hvp"] += 1
             return product(v)
@@ -108,7 +120,7 @@ class Squares(Scalar):
         self.magnitude = magnitude
         self.total = total
         self.as_scalar = as_scalar
-        self._factored: tuple[bytes, np.ndarray] = (b"", np.zeros(0))
+        self._cached_triangle: tuple[bytes, np.ndarray] = (b"", np.zeros(0))
 
     def uncounted_value(self, x: np.ndarray) -> float:
         if self.total is not None:
@@ -149,12 +161,12 @@ class Squares(Scalar):
 
         It is dense, of shape (n, n + 1), and cached for the last point.
         """
-        if self._factored[0] != x.tobytes():
+        if self._cached_triangle[0] != x.tobytes():
             self.calls["tangent"] += len(x)
-            self._factored = x.tobytes(), self._triangle(x)
-        return self._factored[1]
+            self._cached_triangle = x.tobytes(), self._compute_triangle(x)
+        return self._cached_triangle[1]
 
-    def _triangle(self, x: np.ndarray) -> np.ndarray:
+    def _compute_triangle(self, x: np.ndarray) -> np.ndarray:
         return _qr_triangle(*self.weighted(x))
 
     def gauss_newton(self, x: np.ndarray) -> Matrix:
@@ -209,7 +221,7 @@ class Squares(Scalar):
         """Return Jᵀ r'', where r'' is the second derivative of the residuals along the step `change` from `x`.
 
         This is the right side for the geodesic acceleration of the step. One more evaluation gives r'' ≈ 2 (r(x +
-        t·change) − r(x) − t J change) / t², with t = `PROBE`. The result is 0 where that is not worth its cost, or
+        t·change) − r(x) − t J change) / t², with t = `GEODESIC_PROBE_FRACTION`. The result is 0 where that is not worth its cost, or
         shows only errors.
         """
         jacobian = self.function.jacobian(x)
@@ -218,16 +230,16 @@ class Squares(Scalar):
         # Skip a sparse fit, and a large one whose JᵀJ is well conditioned, since that has no narrow valley.
         if not is_dense(jacobian):
             return np.zeros(len(x))
-        if jacobian.size > MIN_GRAM and is_safe(self.gauss_newton(x)):
+        if jacobian.size > MIN_ENTRIES_FOR_GRAM and is_gram_well_conditioned(self.gauss_newton(x)):
             return np.zeros(len(x))
 
-        linear_change = jacobian @ (PROBE * change)
+        linear_change = jacobian @ (GEODESIC_PROBE_FRACTION * change)
         loss_curvature = self._loss_curvature(x)
 
         # Estimate the rounding error of the residuals. `triangle(x)[:, :-1]` is the factor R of J = QR.
         noise = _EPS * (self.magnitude + np.sqrt(residuals @ residuals) + np.linalg.norm(self.triangle(x)[:, :-1] * x))
         self.calls["value"] += 1
-        remainder = self.function.probe(x + PROBE * change) - residuals - linear_change
+        remainder = self.function.probe(x + GEODESIC_PROBE_FRACTION * change) - residuals - linear_change
 
         # The remainder must exceed the residuals' rounding errors and a small fraction of the linear change.
         if not np.sqrt(remainder @ remainder) > 100 * noise + 1e-7 * np.sqrt(linear_change @ linear_change):
@@ -236,7 +248,7 @@ class Squares(Scalar):
         # A robust loss weights each residual by the positive part of its curvature, which is the first of the pair.
         if loss_curvature is not None:
             remainder = loss_curvature[0] * remainder
-        return 2 / PROBE**2 * remainder @ jacobian
+        return 2 / GEODESIC_PROBE_FRACTION**2 * remainder @ jacobian
 
     def noise(self, x: np.ndarray) -> float:
         """Return the error of the value that the errors of the residuals cause."""
@@ -254,7 +266,7 @@ class Squares(Scalar):
         return errors * float(np.sqrt(forces @ forces / len(forces)))
 
 
-def is_safe(gram: np.ndarray) -> bool:
+def is_gram_well_conditioned(gram: np.ndarray) -> bool:
     """Whether a Gram matrix has enough digits left to stand for its factors."""
     roots = np.sqrt(np.diagonal(gram))
     if not (np.isfinite(gram).all() and roots.all()):
@@ -266,7 +278,7 @@ def is_safe(gram: np.ndarray) -> bool:
     return True
 
 
-def triangle_of_gram(gram: np.ndarray, gradient: np.ndarray) -> np.ndarray:
+def triangular_factor_from_gram(gram: np.ndarray, gradient: np.ndarray) -> np.ndarray:
     """R of the QR factorization of [J r], from JᵀJ and Jᵀr."""
     lower = np.linalg.cholesky(gram)
     return np.column_stack([lower.T, np.linalg.solve(lower, gradient)])
@@ -281,10 +293,10 @@ def _qr_triangle(jacobian: Matrix, r: np.ndarray) -> np.ndarray:
     jacobian = dense(jacobian)
 
     # For a large J, Cholesky's factorization of JᵀJ is quicker. It is used if JᵀJ is well conditioned.
-    if jacobian.size > MIN_GRAM:
+    if jacobian.size > MIN_ENTRIES_FOR_GRAM:
         gram = jacobian.T @ jacobian
-        if is_safe(gram):
-            return triangle_of_gram(gram, r @ jacobian)
+        if is_gram_well_conditioned(gram):
+            return triangular_factor_from_gram(gram, r @ jacobian)
 
     # Rows of zeros are added if there are fewer residuals than variables.
     system = np.zeros((max(m, n), n + 1), order="F")

@@ -12,21 +12,23 @@ from jaxtyping import PyTree
 
 from ...core.arrays import trees
 from ...core.objectives.host_functions import Flattener
-from ...core.objectives.prepared import Prepared
+from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
-from ..named_arrays import Arrays, joined, section
+from ..named_arrays import NamedArrays, extract_section, join_sections
 from .functions import Function, Stacked
 from .matrices import Matrix
 from .objectives import Scalar
 
-__all__ = ["Constraints", "HostProblem", "Statistics", "relative_gaps"]
+__all__ = ["Constraints", "HostProblem", "Statistics", "relative_violations_of"]
 
-_FAR = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
+_MAX_COUNTED_SIZE = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
 
 
-def relative_gaps(excess: np.ndarray, jacobian: Matrix, x: np.ndarray) -> np.ndarray:
+def relative_violations_of(excess: np.ndarray, jacobian: Matrix, x: np.ndarray) -> np.ndarray:
     """Violations relative to the change of each constraint when every variable moves by its own size, at least 1."""
-    lengths = np.maximum(np.clip(np.abs(x), 1, _FAR), 2e-8 * np.abs(x))  # far out, as much as rounding requires
+    lengths = np.maximum(
+        np.clip(np.abs(x), 1, _MAX_COUNTED_SIZE), 2e-8 * np.abs(x)
+    )  # far out, as much as rounding requires
     changes = abs(jacobian) @ lengths
     return np.abs(excess) / np.where(changes > 0, np.minimum(changes, 1e300), np.finfo(float).tiny)
 
@@ -48,13 +50,13 @@ class Constraints:
         rows = self.function.values(x)
         return rows - np.clip(rows, self.least, self.most)
 
-    def at_limits(self, x: np.ndarray, tolerance: float) -> tuple[np.ndarray, np.ndarray]:
+    def find_active_limits(self, x: np.ndarray, tolerance: float) -> tuple[np.ndarray, np.ndarray]:
         """Masks of the constraints at their lower and upper limits, within a relative gap. Equations are both."""
         rows = self.function.values(x)
         jacobian = self.function.jacobian(x)
         is_equation = self.least == self.most
-        at_least = is_equation | (relative_gaps(rows - self.least, jacobian, x) <= tolerance)
-        at_most = is_equation | (relative_gaps(rows - self.most, jacobian, x) <= tolerance)
+        at_least = is_equation | (relative_violations_of(rows - self.least, jacobian, x) <= tolerance)
+        at_most = is_equation | (relative_violations_of(rows - self.most, jacobian, x) <= tolerance)
         return at_least, at_most
 
 
@@ -92,7 +94,7 @@ class HostProblem:
     rebuild: Callable[[PyTree], PyTree] = lambda x: x
     lower_bound: float | None = None
     statistics: Statistics | None = None
-    traced: Callable[[], Prepared | None] = lambda: None
+    traced: Callable[[], PreparedProblem | None] = lambda: None
     aux: Callable[[np.ndarray], PyTree] = lambda x: None
     given_names: tuple[str, ...] | None = None
     data: PyTree = None
@@ -134,34 +136,36 @@ class HostProblem:
         return (self.lower.astype(self.dtype), self.upper.astype(self.dtype)) if self.is_bounded else (None, None)
 
     def infeasibility(self, x: np.ndarray) -> float:
-        """The largest of the `relative_gaps` of the constraints."""
+        """The largest of the `relative_violations_of` of the constraints."""
         assert self.constraints is not None
-        return float(np.max(relative_gaps(self.constraints.excess(x), self.constraints.function.jacobian(x), x)))
+        return float(
+            np.max(relative_violations_of(self.constraints.excess(x), self.constraints.function.jacobian(x), x))
+        )
 
     @property
-    def parts(self) -> list[Function]:
+    def unstacked_functions(self) -> list[Function]:
         """The functions of the objective and the constraints, with stacked ones taken apart."""
         return [part for whole in self.functions for part in (whole.parts if isinstance(whole, Stacked) else [whole])]
 
-    def memory(self) -> Arrays:
+    def export_state(self) -> NamedArrays:
         """What the functions have measured so far, and the counts of their calls."""
-        memories = {str(i): function.memory() for i, function in enumerate(self.functions)}
-        return joined({**memories, "calls": self.objective.calls})
+        memories = {str(i): function.export_state() for i, function in enumerate(self.functions)}
+        return join_sections({**memories, "calls": self.objective.calls})
 
-    def recall(self, memory: Arrays, x: np.ndarray) -> None:
-        """Return to a `memory` that was taken after the first derivatives at `x`."""
+    def restore_state(self, state: NamedArrays, x: np.ndarray) -> None:
+        """Return to a `state` that was taken after the first derivatives at `x`."""
         for i, function in enumerate(self.functions):
-            function.recall(section(memory, str(i)))
+            function.restore_state(extract_section(state, str(i)))
             function.jacobian(x)  # compiled code may round the values beside it differently
-            function.recall(section(memory, str(i)))  # differences have measured their steps again
+            function.restore_state(extract_section(state, str(i)))  # differences have measured their steps again
         self.objective.calls.clear()
-        self.objective.calls.update({name: int(count) for name, count in section(memory, "calls").items()})
+        self.objective.calls.update({name: int(count) for name, count in extract_section(state, "calls").items()})
 
     def inside(self, x: np.ndarray) -> np.ndarray:
         """The nearest point within the bounds that the precision can hold, in float64."""
         return np.clip(x, self.lower, self.upper).astype(self.dtype).astype(np.float64)
 
-    def defined_part(self, x: np.ndarray, moved: np.ndarray) -> np.ndarray:
+    def keep_if_defined(self, x: np.ndarray, moved: np.ndarray) -> np.ndarray:
         """Return `moved`, a point near `x` on its bounds; or `x` if the objective is undefined there, as p·log p."""
         if np.array_equal(x, moved):
             return x

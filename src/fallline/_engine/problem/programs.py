@@ -12,42 +12,46 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.compilation.compiling import QuickProgram
-from ...core.errors import InputError, is_transformed
-from ...core.tracing.program import Static
+from ...core.compilation.compiling import QuickCompileJit
+from ...core.errors import InputError, is_inside_jax_transform
+from ...core.tracing.program import StaticPart
 
 __all__ = [
-    "NO_DERIVATIVE",
-    "Derivative",
-    "Mode",
-    "Output",
-    "Signature",
-    "derivative_of",
-    "forward",
+    "NO_DERIVATIVE_ERRORS",
+    "CompiledDerivative",
+    "DifferentiationMode",
+    "OutputFunction",
+    "ProgramSignature",
+    "forward_mode",
     "forward_over_forward",
     "forward_over_reverse",
-    "plain",
-    "reverse",
+    "reverse_mode",
+    "shared_derivative",
+    "value_mode",
 ]
 
-NO_DERIVATIVE = (NotImplementedError, TypeError, ValueError)  # what JAX raises for a callback, a loop or a custom rule
+NO_DERIVATIVE_ERRORS = (
+    NotImplementedError,
+    TypeError,
+    ValueError,
+)  # what JAX raises for a callback, a loop or a custom rule
 _MAX_PROGRAMS = 96  # about 30 problems; each program keeps 1 to 2 MB
 
-Output = Callable[[PyTree, PyTree], Array]
+OutputFunction = Callable[[PyTree, PyTree], Array]
 """`output(problem, x)`: what is differentiated, a vector. It must be the same object for code to be shared."""
 
-Mode = Callable[..., tuple[Array | None, Array | None]]
+DifferentiationMode = Callable[..., tuple[Array | None, Array | None]]
 """`mode(f, x, *arrays)`: the value of f, if it comes at no cost, and the products of a derivative with the seeds."""
 
-_Vector = Callable[[Array], Array]
+_VectorFunction = Callable[[Array], Array]
 
 
 @dataclasses.dataclass(frozen=True)
-class Signature:
+class ProgramSignature:
     """All that determines the compiled code of a function."""
 
-    output: Output
-    static: Static
+    output: OutputFunction
+    static: StaticPart
     data_shapes: Hashable
     tree: jax.tree_util.PyTreeDef  # pyright: ignore[reportInvalidTypeForm]
     leaves: tuple[jax.ShapeDtypeStruct, ...]
@@ -59,42 +63,42 @@ class Signature:
         return self.output(self.static.join(data), point).astype(x.dtype)
 
 
-def plain(f: _Vector, x: Array) -> tuple[Array, None]:
+def value_mode(f: _VectorFunction, x: Array) -> tuple[Array, None]:
     """The value alone."""
     return f(x), None
 
 
-def forward(f: _Vector, x: Array, seeds: Array) -> tuple[Array, Array]:
+def forward_mode(f: _VectorFunction, x: Array, seeds: Array) -> tuple[Array, Array]:
     """Jacobian–vector products."""
     return jax.vmap(lambda v: jax.jvp(f, (x,), (v,)), out_axes=(None, 0))(seeds)
 
 
-def reverse(f: _Vector, x: Array, seeds: Array) -> tuple[Array, Array]:
+def reverse_mode(f: _VectorFunction, x: Array, seeds: Array) -> tuple[Array, Array]:
     """Vector–Jacobian products."""
     value, pull_back = jax.vjp(f, x)
     return value, jax.vmap(lambda w: pull_back(w)[0])(seeds)
 
 
-def forward_over_reverse(f: _Vector, x: Array, seeds: Array, weights: Array) -> tuple[None, Array]:
+def forward_over_reverse(f: _VectorFunction, x: Array, seeds: Array, weights: Array) -> tuple[None, Array]:
     """Products with the Hessian of weights · f."""
-    return None, forward(lambda x: jax.vjp(f, x)[1](weights)[0], x, seeds)[1]
+    return None, forward_mode(lambda x: jax.vjp(f, x)[1](weights)[0], x, seeds)[1]
 
 
-def forward_over_forward(f: _Vector, x: Array, seeds: Array, weights: Array) -> tuple[None, Array]:
+def forward_over_forward(f: _VectorFunction, x: Array, seeds: Array, weights: Array) -> tuple[None, Array]:
     """Return the products with the Hessian of weights · f without reverse mode, at n times the cost."""
-    return None, forward(jax.jacfwd(lambda x: jnp.vdot(f(x), weights)), x, seeds)[1]
+    return None, forward_mode(jax.jacfwd(lambda x: jnp.vdot(f(x), weights)), x, seeds)[1]
 
 
-class Derivative:
+class CompiledDerivative:
     """One mode of a function, compiled for one number of seeds."""
 
-    def __init__(self, signature: Signature, mode: Mode, is_quick: bool):
+    def __init__(self, signature: ProgramSignature, mode: DifferentiationMode, is_quick: bool):
         def function(data: list[Array], *arrays: Array) -> tuple[Array | None, Array | None]:
             return mode(functools.partial(signature.call, data), *arrays)
 
-        self._compiled = QuickProgram(function, ()) if is_quick else jax.jit(function)
-        self._has_run = mode is plain
-        self._exists = True
+        self._compiled = QuickCompileJit(function, ()) if is_quick else jax.jit(function)
+        self._has_run = mode is value_mode
+        self._is_differentiable = True
 
     def __call__(self, data: list[Array], *arrays: np.ndarray) -> tuple[Array | None, Array | None] | None:
         """Run the compiled mode of differentiation on the problem's `data`, and on the point and its seeds in `arrays`.
@@ -102,31 +106,33 @@ class Derivative:
         Return the function's values and the products with the seeds, of which either may be None. Return None instead
         if JAX cannot take this derivative. That is found out at the first call, and remembered.
         """
-        if not self._exists:
+        if not self._is_differentiable:
             return None
         try:
             compiled = self._compiled
 
             # Outside of JAX's transformations, keep the executable for these shapes, which never change.
-            if isinstance(compiled, QuickProgram) and not is_transformed():
-                compiled = compiled.for_arguments(data, *arrays)
+            if isinstance(compiled, QuickCompileJit) and not is_inside_jax_transform():
+                compiled = compiled.jitted_for_arguments(data, *arrays)
                 self._compiled = compiled
             results = compiled(data, *arrays)
-        except NO_DERIVATIVE as error:
+        except NO_DERIVATIVE_ERRORS as error:
             # A mode that has worked before is not missing. And a problem may refuse derivatives that would mislead.
             if self._has_run or isinstance(error, InputError):
                 raise
-            self._exists = False
+            self._is_differentiable = False
             return None
         self._has_run = True
         return results
 
 
 @functools.lru_cache(maxsize=_MAX_PROGRAMS)
-def derivative_of(signature: Signature, mode: Mode, seeds: int, is_quick: bool) -> Derivative:
-    """The shared `Derivative`.
+def shared_derivative(
+    signature: ProgramSignature, mode: DifferentiationMode, num_seeds: int, is_quick: bool
+) -> CompiledDerivative:
+    """The shared `CompiledDerivative`.
 
-    Each number of `seeds` has its own, so that each is traced only once, by the call that creates it. A later trace
+    Each number of `num_seeds` has its own, so that each is traced only once, by the call that creates it. A later trace
     would run the custom rules of that earlier call, whose data may have changed.
     """
-    return Derivative(signature, mode, is_quick)
+    return CompiledDerivative(signature, mode, is_quick)

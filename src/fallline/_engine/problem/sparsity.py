@@ -11,15 +11,17 @@ from typing import Any
 import jax
 import numpy as np
 
-from ...core.arrays.memory import check_allocation
-from ...core.tracing.sparsity_library import sparsity_library
+from ...core.arrays.memory import check_fits_in_memory
+from ...core.tracing.sparsity_library import import_asdex
 from .matrices import Matrix
 
-__all__ = ["MAX_FILL", "Coloring", "Products", "VerifiedColoring", "detected"]
+__all__ = ["MAX_SPARSE_DENSITY", "Coloring", "Products", "VerifiedColoring", "detected"]
 
-MAX_FILL = 0.2  # fraction of nonzero entries above which dense linear algebra is faster
+MAX_SPARSE_DENSITY = 0.2  # fraction of nonzero entries above which dense linear algebra is faster
 
-_ROUNDINGS = 1e3  # units of rounding by which two products may differ: sums of derivatives run in different orders
+_PRODUCT_ERROR_IN_EPSILONS = (
+    1e3  # units of rounding by which two products may differ: sums of derivatives run in different orders
+)
 _BLOCK_ENTRIES = 20_000_000  # of the exact rows that are in memory at once: 160 MB
 
 Products = Callable[[np.ndarray], np.ndarray]
@@ -30,7 +32,7 @@ def detected(function: Callable[[jax.Array], jax.Array], x: np.ndarray) -> Matri
     """The pattern of the Jacobian of a JAX function at all points; None where its program cannot be read."""
     from scipy import sparse
 
-    if (asdex := sparsity_library()) is None:
+    if (asdex := import_asdex()) is None:
         return None
     try:
         pattern = asdex.jacobian_sparsity(function, x)
@@ -54,7 +56,7 @@ class Coloring:
         """
         from scipy import sparse
 
-        asdex = sparsity_library()
+        asdex = import_asdex()
         self.pattern = sparse.csr_array(pattern)
         self.pattern.sum_duplicates()
         num_rows, num_columns = pattern.shape
@@ -85,7 +87,7 @@ class Coloring:
 
         Only one is tried: beside a dense column, coloring the rows takes time quadratic in their number.
         """
-        asdex = sparsity_library()
+        asdex = import_asdex()
         in_column, in_row = ((pattern != 0).sum(axis=axis).max() for axis in (0, 1))
         mode = "fwd" if by_columns or in_row <= in_column else "rev"
         return Coloring(pattern, lambda sparsity: asdex.jacobian_coloring_from_sparsity(sparsity, mode=mode))
@@ -93,7 +95,7 @@ class Coloring:
     @staticmethod
     def of_hessian(pattern: Matrix) -> Coloring:
         """The star coloring of a symmetric pattern."""
-        asdex = sparsity_library()
+        asdex = import_asdex()
         return Coloring(pattern + pattern.T, asdex.hessian_coloring_from_sparsity)
 
     def matrix(self, products: np.ndarray) -> Matrix:
@@ -112,10 +114,10 @@ class VerifiedColoring:
 
     def __init__(self, coloring: Coloring, eps: float, *, is_symmetric: bool):
         self._is_symmetric = is_symmetric
-        self._tolerance = _ROUNDINGS * eps
-        self._use(coloring)
+        self._tolerance = _PRODUCT_ERROR_IN_EPSILONS * eps
+        self._set_coloring(coloring)
 
-    def _use(self, coloring: Coloring) -> None:
+    def _set_coloring(self, coloring: Coloring) -> None:
         """Adopt a coloring, and append the random vector to its seeds."""
         random = np.random.default_rng(0)
         length = coloring.seeds.shape[1]
@@ -129,11 +131,11 @@ class VerifiedColoring:
         """Whether the seeds multiply the matrix from the right."""
         return self.coloring.by_columns
 
-    def matrix(self, products: np.ndarray, transposed: Products) -> Matrix:
+    def recover_matrix(self, products: np.ndarray, transposed_product: Products) -> Matrix:
         """Recover the sparse matrix from its `products` with the rows of `self.seeds`, and repair wrong rows.
 
         The last seed is a random vector, whose exact product checks the recovered matrix. The rows that fail are
-        computed exactly by `transposed`, which multiplies from the other side. If they have entries outside of the
+        computed exactly by `transposed_product`, which multiplies from the other side. If they have entries outside of the
         pattern, these are added, and this object takes a new coloring with new seeds.
         """
         probe = self.seeds[-1]
@@ -146,11 +148,11 @@ class VerifiedColoring:
         if not wrong_rows.size:
             return matrix
 
-        operator = _with_exact_rows(operator.tocsr(), wrong_rows, transposed)
+        operator = _with_exact_rows(operator.tocsr(), wrong_rows, transposed_product)
         matrix = operator if self.by_columns else operator.T.tocsr()
         pattern = 1.0 * ((self.coloring.pattern + abs(matrix)) != 0)
         if pattern.nnz > self.coloring.pattern.nnz:
-            self._use(Coloring.of_hessian(pattern) if self._is_symmetric else Coloring.of_jacobian(pattern))
+            self._set_coloring(Coloring.of_hessian(pattern) if self._is_symmetric else Coloring.of_jacobian(pattern))
         else:
             # The pattern is right, and terms cancel inside the derivatives. Tolerate such errors from now on, up to
             # 1e-8.
@@ -159,10 +161,10 @@ class VerifiedColoring:
         return matrix
 
 
-def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed: Products) -> Matrix:
+def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed_product: Products) -> Matrix:
     """Return the sparse matrix `operator` with the rows of these indices replaced by exact ones.
 
-    `transposed(vectors)` returns the exact product `vectors @ operator`, so unit vectors yield whole rows. They are
+    `transposed_product(vectors)` returns the exact product `vectors @ operator`, so unit vectors yield whole rows. They are
     computed in blocks that bound the memory. Raise an `InputError` if the result grows too large.
     """
     from scipy import sparse
@@ -178,6 +180,6 @@ def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed: Products) -
         unit_vectors = sparse.csr_array(
             (np.ones(len(block)), (np.arange(len(block)), block)), shape=(len(block), num_rows)
         )
-        result = result + unit_vectors.T @ sparse.csr_array(transposed(unit_vectors.toarray()))
-        check_allocation("x0", f"derivatives with {result.nnz} entries", 48.0 * result.nnz, "fewer variables")
+        result = result + unit_vectors.T @ sparse.csr_array(transposed_product(unit_vectors.toarray()))
+        check_fits_in_memory("x0", f"derivatives with {result.nnz} entries", 48.0 * result.nnz, "fewer variables")
     return sparse.csr_array(result)

@@ -15,18 +15,18 @@ from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_flag
 from ...core.objectives.constrained import Constrained
-from ...core.objectives.constraint_forms import ConstraintSpec, listed
-from ...core.objectives.prepared import Prepared, prepare_problem
+from ...core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
+from ...core.objectives.prepared import PreparedProblem, prepare_problem
 from ...core.objectives.problem import Objective, Problem
 from ...core.tracing.pointwise import needs_32_bits
-from .bounds import check_inside, flat_bounds, held_at_start, moved_inside
+from .bounds import check_within_bounds, clip_to_bounds, fix_variables_at_start, flat_bounds
 from .constraints import host_constraints
 from .conversion import host_problem
 from .differences import Numerical
 from .functions import Stacked
 from .problem import Constraints, HostProblem
 
-__all__ = ["ProblemSpec", "full_precision", "hosted"]
+__all__ = ["ProblemSpec", "full_precision", "open_host_problem"]
 
 
 def full_precision() -> contextlib.AbstractContextManager[None]:
@@ -36,7 +36,7 @@ def full_precision() -> contextlib.AbstractContextManager[None]:
 
 @dataclasses.dataclass(frozen=True)
 class ProblemSpec:
-    """The arguments of `minimize` that state a problem. A point beyond its bounds is moved to them if it `may_move`."""
+    """The arguments of `minimize` that state a problem. A point beyond its bounds is moved to them if it `may_clip_start`."""
 
     problem: Problem | Callable[..., PyTree]
     x0: PyTree
@@ -46,50 +46,50 @@ class ProblemSpec:
     lower: PyTree = None
     upper: PyTree = None
     fixed: PyTree = None
-    may_move: bool = True
+    may_clip_start: bool = True
 
-    def bounded(self, x: PyTree) -> tuple[PyTree, ArrayLike | None, ArrayLike | None]:
+    def clipped_point_and_bounds(self, x: PyTree) -> tuple[PyTree, ArrayLike | None, ArrayLike | None]:
         """The point within its bounds, and the flat bounds, or both None."""
         lower, upper = flat_bounds(self.lower, self.upper, x)
-        if not self.may_move:
-            check_inside(x, lower, upper)
-        x = moved_inside(x, lower, upper)
-        return x, *held_at_start(self.fixed, x, lower, upper)
+        if not self.may_clip_start:
+            check_within_bounds(x, lower, upper)
+        x = clip_to_bounds(x, lower, upper)
+        return x, *fix_variables_at_start(self.fixed, x, lower, upper)
 
-    def traced(self) -> Prepared:
+    def prepare_for_jax(self) -> PreparedProblem:
         """The problem for JAX."""
-        x0 = inputs.without_integers(self.x0)
+        x0 = inputs.integers_to_floats(self.x0)
         return prepare_problem(self.problem, x0, args=self.args, has_aux=self.has_aux, constraints=self.constraints)
 
-    def on_host(self) -> HostProblem:
+    def to_host_problem(self) -> HostProblem:
         """Convert the arguments of `minimize` to a `HostProblem`: functions of one flat NumPy vector, with bounds.
 
-        The precision is the one that JAX has now. With constraints, the result's `traced()` gives the whole problem for
+        The precision is the one that JAX has now. With constraints, the result's `prepare_for_jax()` gives the whole problem for
         JAX on demand.
         """
         objective, constraints = self._objective_and_constraints()
 
         # `x` holds the arrays of the initial point, and `rebuild` gives such a pytree the user's form again.
-        x, rebuild = inputs.split(inputs.without_integers(self.x0))
-        x, lower, upper = self.bounded(x)  # moves x into its bounds, and holds the fixed variables
+        x, rebuild = inputs.split_parameters(inputs.integers_to_floats(self.x0))
+        x, lower, upper = self.clipped_point_and_bounds(x)  # moves x into its bounds, and holds the fixed variables
         if lower is None:
             upper = np.broadcast_to(np.inf, trees.flat_size(x))  # takes no memory
             lower = np.broadcast_to(-np.inf, len(upper))
         bounds = np.asarray(lower, np.float64), np.asarray(upper, np.float64)
 
-        has_constraints = bool(listed(constraints))
+        has_constraints = bool(list_named_constraints(constraints))
         problem = host_problem(objective, x, rebuild, *bounds, needs_factor=has_constraints)
         if not has_constraints:
             return problem
         flat_constraints = host_constraints(problem, constraints, self.args)
 
         @functools.cache
-        def traced() -> Prepared | None:
+        def traced() -> PreparedProblem | None:
             """Trace the objective together with the constraints, on demand; None if JAX cannot."""
             if problem.traced() is None or not _can_be_compiled(flat_constraints):
                 return None
             try:
-                return self.traced()
+                return self.prepare_for_jax()
             except InputError:
                 return None
 
@@ -101,8 +101,10 @@ class ProblemSpec:
         problem = self.problem
         constraints = self.constraints
         if isinstance(problem, Constrained):
-            if listed(constraints):
-                raise InputError("constraints", "given twice", f"None with {problem.label}, which has its own")
+            if list_named_constraints(constraints):
+                raise InputError(
+                    "constraints", got="given twice", expected=f"None with {problem.label}, which has its own"
+                )
             function = problem.constraints
             function_args = problem.args
             constraints = ConstraintSpec(lambda x: function(x, *function_args), problem.least, problem.most)
@@ -112,10 +114,10 @@ class ProblemSpec:
             return Objective(problem, self.args, has_aux=self.has_aux), constraints
 
         # A `Problem` takes no `args`, which may only be meant for the constraints, and has its own `has_aux`.
-        has_unused_args = self.args and not listed(constraints)
+        has_unused_args = self.args and not list_named_constraints(constraints)
         lacks_aux = self.has_aux and not getattr(problem, "has_aux", False)
         if has_unused_args or lacks_aux:
-            self.traced()  # raises the error that names the argument
+            self.prepare_for_jax()  # raises the error that names the argument
         return problem, constraints
 
 
@@ -126,22 +128,22 @@ def _can_be_compiled(constraints: Constraints) -> bool:
 
 
 @contextlib.contextmanager
-def hosted(statement: ProblemSpec, *, widens: bool = True) -> Generator[HostProblem]:
-    """Provide the `HostProblem` in a `with` block. If it `widens`, JAX has 64 bits there for a point in float64.
+def open_host_problem(spec: ProblemSpec, *, may_use_float64: bool = True) -> Generator[HostProblem]:
+    """Provide the `HostProblem` in a `with` block. If it `may_use_float64`, JAX has 64 bits there for a point in float64.
 
     A function that works only in float32, or would compute something else in 64 bits, stays in 32.
     """
     with full_precision():
-        if widens and not jax.config.read("jax_enable_x64") and inputs.is_float64(statement.x0):
+        if may_use_float64 and not jax.config.read("jax_enable_x64") and inputs.is_float64(spec.x0):
             with jax.enable_x64(True):
                 try:
-                    problem = statement.on_host()
+                    problem = spec.to_host_problem()
                 except InputError:
                     problem = None
                 if problem is not None and not _needs_32_bits(problem):
                     yield problem
                     return
-        yield statement.on_host()
+        yield spec.to_host_problem()
 
 
 def _needs_32_bits(problem: HostProblem) -> bool:

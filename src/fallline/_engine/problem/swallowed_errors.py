@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["swallows_tracing_error"]
 
-_LIBRARIES = ("jax", "jaxlib", "numpy", "equinox", "fallline")  # they try and catch on purpose
+_TRUSTED_LIBRARIES = ("jax", "jaxlib", "numpy", "equinox", "fallline")  # they try and catch on purpose
 
 
 def swallows_tracing_error(trace: Callable[[], object]) -> bool:
@@ -28,11 +28,11 @@ def swallows_tracing_error(trace: Callable[[], object]) -> bool:
 
     def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
         """Return the hook for a new frame, or None to ignore a frame of a library."""
-        return None if str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES else on_event
+        return None if str(frame.f_globals.get("__name__")).partition(".")[0] in _TRUSTED_LIBRARIES else on_event
 
     def on_event(frame: FrameType, event: str, argument: tuple[type, BaseException, object]) -> TraceFunction:
         """Record an exception that a tracer has caused. For that event, `argument` is (type, error, traceback)."""
-        if event == "exception" and _is_of_tracer(argument[1]):
+        if event == "exception" and _is_tracer_error(argument[1]):
             errors.append(argument[0])
         return on_event
 
@@ -45,6 +45,6 @@ def swallows_tracing_error(trace: Callable[[], object]) -> bool:
     return bool(errors)
 
 
-def _is_of_tracer(error: BaseException) -> bool:
+def _is_tracer_error(error: BaseException) -> bool:
     is_assignment = isinstance(error, TypeError) and "JAX arrays are immutable" in str(error)
     return is_assignment or isinstance(error, jax.errors.JAXTypeError | jax.errors.JAXIndexError)

@@ -15,23 +15,27 @@ from ...core.arrays import trees
 from ...core.objectives.problem import Problem
 from ...core.objectives.squares import LeastSquares
 from ...core.results.calls import Calls
-from ...core.running.chunk import choose
+from ...core.running.chunk import select_tree
 from ...core.running.stopping import StoppingRule
 from ...parts.linalg import leading_eigenvector
-from ..certificate.rule import default_tolerance, gain_is_negligible, step_is_short
+from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_short
 from ..constrained.batched_cond import step_where
-from ..problem.functions import MAX_DENSE
-from .step import Box, Iterate, Model, advance, equilibrating_scale, spectral_step, truncated
+from ..problem.functions import MAX_DENSE_VARIABLES
+from .step import Box, Iterate, Model, accept_or_reject_step, equilibrating_scale, spectral_step, truncated_cg_step
 
 __all__ = ["TrustRegion"]
 
-_CURVATURE_STEPS = 48  # of Lanczos' method: they find an eigenvalue that is 1% of the spectrum's width below the rest
+_LANCZOS_STEPS = 48  # of Lanczos' method: they find an eigenvalue that is 1% of the spectrum's width below the rest
 _ESCAPE_HALVINGS = 24  # halvings of the step along negative curvature, down to the precision of float32
-_CLEARLY_NEGATIVE = 1e-2  # of the largest curvature: far beyond what float32 leaves in a minimum's flat directions
-_NEAR_PROBE = 32.0  # Newton steps; beside a minimum as flat as x¹⁶ the value is higher again after so many
-_FAR_PROBE = 1e-2  # of a variable's size; far enough for a rise that rounding errors cannot hide
-_BLOCK = 64  # products that are computed at once; more gain no speed
-_SWEEPS = 2  # of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
+_CLEARLY_NEGATIVE_FRACTION = (
+    1e-2  # of the largest curvature: far beyond what float32 leaves in a minimum's flat directions
+)
+_NEAR_PROBE_IN_STEPS = 32.0  # Newton steps; beside a minimum as flat as x¹⁶ the value is higher again after so many
+_FAR_PROBE_DISTANCE = 1e-2  # of a variable's size; far enough for a rise that rounding errors cannot hide
+_PRODUCTS_PER_BLOCK = 64  # products that are computed at once; more gain no speed
+_EQUILIBRATION_SWEEPS = (
+    2  # of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
+)
 
 
 class TrustRegionState(State):
@@ -80,7 +84,7 @@ class TrustRegion(Solver):
         """
         flat_x = trees.flatten(x)
         value, gradient = _TracedOracle(problem, x).first_order(flat_x)
-        gradient_norm = jnp.linalg.norm(self.box.free_part(flat_x, gradient))
+        gradient_norm = jnp.linalg.norm(self.box.projected_gradient(flat_x, gradient))
 
         # A sum of squares also counts the products with its Jacobian (tangents).
         calls = Calls(gradient=1, tangent=0) if isinstance(problem, LeastSquares) else Calls(gradient=1)
@@ -88,7 +92,7 @@ class TrustRegion(Solver):
         # The state keeps its shapes, so a problem that is small enough for a dense model starts with an empty one.
         zero = jnp.zeros((), flat_x.dtype)
         model = None
-        if flat_x.size <= MAX_DENSE:
+        if flat_x.size <= MAX_DENSE_VARIABLES:
             zeros = jnp.zeros_like(flat_x)
             vectors = jnp.zeros((flat_x.size, flat_x.size), flat_x.dtype)
             model = Model(scale=zeros, eigenvalues=zeros, vectors=vectors, slopes=zeros, flat=zero, noise=zero)
@@ -115,7 +119,7 @@ class TrustRegion(Solver):
     def _step(self, problem: Problem, state: TrustRegionState) -> TrustRegionState:
         """Take one trust-region step: from the state's dense model, or without one by truncated conjugate gradients.
 
-        The state is converted to an `Iterate` with a flat point, on which `advance` accepts or rejects the trial step.
+        The state is converted to an `Iterate` with a flat point, on which `accept_or_reject_step` accepts or rejects the trial step.
         `is_new` says that the last step was accepted, and `scale` is that of the variables in the trust region.
         """
         oracle = _TracedOracle(problem, state.x)
@@ -126,8 +130,8 @@ class TrustRegion(Solver):
         if state.model is None:
             model = None
             product = oracle.products(flat_x)
-            scale, num_probes = equilibrating_scale(product, jnp.ones_like(flat_x), _SWEEPS)
-            trial, num_products = truncated(box, current, product, scale)
+            scale, num_probes = equilibrating_scale(product, jnp.ones_like(flat_x), _EQUILIBRATION_SWEEPS)
+            trial, num_products = truncated_cg_step(box, current, product, scale)
             calls = Calls(hvp=num_probes + num_products)
         else:
             model, trial, used_hessian = spectral_step(oracle, box, current)
@@ -136,7 +140,7 @@ class TrustRegion(Solver):
             if oracle.is_squares:  # the Jacobian at a new point, and the geodesic acceleration
                 calls += Calls(tangent=flat_x.size * state.is_new, hvp=1)
 
-        current = advance(oracle, box, current, model, trial)
+        current = accept_or_reject_step(oracle, box, current, model, trial)
 
         # The method is stuck if it has ended by a rejected step at the radius, at a point that is not stationary.
         has_radius_collapsed = current.done & trial.on_boundary & ~current.is_new
@@ -146,17 +150,17 @@ class TrustRegion(Solver):
             done = current.done
 
             # The search runs only at the end, so its calls count only where `done`.
-            calls += Calls(gradient=done, value=done * 2 * _ESCAPE_HALVINGS, hvp=done * 2 * _CURVATURE_STEPS)
+            calls += Calls(gradient=done, value=done * 2 * _ESCAPE_HALVINGS, hvp=done * 2 * _LANCZOS_STEPS)
             current = jax.lax.cond(done, lambda: self._escape_saddle(oracle, current), lambda: current)
 
         # A final radius of exactly 0 is the sign that the method has given up. Any other is kept positive.
         radius = jnp.where(current.done, jnp.maximum(current.radius, jnp.finfo(flat_x.dtype).tiny), current.radius)
         radius = jnp.where(current.done & is_stuck, 0, radius)
         fields = current._replace(x=trees.unflatten(current.x, state.x), radius=radius)._asdict()
-        gradient_norm = jnp.linalg.norm(box.free_part(current.x, current.gradient))
+        gradient_norm = jnp.linalg.norm(box.projected_gradient(current.x, current.gradient))
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
 
-    def falls_beyond(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
+    def falls_beyond_newton_step(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
         """Return whether the value is lower at two points along Newton's step from a final state, one near and one far.
 
         If so, the run has ended at an inflection point, as of x³, or on an asymptote, as of exp(−x), and not at a
@@ -164,7 +168,7 @@ class TrustRegion(Solver):
         """
         oracle = _TracedOracle(problem, state.x)
         flat_x = trees.flatten(state.x)
-        gradient = self.box.free_part(flat_x, state.gradient)
+        gradient = self.box.projected_gradient(flat_x, state.gradient)
         model = state.model
         if model is None:
             curvature = jnp.vdot(gradient, oracle.products(flat_x)(gradient))
@@ -172,12 +176,14 @@ class TrustRegion(Solver):
         else:
             step = model.newton_step(model.vectors.T @ (gradient / model.scale))  # from the gradient in the eigenbasis
 
-        # Probe at a fixed multiple of the step, and at one that moves some variable by at least `_FAR_PROBE` of its
+        # Probe at a fixed multiple of the step, and at one that moves some variable by at least `_FAR_PROBE_DISTANCE` of its
         # size.
         relative_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
-        multiples = jnp.stack([_NEAR_PROBE, jnp.maximum(4 * _NEAR_PROBE, _FAR_PROBE / relative_length)])
+        multiples = jnp.stack(
+            [_NEAR_PROBE_IN_STEPS, jnp.maximum(4 * _NEAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_length)]
+        )
         points = self._project(flat_x + multiples[:, None] * step)
-        values = jax.vmap(lambda point: problem.value(oracle.tree(point)))(points)
+        values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
         return jnp.all(values < state.value - 10 * oracle.rounding * jnp.abs(state.value))
 
     def _project(self, x: Array) -> Array:
@@ -191,13 +197,13 @@ class TrustRegion(Solver):
         from there. Only the variables that no bound holds move.
         """
         x = current.x
-        free = self.box.free(x, current.gradient)
+        free = self.box.is_free(x, current.gradient)
         product = oracle.products(x)
 
         # Lanczos' method finds the largest eigenvalue of −H, from a random start.
         start = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
         start = start / jnp.linalg.norm(start)
-        _, direction = leading_eigenvector(lambda v: -product(free * v) * free, start, _CURVATURE_STEPS)
+        _, direction = leading_eigenvector(lambda v: -product(free * v) * free, start, _LANCZOS_STEPS)
         direction = direction + 1e-3 * free * start  # opens the other descent directions of the saddle too
 
         def point_at(length: Array) -> Array:
@@ -206,14 +212,14 @@ class TrustRegion(Solver):
         # Try both signs, with lengths that halve from the size of the point.
         lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
         lengths = jnp.concatenate([lengths, -lengths])
-        values = jax.lax.map(lambda length: oracle.problem.value(oracle.tree(point_at(length))), lengths)
+        values = jax.lax.map(lambda length: oracle.problem.value(oracle.unflatten(point_at(length))), lengths)
         lowest_point = point_at(lengths[jnp.nanargmin(values)])
 
         value, gradient = oracle.first_order(lowest_point)
         is_lower = value < current.value - 100 * oracle.rounding * jnp.abs(current.value)
         escapes = is_lower & jnp.all(jnp.isfinite(gradient))
         escaped = current._replace(x=lowest_point, value=value, gradient=gradient, is_new=escapes, done=~escapes)
-        return choose(escapes, escaped, current)
+        return select_tree(escapes, escaped, current)
 
 
 def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Array:
@@ -225,22 +231,22 @@ def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Arra
     """
     model = current.model
     if model is None:
-        scaled_gradient = box.free_part(current.x, current.gradient) / scale
+        scaled_gradient = box.projected_gradient(current.x, current.gradient) / scale
         step = -scaled_gradient / scale
         gain = jnp.vdot(scaled_gradient, scaled_gradient) / 2
         is_convex = True
     else:
         step = model.newton_step(model.slopes)
         gain = model.gain(model.slopes)
-        is_convex = model.eigenvalues[0] >= -_CLEARLY_NEGATIVE * jnp.abs(model.eigenvalues).max()
+        is_convex = model.eigenvalues[0] >= -_CLEARLY_NEGATIVE_FRACTION * jnp.abs(model.eigenvalues).max()
 
     tolerance = default_tolerance(eps)
     rounding_rise = jnp.sum((30 * eps * scale * current.x) ** 2) / 2  # of the value, if x is off by 30 roundings
 
     # Toward a minimum of value 0 the gain stays comparable to the value, whose rounding errors are unknown if terms
     # cancel. There only the length of the step can tell.
-    is_beside_zero = step_is_short(step, jnp.zeros_like(step), tolerance) & (gain >= 0.1 * jnp.abs(current.value))
-    is_negligible = gain_is_negligible(gain, current.value, tolerance, rounding_rise)
+    is_beside_zero = is_step_short(step, jnp.zeros_like(step), tolerance) & (gain >= 0.1 * jnp.abs(current.value))
+    is_negligible = is_gain_negligible(gain, current.value, tolerance, rounding_rise)
     return jnp.asarray(is_negligible | is_beside_zero) & is_convex
 
 
@@ -250,14 +256,14 @@ class _TracedOracle:
     may_use_hessian = True
     is_piecewise = False
 
-    def __init__(self, problem: Any, like: PyTree):
+    def __init__(self, problem: Any, template: PyTree):
         self.problem = problem
-        self.like = like
+        self.template = template
         self.is_squares = isinstance(problem, LeastSquares)
-        self.rounding = float(jnp.finfo(trees.real_dtype(like)).eps)
+        self.rounding = float(jnp.finfo(trees.real_dtype(template)).eps)
 
-    def tree(self, x: Array) -> PyTree:
-        return trees.unflatten(x, self.like)
+    def unflatten(self, x: Array) -> PyTree:
+        return trees.unflatten(x, self.template)
 
     def rounded(self, x: Array) -> Array:
         return x
@@ -266,18 +272,18 @@ class _TracedOracle:
         return 0.0
 
     def first_order(self, x: Array, above: Array | None = None) -> tuple[Array, Array]:
-        value, gradient = self.problem.value_and_gradient(self.tree(x))
+        value, gradient = self.problem.value_and_gradient(self.unflatten(x))
         return value.astype(x.dtype), trees.flatten(gradient).astype(x.dtype)
 
     def products(self, x: Array) -> Callable[[Array], Array]:
-        hessian = self.problem.hessian(self.tree(x))
-        return lambda v: trees.flatten(hessian(self.tree(v)))
+        hessian = self.problem.hessian(self.unflatten(x))
+        return lambda v: trees.flatten(hessian(self.unflatten(v)))
 
     def hessian(self, x: Array) -> Array:
         return _multiply_rows(self.products(x), jnp.eye(x.size, dtype=x.dtype))
 
     def _residuals(self, x: Array) -> Array:
-        return self.problem.residuals(self.tree(x)).astype(x.dtype)
+        return self.problem.residuals(self.unflatten(x)).astype(x.dtype)
 
     def triangle(self, x: Array) -> Array:
         """Return R of the QR factorization of [J r], with both weighted for the loss."""
@@ -305,7 +311,9 @@ class _TracedOracle:
 def _multiply_rows(product: Callable[[Array], Array], basis: Array) -> Array:
     """The products of many vectors, in blocks that bound the memory."""
     n = len(basis)
-    if n <= _BLOCK:
+    if n <= _PRODUCTS_PER_BLOCK:
         return jax.vmap(product)(basis)
-    block = next(k for k in range(_BLOCK, 0, -1) if n % k == 0)  # a smaller last block would be compiled separately
+    block = next(
+        k for k in range(_PRODUCTS_PER_BLOCK, 0, -1) if n % k == 0
+    )  # a smaller last block would be compiled separately
     return jax.lax.map(product, basis, batch_size=block)

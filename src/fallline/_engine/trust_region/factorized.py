@@ -6,14 +6,14 @@ import numpy as np
 
 from ..problem.factor import Factor
 from ..problem.matrices import Matrix, entries, plus_diagonal, scaled
-from .step import Box, Iterate, Trial
+from .step import Box, Iterate, TrialStep
 
 __all__ = ["FactorizedModel"]
 
 _MAX_SHIFTS = 30  # the safeguarded iteration bisects a logarithm, and rarely needs more than five
 # lengths that count as the radius: a closer one is not worth a factorization
-_MIN_LENGTH = 0.7
-_MAX_LENGTH = 1.2
+_MIN_LENGTH_TO_RADIUS = 0.7
+_MAX_LENGTH_TO_RADIUS = 1.2
 _INVERSE_ITERATIONS = 6  # in the hard case the shift is within a factor 2 of the eigenvalue
 
 
@@ -29,47 +29,55 @@ class FactorizedModel:
         hessian: Matrix,
         gradient: np.ndarray,
         scale: np.ndarray,
-        free: np.ndarray,
+        is_free: np.ndarray,
         shift: float,
         previous: FactorizedModel | None,
     ):
         """Build the quadratic model in the variables times `scale`, factorize its Hessian, and compute Newton's step.
 
-        Only the variables that the mask `free` marks can move. `shift` is the last multiplier μ of the trust region,
+        Only the variables that the mask `is_free` marks can move. `shift` is the last multiplier μ of the trust region,
         from which the search for the next one starts. The sparse orderings of the model `previous` are taken over.
-        `unshifted` is the factorization of H, and `shifted` the last one of H + μI.
+        `unshifted_factor` is the factorization of H, and `shifted_factor` the last one of H + μI.
         """
         self.scale = scale
         self.gradient = gradient / scale
-        self.free = free
+        self.is_free = is_free
         self.shift = shift
-        self.matrix = scaled(hessian, free / scale, free / scale)  # zeros for the variables that cannot move
-        np.nan_to_num(entries(self.matrix), copy=False, nan=0.0, posinf=0.0, neginf=0.0)
+        self.scaled_hessian = scaled(
+            hessian, is_free / scale, is_free / scale
+        )  # zeros for the variables that cannot move
+        np.nan_to_num(entries(self.scaled_hessian), copy=False, nan=0.0, posinf=0.0, neginf=0.0)
 
-        self.norm_bound = max(float(abs(self.matrix).sum(axis=1).max()), 1e-100)  # of the eigenvalues, by Gershgorin
-        self.flat = 10 * np.finfo(float).eps * self.norm_bound  # curvature up to this is a rounding error
-        self.unshifted = self._factorize(self.flat, None if previous is None else previous.unshifted)
-        self.shifted: Factor | None = None if previous is None else previous.shifted
+        self.norm_bound = max(
+            float(abs(self.scaled_hessian).sum(axis=1).max()), 1e-100
+        )  # of the eigenvalues, by Gershgorin
+        self.eigenvalue_error = 10 * np.finfo(float).eps * self.norm_bound  # curvature up to this is a rounding error
+        self.unshifted_factor = self._factorize(
+            self.eigenvalue_error, None if previous is None else previous.unshifted_factor
+        )
+        self.shifted_factor: Factor | None = None if previous is None else previous.shifted_factor
 
         # `has_inertia()` says that the matrix is positive definite. If it is not, the negative gradient stands for
         # Newton's step.
-        self.is_convex = self.unshifted.has_inertia()
-        self.newton_step = -self.unshifted.solve(self.gradient) if self.is_convex else -self.gradient
+        self.is_convex = self.unshifted_factor.has_inertia()
+        self.newton_step = -self.unshifted_factor.solve(self.gradient) if self.is_convex else -self.gradient
         self.newton_gain = np.float64(-self.gradient @ self.newton_step / 2)
 
     def _factorize(self, shift: float, previous: Factor | None) -> Factor:
         """Factorize H + shift · I, with 1 on the diagonal for the variables that cannot move."""
-        return Factor(plus_diagonal(self.matrix, np.where(self.free, shift, 1)), definite=True, before=previous)
+        return Factor(
+            plus_diagonal(self.scaled_hessian, np.where(self.is_free, shift, 1)), definite=True, before=previous
+        )
 
-    def trial(self, box: Box, current: Iterate, radius: float) -> Trial:
+    def trial(self, box: Box, current: Iterate, radius: float) -> TrialStep:
         """Return the step from the `current` iterate that minimizes the model within the radius, with its predictions.
 
         If that step leaves the bounds of `box`, the best point of three projected searches replaces it: along the step,
         along the bounds that it meets, and along the negative gradient. The model works on steps times `self.scale`.
         """
         x = current.x
-        scaled_step, on_boundary = self._minimum_within(radius)
-        predicted_without_bounds = self._reduction(scaled_step)
+        scaled_step, on_boundary = self._minimize_within_radius(radius)
+        predicted_without_bounds = self._predicted_reduction(scaled_step)
         predicted = predicted_without_bounds
         step = scaled_step / self.scale
 
@@ -83,54 +91,60 @@ class FactorizedModel:
             is_blocked = np.abs(clipped - step) > 1e-12 * np.abs(step)  # by more than rounding
             along_bounds = self._step_along_bounds(clipped * self.scale, is_blocked, on_boundary) / self.scale
 
-            step = box.within(x, [step, along_bounds, downhill], lambda steps: self._reduction(steps * self.scale))
+            step = box.best_projected_step(
+                x, [step, along_bounds, downhill], lambda steps: self._predicted_reduction(steps * self.scale)
+            )
             scaled_step = step * self.scale
-            predicted = self._reduction(scaled_step)
+            predicted = self._predicted_reduction(scaled_step)
 
-        return Trial(
+        return TrialStep(
             step=step,
             radius=np.float64(radius),
-            length=np.linalg.norm(scaled_step),
-            slope=scaled_step @ self.gradient,
-            predicted=predicted,
+            scaled_length=np.linalg.norm(scaled_step),
+            directional_derivative=scaled_step @ self.gradient,
+            predicted_reduction=predicted,
             predicted_without_bounds=predicted_without_bounds,
             on_boundary=np.bool_(on_boundary),
             is_convex=np.bool_(self.is_convex),
             newton_gain=self.newton_gain,
-            newton_gain_for=self._gain_for,
+            newton_gain_for=self._newton_gain_for,
         )
 
-    def _gain_for(self, gradient: np.ndarray) -> np.float64:
+    def _newton_gain_for(self, gradient: np.ndarray) -> np.float64:
         """The reduction of Newton's step for another gradient; with negative curvature, that of a gradient step."""
         gradient = gradient / self.scale
-        return np.float64(gradient @ (self.unshifted.solve(gradient) if self.is_convex else gradient) / 2)
+        return np.float64(gradient @ (self.unshifted_factor.solve(gradient) if self.is_convex else gradient) / 2)
 
-    def _reduction(self, scaled_steps: np.ndarray) -> np.ndarray:
+    def _predicted_reduction(self, scaled_steps: np.ndarray) -> np.ndarray:
         """The reduction of the model after a step, or after each row of steps."""
-        return -np.sum(scaled_steps * (self.gradient + 0.5 * (self.matrix @ scaled_steps.T).T), axis=-1)
+        return -np.sum(scaled_steps * (self.gradient + 0.5 * (self.scaled_hessian @ scaled_steps.T).T), axis=-1)
 
-    def _minimum_within(self, radius: float) -> tuple[np.ndarray, bool]:
+    def _minimize_within_radius(self, radius: float) -> tuple[np.ndarray, bool]:
         """Return the scaled step that minimizes the model within about the radius, and whether it is on the boundary.
 
         On the boundary it is s = −(H + μI)⁻¹g. A safeguarded Newton iteration finds the shift μ between `low` and
-        `high` (Moré and Sorensen). `self.flat` is the rounding error of the eigenvalues, and `self.norm_bound` bounds
-        their magnitudes. The last factorization and shift are kept in `self.shifted` and `self.shift`.
+        `high` (Moré and Sorensen). `self.eigenvalue_error` is the rounding error of the eigenvalues, and `self.norm_bound` bounds
+        their magnitudes. The last factorization and shift are kept in `self.shifted_factor` and `self.shift`.
         """
-        if self.is_convex and np.linalg.norm(self.newton_step) <= _MAX_LENGTH * radius:
+        if self.is_convex and np.linalg.norm(self.newton_step) <= _MAX_LENGTH_TO_RADIUS * radius:
             return self.newton_step, False
 
         gradient_norm = float(np.linalg.norm(self.gradient))
-        low = self.flat
+        low = self.eigenvalue_error
         high = gradient_norm / radius + (0 if self.is_convex else 1.01 * self.norm_bound)
-        shift = _next_shift(self.unshifted, self.flat, self.newton_step, radius) if self.is_convex else self.shift
+        shift = (
+            _next_shift(self.unshifted_factor, self.eigenvalue_error, self.newton_step, radius)
+            if self.is_convex
+            else self.shift
+        )
 
         # If no shift fits, return the last step inside the radius, or else a safe gradient step.
         fallback = -self.gradient * min(1 / self.norm_bound, radius / gradient_norm) if gradient_norm else self.gradient
         for _ in range(_MAX_SHIFTS):
             if not low < shift <= high:  # the safeguard of Moré and Sorensen
                 shift = max(np.sqrt(low * high), low + 1e-3 * (high - low))
-            factor = self._factorize(shift, self.shifted)
-            self.shifted = factor
+            factor = self._factorize(shift, self.shifted_factor)
+            self.shifted_factor = factor
             if not factor.has_inertia():  # H + μI is not positive definite
                 low = shift
                 continue
@@ -138,7 +152,7 @@ class FactorizedModel:
             step = -factor.solve(self.gradient)
             length = float(np.linalg.norm(step))
             self.shift = shift
-            if _MIN_LENGTH * radius <= length <= _MAX_LENGTH * radius:
+            if _MIN_LENGTH_TO_RADIUS * radius <= length <= _MAX_LENGTH_TO_RADIUS * radius:
                 return step, True
 
             if length > radius:
@@ -149,13 +163,13 @@ class FactorizedModel:
 
                 # The hard case: the step is too short although μ is close to −λ_min.
                 if not self.is_convex and high <= 2 * low:
-                    return self._hard_case(factor, step, radius), True
+                    return self._solve_hard_case(factor, step, radius), True
             shift = _next_shift(factor, shift, step, radius)
         return fallback, True
 
-    def _hard_case(self, factor: Factor, scaled_step: np.ndarray, radius: float) -> np.ndarray:
+    def _solve_hard_case(self, factor: Factor, scaled_step: np.ndarray, radius: float) -> np.ndarray:
         """Lengthen a step to the boundary along the direction v of least curvature, which inverse iteration finds."""
-        v = np.random.default_rng(0).standard_normal(len(scaled_step)) * self.free
+        v = np.random.default_rng(0).standard_normal(len(scaled_step)) * self.is_free
         for _ in range(_INVERSE_ITERATIONS):
             v = factor.solve(v)
             v /= np.linalg.norm(v)
@@ -164,17 +178,19 @@ class FactorizedModel:
         along = scaled_step @ v
         half_chord = np.sqrt(along**2 + radius**2 - scaled_step @ scaled_step)
         candidates = [scaled_step, scaled_step + (half_chord - along) * v, scaled_step - (half_chord + along) * v]
-        return max(candidates, key=lambda candidate: float(self._reduction(candidate)))
+        return max(candidates, key=lambda candidate: float(self._predicted_reduction(candidate)))
 
     def _step_along_bounds(self, scaled_step: np.ndarray, is_blocked: np.ndarray, is_shifted: bool) -> np.ndarray:
         """The step whose other variables minimize the shifted model, given those that are blocked at a bound."""
-        is_moving = self.free & ~is_blocked
+        is_moving = self.is_free & ~is_blocked
         blocked_step = np.where(is_blocked, scaled_step, 0)
-        shifts = np.where(is_moving, self.shift if is_shifted else self.flat, 1)
-        factor = Factor(plus_diagonal(scaled(self.matrix, 1.0 * is_moving, 1.0 * is_moving), shifts), definite=True)
+        shifts = np.where(is_moving, self.shift if is_shifted else self.eigenvalue_error, 1)
+        factor = Factor(
+            plus_diagonal(scaled(self.scaled_hessian, 1.0 * is_moving, 1.0 * is_moving), shifts), definite=True
+        )
         if not factor.has_inertia():
             return scaled_step
-        return blocked_step - factor.solve(is_moving * (self.gradient + self.matrix @ blocked_step))
+        return blocked_step - factor.solve(is_moving * (self.gradient + self.scaled_hessian @ blocked_step))
 
 
 def _next_shift(factor: Factor, shift: float, scaled_step: np.ndarray, radius: float) -> float:

@@ -9,41 +9,43 @@ from typing import NamedTuple
 import numpy as np
 
 from ..loop import IterationMonitor
-from ..named_arrays import Arrays
-from ..plan import LinearAlgebra, plan_for
+from ..named_arrays import NamedArrays
+from ..plan import LinearAlgebra, choose_plan
 from ..problem.differences import Numerical
-from ..problem.functions import MAX_DENSE
-from ..problem.matrices import SMALL, Matrix, dense
+from ..problem.functions import MAX_DENSE_VARIABLES
+from ..problem.matrices import MAX_SMALL_MATRIX_ROWS, Matrix, dense
 from ..problem.objectives import Squares
 from ..problem.problem import HostProblem
 from .factorized import FactorizedModel
 from .line_search import shorten_step
-from .quasi_newton import quasi_newton
+from .quasi_newton import run_bounded_lbfgs
 from .step import (
     Box,
     Iterate,
     Model,
-    Trial,
-    advance,
+    TrialStep,
+    accept_or_reject_step,
+    current_or_initial_radius,
     equilibrating_scale,
-    first_radius,
     newton_scale,
     spectral_step,
     step_length_excess,
-    truncated,
+    truncated_cg_step,
 )
 
 __all__ = ["trust_region_on_host"]
 
 _MANY_RESIDUALS = 100_000  # residuals from which their second derivatives are computed only where Gauss–Newton is slow
-_SLOW_STEPS = 25  # iterations after which Gauss–Newton counts as slow
+_SLOW_GAUSS_NEWTON_STEPS = 25  # iterations after which Gauss–Newton counts as slow
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
-_SETTLED_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
+_SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
 _MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
-_FIRST_SWEEPS = 6  # of equilibration at the first point, enough for 20 decades; later points take one more each
+_FIRST_EQUILIBRATION_SWEEPS = (
+    6  # of equilibration at the first point, enough for 20 decades; later points take one more each
+)
 
 
-class _ModelMemory(NamedTuple):
+class _ScaleAndShift(NamedTuple):
     """What one model passes to the next: the scale D, and the shift μ of its last step."""
 
     scale: np.ndarray
@@ -64,35 +66,37 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
     # iterations at the value 0.
     state = monitor.restart_state
     if state is not None and "radius" in state:
-        _iterate(oracle, box, _restore_iterate(monitor.x, state), int(state["vanished"]), monitor)
+        _run_iterations(oracle, box, _restore_iterate(monitor.x, state), int(state["vanished"]), monitor)
         return
 
     # With two variables a Hessian by differences costs no more than a line search.
     has_costly_hessian = isinstance(function, Numerical) and function.is_approximate and len(x) > 2
     if has_costly_hessian and not oracle.is_squares:
-        x = quasi_newton(problem, box, x, monitor)
+        x = run_bounded_lbfgs(problem, box, x, monitor)
     if monitor.has_ended:
         return
 
     first = _first_iterate(oracle, box, x, monitor)
     if first is not None:
-        _iterate(oracle, box, first, 0, monitor)
+        _run_iterations(oracle, box, first, 0, monitor)
 
 
-def _iterate(oracle: _HostOracle, box: Box, current: Iterate, steps_at_zero: int, monitor: IterationMonitor) -> None:
+def _run_iterations(
+    oracle: _HostOracle, box: Box, current: Iterate, steps_at_zero: int, monitor: IterationMonitor
+) -> None:
     """Take trust-region steps from the iterate `current`, and report each to the `monitor`, until that ends the run.
 
     `steps_at_zero` counts the consecutive iterations so far whose value is 0 up to the rounding errors of the first
     value. After too many of them the run counts as converged.
     """
     function = oracle.objective.function
-    uses_products = plan_for(oracle.problem, current.x).linear_algebra is LinearAlgebra.PRODUCTS
+    uses_products = choose_plan(oracle.problem, current.x).linear_algebra is LinearAlgebra.PRODUCTS
     propose_step = _step_by_products if uses_products else _step_by_matrices
     has_many_residuals = oracle.is_squares and len(function.values(current.x)) > _MANY_RESIDUALS
 
     while not monitor.has_ended:  # at its step limit at the latest
         # A large fit gets its exact Hessian only once Gauss–Newton has proved slow, and none by finite differences.
-        is_worth_hessian = not has_many_residuals or monitor.step > _SLOW_STEPS
+        is_worth_hessian = not has_many_residuals or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
         oracle.may_use_hessian = is_worth_hessian and not function.is_approximate
         model, trial = propose_step(oracle, box, current)
 
@@ -100,7 +104,7 @@ def _iterate(oracle: _HostOracle, box: Box, current: Iterate, steps_at_zero: int
         fraction = 1.0
         if oracle.is_piecewise:
             trial, fraction = shorten_step(oracle, current, trial)
-        current = advance(oracle, box, current, model, trial)  # accepts or rejects the step
+        current = accept_or_reject_step(oracle, box, current, model, trial)  # accepts or rejects the step
 
         is_at_zero = abs(current.value) <= oracle.rounding**2 * abs(current.first_value)
         steps_at_zero = steps_at_zero + 1 if is_at_zero else 0
@@ -111,13 +115,13 @@ def _iterate(oracle: _HostOracle, box: Box, current: Iterate, steps_at_zero: int
         if function.is_approximate and not oracle.is_squares and is_newton_step:
             done = done or np.all(np.abs(trial.step) <= _MIN_RESOLVED_STEP * np.minimum(np.abs(current.x), 1))
 
-        gradient_norm = np.linalg.norm(box.free_part(current.x, current.gradient))
+        gradient_norm = np.linalg.norm(box.projected_gradient(current.x, current.gradient))
         scalars = {"radius": current.radius, "is_new": current.is_new, "first_gradient": current.first_gradient}
         has_ended = monitor(current.x, current.value, gradient_norm, done=done, fraction=fraction, **scalars)
 
         # After an accepted step (`is_new`), offer a checkpoint.
         if current.is_new and not has_ended:
-            monitor.mark(functools.partial(_restart_state, current, steps_at_zero))
+            monitor.mark_restart_point(functools.partial(_restart_state, current, steps_at_zero))
 
 
 def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: IterationMonitor) -> Iterate | None:
@@ -128,7 +132,7 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
     # Measuring the noise at `x` also resets the steps of finite differences, which may be left from another run.
     oracle.objective.function.noise(x)
     value, gradient = oracle.first_order(x, np.inf)  # with no limit on the value, the gradient is always computed
-    gradient_norm = np.linalg.norm(box.free_part(x, gradient))
+    gradient_norm = np.linalg.norm(box.projected_gradient(x, gradient))
 
     if monitor.step < 0:  # no other method has recorded the initial point
         has_ended = monitor(
@@ -141,7 +145,7 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
         x=x,
         value=value,
         gradient=gradient,
-        model=_ModelMemory(scale=np.zeros(len(x))),
+        model=_ScaleAndShift(scale=np.zeros(len(x))),
         radius=np.float64(0),  # the first step chooses it
         is_new=np.True_,
         first_value=np.float64(monitor.first_value),
@@ -164,13 +168,13 @@ def _restart_state(current: Iterate, steps_at_zero: int) -> dict[str, np.ndarray
     }
 
 
-def _restore_iterate(x: np.ndarray, state: Arrays) -> Iterate:
+def _restore_iterate(x: np.ndarray, state: NamedArrays) -> Iterate:
     """Rebuild the iterate at `x` from its `_restart_state`. Indexing with `()` makes a stored array a scalar."""
     return Iterate(
         x=x,
         value=state["value"][()],
         gradient=state["gradient"],
-        model=_ModelMemory(state["scale"], float(state["shift"])),
+        model=_ScaleAndShift(state["scale"], float(state["shift"])),
         radius=state["radius"][()],
         is_new=np.True_,
         first_value=state["first_value"][()],
@@ -191,10 +195,10 @@ class _HostOracle:
         self.is_piecewise = self.objective.function.is_piecewise
         # Gauss–Newton would lack the curvature of a relaxed kink, which holds the point on it.
         self.is_squares = isinstance(self.objective, Squares) and not self.is_piecewise
-        self._hessian: tuple[np.ndarray | None, Matrix] = None, None
+        self._cached_hessian: tuple[np.ndarray | None, Matrix] = None, None
 
     @property
-    def squares(self) -> Squares:
+    def squares_objective(self) -> Squares:
         """The objective, if it is a sum of squares."""
         assert isinstance(self.objective, Squares)
         return self.objective
@@ -209,23 +213,23 @@ class _HostOracle:
     def noise(self, x: np.ndarray) -> float:
         return self.objective.noise(x)
 
-    def matrix(self, x: np.ndarray) -> Matrix:
+    def dense_or_sparse_hessian(self, x: np.ndarray) -> Matrix:
         """The Hessian, dense or sparse."""
-        if self._hessian[0] is not x:
-            self._hessian = x, self.objective.hessian(x)
-        return self._hessian[1]
+        if self._cached_hessian[0] is not x:
+            self._cached_hessian = x, self.objective.hessian(x)
+        return self._cached_hessian[1]
 
     def hessian(self, x: np.ndarray) -> np.ndarray:
-        return dense(self.matrix(x))
+        return dense(self.dense_or_sparse_hessian(x))
 
     def triangle(self, x: np.ndarray) -> np.ndarray:
-        return self.squares.triangle(x)
+        return self.squares_objective.triangle(x)
 
     def bend(self, x: np.ndarray, change: np.ndarray) -> np.ndarray:
-        return self.squares.bend(x, change) if np.isfinite(change).all() else np.zeros(len(x))
+        return self.squares_objective.bend(x, change) if np.isfinite(change).all() else np.zeros(len(x))
 
 
-def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model | FactorizedModel, Trial]:
+def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model | FactorizedModel, TrialStep]:
     """Return the quadratic model at the iterate and its trust-region step, from a dense or sparse Hessian.
 
     The step comes from eigenvalues (`spectral_step`) where these are cheap, or needed for negative curvature, and else
@@ -234,18 +238,18 @@ def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[
     """
     n = len(current.x)
     model = current.model
-    is_small = n <= (MAX_DENSE if oracle.is_squares else SMALL)
+    is_small = n <= (MAX_DENSE_VARIABLES if oracle.is_squares else MAX_SMALL_MATRIX_ROWS)
     has_eigenvalues = isinstance(model, Model) and not current.is_new  # from the step that was just rejected
     if is_small or has_eigenvalues:
         return spectral_step(oracle, box, current)[:2]  # without the flag for a Hessian's use
 
     if current.is_new:
         model = _factorized_model(oracle, box, current)
-        if n <= MAX_DENSE and not model.is_convex:
+        if n <= MAX_DENSE_VARIABLES and not model.is_convex:
             return spectral_step(oracle, box, current)[:2]
     assert isinstance(model, FactorizedModel)
 
-    radius = first_radius(oracle, current, model.scale, np.linalg.norm(model.gradient))
+    radius = current_or_initial_radius(oracle, current, model.scale, np.linalg.norm(model.gradient))
     is_first_step = not current.radius > 0  # the radius is 0 until the first step chooses it
     if is_first_step and model.is_convex and not oracle.is_squares:  # try Newton's step, unless it is huge
         radius = max(radius, min(np.linalg.norm(model.newton_step), 1e3 * radius))
@@ -266,29 +270,29 @@ def _factorized_model(oracle: _HostOracle, box: Box, current: Iterate) -> Factor
     belongs to the previous point. Its shift μ, its scale and its sparse orderings are carried over where it has them.
     """
     x = current.x
-    free = np.broadcast_to(box.free(x, current.gradient), len(x))
-    gradient = box.free_part(x, current.gradient)
+    free = np.broadcast_to(box.is_free(x, current.gradient), len(x))
+    gradient = box.projected_gradient(x, current.gradient)
     shift = getattr(current.model, "shift", 0.0)
     previous = current.model if isinstance(current.model, FactorizedModel) else None
 
     if not oracle.is_squares:
-        hessian = oracle.matrix(x)
+        hessian = oracle.dense_or_sparse_hessian(x)
         diagonal = np.where(free & np.isfinite(hessian.diagonal()), hessian.diagonal(), 0)
         scale = newton_scale(diagonal, x, gradient, oracle.rounding)
         return FactorizedModel(hessian, gradient, scale, free, shift, previous)
 
     # The scale of a variable is the largest norm that its column of J has had (Moré 1978).
-    gram = oracle.squares.gauss_newton(x)
+    gram = oracle.squares_objective.gauss_newton(x)
     scale = np.fmax(current.model.scale, np.sqrt(np.where(free, gram.diagonal(), 0)))
     model = FactorizedModel(gram, gradient, np.where(scale > 0, scale, 1), free, shift, previous)
 
     # Near a stationary point, only the exact Hessian shows whether it is a minimum.
     if oracle.may_use_hessian and model.newton_gain <= oracle.rounding**0.5 * current.value:
-        return FactorizedModel(oracle.matrix(x), gradient, model.scale, free, shift, model)
+        return FactorizedModel(oracle.dense_or_sparse_hessian(x), gradient, model.scale, free, shift, model)
     return model
 
 
-def _step_by_products(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[_ModelMemory, Trial]:
+def _step_by_products(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[_ScaleAndShift, TrialStep]:
     """Return the updated scale, and a step by truncated conjugate gradients."""
     product: Callable[[np.ndarray], np.ndarray] = oracle.objective.products(current.x)
     scale = current.model.scale
@@ -296,15 +300,15 @@ def _step_by_products(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[
         scale = _find_first_scale(product, len(scale))
     elif current.is_new:
         scale, _ = equilibrating_scale(product, scale, 1)
-    return _ModelMemory(scale), truncated(box, current, product, scale)[0]
+    return _ScaleAndShift(scale), truncated_cg_step(box, current, product, scale)[0]
 
 
 def _find_first_scale(product: Callable[[np.ndarray], np.ndarray], n: int) -> np.ndarray:
     """Equilibrate the Hessian of n variables at the first point, until its scale settles."""
     scale = np.ones(n)
-    for _ in range(_FIRST_SWEEPS):
+    for _ in range(_FIRST_EQUILIBRATION_SWEEPS):
         previous = scale
         scale, _ = equilibrating_scale(product, previous, 1)
-        if np.all((scale < _SETTLED_RATIO * previous) & (previous < _SETTLED_RATIO * scale)):
+        if np.all((scale < _SETTLED_SCALE_RATIO * previous) & (previous < _SETTLED_SCALE_RATIO * scale)):
             break
     return scale

@@ -11,93 +11,93 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .step import Iterate, Oracle, Trial
+from .step import Iterate, Oracle, TrialStep
 
 __all__ = ["shorten_step"]
 
-_GOOD_RATIO = 0.25  # of actual to predicted reduction: the ratio at which the radius is kept
-_MAX_SLOPE = 0.2  # fraction of the first slope at which the search ends
+_GOOD_REDUCTION_RATIO = 0.25  # of actual to predicted reduction: the ratio at which the radius is kept
+_MAX_DERIVATIVE_FRACTION = 0.2  # fraction of the first slope at which the search ends
 _MAX_TRIALS = 20  # even by bisection, enough for a zone that is a millionth of the step
 _MAX_RADIUS_GROWTH = 1000.0  # of the next radius, in lengths of this step: the model has failed in one direction only
 
 
-class _Point(NamedTuple):
+class _LinePoint(NamedTuple):
     """The value and the directional derivative at a fraction of the step."""
 
     fraction: float
     value: float
-    slope: float
+    derivative: float
 
 
-def shorten_step(oracle: Oracle, current: Iterate, trial: Trial) -> tuple[Trial, float]:
+def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[TrialStep, float]:
     """If a trial step gains far less than its model predicts, shorten it to the minimum of the objective along it.
 
     Return the trial, and the fraction of its step that is left, which is 1 if it is unchanged.
     """
 
-    def evaluate(fraction: float) -> _Point:
+    def evaluate(fraction: float) -> _LinePoint:
         """Return the value and the derivative along the step at this fraction of it."""
         value, gradient = oracle.first_order(oracle.rounded(current.x + fraction * trial.step), np.inf)
-        return _Point(fraction, float(value), float(gradient @ trial.step))
+        return _LinePoint(fraction, float(value), float(gradient @ trial.step))
 
-    start = _Point(0.0, float(current.value), float(current.gradient @ trial.step))
-    is_measurable = trial.predicted > 1e3 * oracle.rounding * abs(current.value)
-    if not (start.slope < 0 and is_measurable):
+    start = _LinePoint(0.0, float(current.value), float(current.gradient @ trial.step))
+    is_measurable = trial.predicted_reduction > 1e3 * oracle.rounding * abs(current.value)
+    if not (start.derivative < 0 and is_measurable):
         return trial, 1.0
 
     end = evaluate(1.0)
-    is_good = current.value - end.value >= _GOOD_RATIO * trial.predicted
-    brackets_minimum = end.slope > 0
+    is_good = current.value - end.value >= _GOOD_REDUCTION_RATIO * trial.predicted_reduction
+    brackets_minimum = end.derivative > 0
     if is_good or not brackets_minimum:
         return trial, 1.0
 
-    best = _minimize_between(evaluate, start, end)
+    best = _minimize_in_bracket(evaluate, start, end)
     if best.fraction == 0:
         return trial, 1.0
 
     # The prediction becomes the measured decrease, so that the shorter step is accepted.
     shorter_trial = trial._replace(
         step=best.fraction * trial.step,
-        radius=min(trial.radius, _MAX_RADIUS_GROWTH * best.fraction * trial.length),
-        predicted=np.float64(start.value - best.value),
+        radius=min(trial.radius, _MAX_RADIUS_GROWTH * best.fraction * trial.scaled_length),
+        predicted_reduction=np.float64(start.value - best.value),
         on_boundary=np.False_,
     )
     return shorter_trial, best.fraction
 
 
-def _minimize_between(evaluate: Callable[[float], _Point], start: _Point, end: _Point) -> _Point:
+def _minimize_in_bracket(evaluate: Callable[[float], _LinePoint], start: _LinePoint, end: _LinePoint) -> _LinePoint:
     """Narrow the bracket from `start` to `end` around a minimum along a line, and return the lowest point found.
 
-    A point has its position on the line, its value, and its derivative (`slope`), which is negative at `start`. The
+    A point has its position on the line, its value, and its derivative (`derivative`), which is negative at `start`. The
     search ends at a new lowest point whose derivative is a small fraction of that one.
     """
     low = start
     high = end
     best = min(low, high, key=lambda point: point.value)
     for _ in range(_MAX_TRIALS):
-        point = evaluate(_interpolate(low, high))
+        point = evaluate(_interpolate_minimum(low, high))
         if point.value < best.value:
             best = point
-            if abs(point.slope) <= _MAX_SLOPE * -start.slope:
+            if abs(point.derivative) <= _MAX_DERIVATIVE_FRACTION * -start.derivative:
                 break
 
         # Keep the minimum between `low`, where the value still falls, and `high`.
-        if point.slope < 0 and point.value <= low.value:
+        if point.derivative < 0 and point.value <= low.value:
             low = point
         else:
             high = point
     return best
 
 
-def _interpolate(low: _Point, high: _Point) -> float:
+def _interpolate_minimum(low: _LinePoint, high: _LinePoint) -> float:
     """Estimate the minimum in a bracket: that of a parabola if one fits, and otherwise where the tangents cross."""
     width = high.fraction - low.fraction
-    slope_change = high.slope - low.slope
-    if not (high.slope > 0 and np.isfinite(high.value + slope_change)):
+    slope_change = high.derivative - low.derivative
+    if not (high.derivative > 0 and np.isfinite(high.value + slope_change)):
         return low.fraction + width / 2
 
     # The tangents of a parabola cross in the middle of the bracket.
-    crossing = (low.value - high.value + high.slope * width) / (slope_change * width)
+    crossing = (low.value - high.value + high.derivative * width) / (slope_change * width)
     is_parabola = abs(crossing - 0.5) < 0.05
-    position = -low.slope / slope_change if is_parabola else crossing
+    position = -low.derivative / slope_change if is_parabola else crossing
     return low.fraction + width * float(np.clip(position, 1e-3, 1 - 1e-3))  # strictly inside, so that it shrinks

@@ -11,17 +11,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...parts._wolfe import Scalar, search_wolfe
+from ...parts._wolfe import Scalar, wolfe_line_search
 from ..loop import IterationMonitor
-from ..problem.active_set import sizes_of
+from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
 from .step import Box
 
-__all__ = ["quasi_newton"]
+__all__ = ["run_bounded_lbfgs"]
 
 _MAX_PAIRS = 25  # of steps and changes of the gradient; values cost so much that a long memory pays
-_MAX_TRIALS = 20  # of one line search
-_FORWARD_STEP = 2.0**-26  # √ε, relative: it balances the errors of truncation and of rounding
+_MAX_LINE_SEARCH_TRIALS = 20  # of one line search
+_FORWARD_DIFFERENCE_STEP = 2.0**-26  # √ε, relative: it balances the errors of truncation and of rounding
 _SHORT_STEP = 1e-6  # relative; forward differences resolve about 1e-8, and Newton's method does the rest
 _MIN_DECREASE = 1e-10  # relative; below it, Newton's method takes over too
 _STEPS_PER_VARIABLE = 10  # a Hessian by differences costs n gradients: after ten of these it is worth its price
@@ -34,16 +34,16 @@ class _Point(NamedTuple):
     gradient: np.ndarray
 
 
-def quasi_newton(problem: HostProblem, box: Box, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
+def run_bounded_lbfgs(problem: HostProblem, box: Box, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
     """Run L-BFGS within the bounds from `x` until it stops making progress, and return its last point.
 
     Newton's method takes over from there. The `monitor` records each iterate and may end the run, in which case
-    `_report` returns True. If it has a `restart_state` from a checkpoint, the run continues from that.
+    `_report_iteration` returns True. If it has a `restart_state` from a checkpoint, the run continues from that.
     """
     state = monitor.restart_state
     if state is None:
-        current = _differentiate(problem, x, problem.objective.value(x))
-        if not np.isfinite(current.value + current.gradient.sum()) or _report(monitor, box, current):
+        current = _point_with_gradient(problem, x, problem.objective.value(x))
+        if not np.isfinite(current.value + current.gradient.sum()) or _report_iteration(monitor, box, current):
             return x
         steps = list[np.ndarray]()
         gradient_changes = list[np.ndarray]()
@@ -69,28 +69,28 @@ def quasi_newton(problem: HostProblem, box: Box, x: np.ndarray, monitor: Iterati
         steps = [*steps, accepted.x - current.x][-_MAX_PAIRS:]
         gradient_changes = [*gradient_changes, accepted.gradient - current.gradient][-_MAX_PAIRS:]
         current = accepted
-        if _report(monitor, box, current) or has_stalled:
+        if _report_iteration(monitor, box, current) or has_stalled:
             break
-        monitor.mark(restart_state)  # offers a checkpoint
+        monitor.mark_restart_point(restart_state)  # offers a checkpoint
     return current.x
 
 
 def _has_stalled(previous: _Point, current: _Point) -> bool:
     """Whether a step or its decrease is too small for forward differences to lead further."""
-    lengths = np.minimum(sizes_of(previous.x), np.abs(previous.x) + 1e-3)  # a variable at 0 has a small length
+    lengths = np.minimum(variable_sizes_of(previous.x), np.abs(previous.x) + 1e-3)  # a variable at 0 has a small length
     is_short = np.all(np.abs(current.x - previous.x) <= _SHORT_STEP * lengths)
     return bool(is_short or previous.value - current.value <= _MIN_DECREASE * abs(previous.value))
 
 
-def _report(monitor: IterationMonitor, box: Box, point: _Point) -> bool:
+def _report_iteration(monitor: IterationMonitor, box: Box, point: _Point) -> bool:
     """Record an iteration, and return whether the monitor ends the run."""
-    return monitor(point.x, point.value, np.linalg.norm(box.free_part(point.x, point.gradient)))
+    return monitor(point.x, point.value, np.linalg.norm(box.projected_gradient(point.x, point.gradient)))
 
 
-def _differentiate(problem: HostProblem, x: np.ndarray, value: float) -> _Point:
+def _point_with_gradient(problem: HostProblem, x: np.ndarray, value: float) -> _Point:
     """Return the point with its gradient, by forward differences unless it is given."""
     problem.objective.calls["gradient"] += 1
-    return _Point(x, value, problem.objective.function.rough_jacobian(x, _FORWARD_STEP)[0])
+    return _Point(x, value, problem.objective.function.rough_jacobian(x, _FORWARD_DIFFERENCE_STEP)[0])
 
 
 def _search_direction(
@@ -101,8 +101,8 @@ def _search_direction(
     `steps` and `gradient_changes` are the stored pairs s and y, the oldest first. The two-loop recursion applies the
     inverse Hessian that they define to the negative gradient, with ρ = 1 / sᵀy (Nocedal and Wright, Algorithm 7.4).
     """
-    free = box.free(point.x, point.gradient)
-    direction = -box.free_part(point.x, point.gradient)
+    free = box.is_free(point.x, point.gradient)
+    direction = -box.projected_gradient(point.x, point.gradient)
     free_steps = np.reshape(steps, (-1, len(direction))) * free
     free_changes = np.reshape(gradient_changes, free_steps.shape) * free
 
@@ -134,7 +134,7 @@ def _search_direction(
 def _line_search(problem: HostProblem, current: _Point, direction: np.ndarray) -> _Point | None:
     """Search along `direction`, projected onto the bounds, for a point that meets the weak Wolfe conditions.
 
-    Return it with its gradient, or one that meets at least Armijo's condition, or None. `search_wolfe` chooses the step
+    Return it with its gradient, or one that meets at least Armijo's condition, or None. `wolfe_line_search` chooses the step
     lengths, and calls `differentiate` only on a trial whose value it accepts.
     """
 
@@ -148,8 +148,10 @@ def _line_search(problem: HostProblem, current: _Point, direction: np.ndarray) -
 
     def differentiate(trial: tuple[np.ndarray, float]) -> tuple[_Point, float]:
         """Return the trial point with its gradient, and the derivative there along the whole step."""
-        point = _differentiate(problem, *trial)
+        point = _point_with_gradient(problem, *trial)
         return point, float(point.gradient @ (point.x - current.x))
 
-    point, _ = search_wolfe(None, float(current.value), evaluate, differentiate, trials=_MAX_TRIALS, is_smooth=True)
+    point, _ = wolfe_line_search(
+        None, float(current.value), evaluate, differentiate, max_trials=_MAX_LINE_SEARCH_TRIALS, is_smooth=True
+    )
     return point

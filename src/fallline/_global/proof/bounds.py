@@ -19,61 +19,61 @@ from typing import NamedTuple
 import numpy as np
 
 from ...core.tracing._expression_graph import ExpressionGraph
-from .enclose import enclose, gather
-from .intervals import EPS, TINY, Interval, round_down
-from .multipliers import Relaxation, find_multipliers
+from .enclose import enclose_steps, gather_operand_models
+from .intervals import EPS, UNDERFLOW_ALLOWANCE, Interval, round_down
+from .multipliers import ConvexRelaxation, find_multipliers
 from .propagation import narrow_boxes
 from .schedule import RowGroup, Schedule, expand_linear, round_factor
-from .taylor import NOWHERE, Model, Monomial
+from .taylor import NOWHERE, Monomial, TaylorModel
 
-__all__ = ["Bounder", "Bounds"]
+__all__ = ["BoxBounds", "IntervalBounder"]
 
-_MAX_COLUMNS = 48  # terms that are variables of the relaxation, whose cost is cubic in their number
+_MAX_RELAXATION_COLUMNS = 48  # terms that are variables of the relaxation, whose cost is cubic in their number
 _MAX_CONVEX_VARIABLES = 20  # up to which the quadratic model is minimized, by an eigendecomposition for each box
 _MAX_MAGNITUDE = 1e100  # of a row of the relaxation, whose square must not overflow
 _CONVEX_WEIGHT = 0.1  # of quadratic terms in the choice of a variable, where the third bound makes up for most of them
-_FIXED_ARRAYS = 8  # of a Taylor model beside its terms, for the estimate of the work
+_NUM_FIXED_ARRAYS = 8  # of a Taylor model beside its terms, for the estimate of the work
 
 
-class Bounds(NamedTuple):
+class BoxBounds(NamedTuple):
     """What is known of each box. Below, d ∈ [−1, 1]ⁿ are the coordinates of the scaled box.
 
     **Fields:**
     - `lower`: the lower bound of the objective, infinite without a feasible point.
-    - `narrowed`: the part in which a feasible point can reach the cutoff; its corners are crossed if there is none.
-    - `gradient`, `at_corner`: the objective is at least the affine function at_corner + Σ (gradientⱼdⱼ + |gradientⱼ|).
+    - `narrowed_boxes`: the part in which a feasible point can reach the cutoff; its corners are crossed if there is none.
+    - `affine_gradient`, `affine_minimum`: the objective is at least the affine function at_corner + Σ (gradientⱼdⱼ + |gradientⱼ|).
     - `looseness`: how much each variable adds to the distance between the bound and the true minimum.
-    - `estimate`: about the value at the midpoint.
-    - `work`: the count of numbers that were computed for one box.
+    - `midpoint_estimate`: about the value at the midpoint.
+    - `work_per_box`: the count of numbers that were computed for one box.
     """
 
     lower: np.ndarray
-    narrowed: Interval
-    gradient: np.ndarray
-    at_corner: np.ndarray
+    narrowed_boxes: Interval
+    affine_gradient: np.ndarray
+    affine_minimum: np.ndarray
     looseness: np.ndarray
-    estimate: np.ndarray
-    work: int
+    midpoint_estimate: np.ndarray
+    work_per_box: int
 
-    def select(self, boxes: np.ndarray) -> Bounds:
+    def select(self, boxes: np.ndarray) -> BoxBounds:
         """Return the bounds of some of the boxes."""
-        return Bounds(
+        return BoxBounds(
             lower=self.lower[boxes],
-            narrowed=self.narrowed.map(lambda corners: corners[boxes]),
-            gradient=self.gradient[boxes],
-            at_corner=self.at_corner[boxes],
+            narrowed_boxes=self.narrowed_boxes.map(lambda corners: corners[boxes]),
+            affine_gradient=self.affine_gradient[boxes],
+            affine_minimum=self.affine_minimum[boxes],
             looseness=self.looseness[boxes],
-            estimate=self.estimate[boxes],
-            work=self.work,
+            midpoint_estimate=self.midpoint_estimate[boxes],
+            work_per_box=self.work_per_box,
         )
 
-    def improve(self, boxes: np.ndarray, at_corner: np.ndarray, gradient: np.ndarray) -> None:
-        """Take over new affine bounds for some boxes, where their minimum `at_corner` is higher than the old one."""
-        is_better = at_corner > self.at_corner[boxes]
+    def improve_affine_bounds(self, boxes: np.ndarray, affine_minimum: np.ndarray, gradient: np.ndarray) -> None:
+        """Take over new affine bounds for some boxes, where their minimum `affine_minimum` is higher than the old one."""
+        is_better = affine_minimum > self.affine_minimum[boxes]
         boxes = boxes[is_better]
-        self.at_corner[boxes] = at_corner[is_better]
-        self.gradient[boxes] = gradient[is_better]
-        self.lower[boxes] = np.maximum(self.lower[boxes], at_corner[is_better])
+        self.affine_minimum[boxes] = affine_minimum[is_better]
+        self.affine_gradient[boxes] = gradient[is_better]
+        self.lower[boxes] = np.maximum(self.lower[boxes], affine_minimum[is_better])
 
 
 class _DenseModels(NamedTuple):
@@ -100,7 +100,7 @@ class _Minorant(NamedTuple):
         return _subtract_rounding(self.center - radius, np.abs(self.center) + radius, self.terms.shape[1])
 
 
-class _Rows(NamedTuple):
+class _RowModels(NamedTuple):
     """The residuals and then the constraints, each as center + terms · basis ± error, with a bound on its magnitude."""
 
     center: np.ndarray
@@ -109,13 +109,13 @@ class _Rows(NamedTuple):
     magnitude: np.ndarray
 
 
-def _subtract_rounding(sums: np.ndarray, magnitude: np.ndarray, operations: int) -> np.ndarray:
+def _subtract_rounding(sums: np.ndarray, magnitude: np.ndarray, num_operations: int) -> np.ndarray:
     """Bound computed sums from below, given the total magnitude of their terms and the number of operations."""
-    rounding = (operations + 8) * EPS * magnitude + TINY
+    rounding = (num_operations + 8) * EPS * magnitude + UNDERFLOW_ALLOWANCE
     return np.where(np.isfinite(magnitude), round_down(sums - rounding), -np.inf)
 
 
-class Bounder:
+class IntervalBounder:
     """Bounds the node `objective` of a graph from below, subject to the nodes `constraints` lying within `limits`.
 
     The objective is split into Σ weight · residual² + rest. The residuals and the constraints together are the *rows*.
@@ -139,47 +139,49 @@ class Bounder:
         self._schedule = Schedule(graph, [objective, rest, *rows])
         (self._objective,) = self._schedule.group_rows([objective])
         (self._rest,) = self._schedule.group_rows([rest])
-        self._rows = self._schedule.group_rows(rows)
-        self._constraints = self._schedule.group_rows(constraints)
+        self._row_groups = self._schedule.group_rows(rows)
+        self._constraint_groups = self._schedule.group_rows(constraints)
         self._limits = limits
-        self._weights = np.array([round_factor(weight) for weight in squares.values()])  # exact weights as floats
+        self._residual_weights = np.array(
+            [round_factor(weight) for weight in squares.values()]
+        )  # exact weights as floats
 
     @property
-    def integers(self) -> list[int]:
+    def integer_variables(self) -> list[int]:
         """The variables that occur only as `floor(x)`, so that their integers give all values."""
         steps = self._schedule.steps
-        used_directly = {operand.step for step in steps if step.operation != "floor" for operand in step.operands}
-        used_directly.update(group.operand.step for group in (self._objective, self._rest, *self._rows))
+        used_directly = {operand.step_index for step in steps if step.operation != "floor" for operand in step.operands}
+        used_directly.update(group.operand.step_index for group in (self._objective, self._rest, *self._row_groups))
         variables = {index: step for index, step in enumerate(steps) if step.operation == "variable"}
         return [int(step.parameter) for index, step in variables.items() if index not in used_directly]
 
     def value_range(self, point: np.ndarray) -> tuple[float, float]:
         """Return an interval that contains the exact value at a point."""
         with np.errstate(all="ignore"):
-            results = enclose(self._schedule.steps, Interval(point[None], point[None]))
-        lower, upper = gather(results, self._objective.operand).range
+            results = enclose_steps(self._schedule.steps, Interval(point[None], point[None]))
+        lower, upper = gather_operand_models(results, self._objective.operand).range
         return lower.item(), upper.item()
 
-    def __call__(self, boxes: Interval, cutoff: float) -> Bounds:
+    def __call__(self, boxes: Interval, cutoff: float) -> BoxBounds:
         """Bound the objective from below on boxes, whose corners have the shape `(boxes, variables)`.
 
         A box whose bound exceeds `cutoff` will be discarded. The others are open, and each costlier stage gets only
-        those. `bounds.improve` takes over an affine lower bound, given as its minimum and its gradient, where it is
+        those. `bounds.improve_affine_bounds` takes over an affine lower bound, given as its minimum and its gradient, where it is
         better.
         """
         n = boxes.lower.shape[1]
 
         # Enclose every step of the computation in a Taylor model. Their ranges give the first bounds.
-        models = enclose(self._schedule.steps, boxes)
+        models = enclose_steps(self._schedule.steps, boxes)
         bounds = self._bound_by_ranges(models, boxes)
         open_boxes = np.flatnonzero(bounds.lower <= cutoff)
         if len(open_boxes) == 0:
             return bounds
 
         # Shrink each box to the part that can be feasible and reach the cutoff. Crossed corners mean that none can.
-        lower, upper = self._narrow(models, boxes, open_boxes, cutoff)
-        bounds.narrowed.lower[open_boxes] = lower
-        bounds.narrowed.upper[open_boxes] = upper
+        lower, upper = self._narrow_by_propagation(models, boxes, open_boxes, cutoff)
+        bounds.narrowed_boxes.lower[open_boxes] = lower
+        bounds.narrowed_boxes.upper[open_boxes] = upper
         open_boxes = open_boxes[(lower <= upper).all(axis=1)]
         bounds.looseness[open_boxes] = self._attribute_looseness(models, open_boxes, n, cutoff)  # to choose a split
         if not np.isfinite(cutoff) or len(open_boxes) == 0:
@@ -187,88 +189,94 @@ class Bounder:
 
         # With residuals or constraints (the rows), a Lagrangian bounds the objective. Its first n terms are the linear
         # ones.
-        if self._rows:
+        if self._row_groups:
             lagrangian = self._build_lagrangian(models, open_boxes, n, cutoff)
-            bounds.improve(open_boxes, lagrangian.lower_bound, lagrangian.terms[:, :n])
+            bounds.improve_affine_bounds(open_boxes, lagrangian.lower_bound, lagrangian.terms[:, :n])
             is_open = bounds.lower[open_boxes] <= cutoff
             open_boxes = open_boxes[is_open]
-            if self._constraints:
+            if self._constraint_groups:
                 lagrangian = lagrangian._replace(center=lagrangian.center[is_open], terms=lagrangian.terms[is_open])
-                bounds.improve(open_boxes, *_bound_by_convexity(lagrangian, n, cutoff))
+                bounds.improve_affine_bounds(open_boxes, *_bound_by_convexity(lagrangian, n, cutoff))
 
         # Finally, minimize the convex part of a quadratic that lies below the objective itself.
         minorant = self._build_minorant(models, open_boxes, n)
-        bounds.improve(open_boxes, *_bound_by_convexity(minorant, n, cutoff))
+        bounds.improve_affine_bounds(open_boxes, *_bound_by_convexity(minorant, n, cutoff))
         return bounds
 
-    def _bound_by_ranges(self, results: list[Model], boxes: Interval) -> Bounds:
+    def _bound_by_ranges(self, step_models: list[TaylorModel], boxes: Interval) -> BoxBounds:
         """Return the first bounds on the `boxes`, from the ranges of the objective and of the constraints alone.
 
-        `results` has the Taylor model of each step of the schedule, with arrays of the shape (entries, boxes). The
+        `step_models` has the Taylor model of each step of the schedule, with arrays of the shape (entries, boxes). The
         lower bound is infinite where the objective is defined nowhere or no point is feasible. The other fields get
         starting values, which later stages improve.
         """
         count, n = boxes.lower.shape
-        objective = gather(results, self._objective.operand)
+        objective = gather_operand_models(step_models, self._objective.operand)
         lower = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)[0]
-        lower = np.where(self._is_infeasible(results), np.inf, np.broadcast_to(lower, count))
+        lower = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(lower, count))
 
-        steps = zip(self._schedule.steps, results, strict=True)
-        return Bounds(
+        steps = zip(self._schedule.steps, step_models, strict=True)
+        return BoxBounds(
             lower=lower,
-            narrowed=boxes.map(np.ndarray.copy),
-            gradient=np.zeros((count, n)),
-            at_corner=np.full(count, -np.inf),  # no affine bound yet
+            narrowed_boxes=boxes.map(np.ndarray.copy),
+            affine_gradient=np.zeros((count, n)),
+            affine_minimum=np.full(count, -np.inf),  # no affine bound yet
             looseness=np.zeros((count, n)),
-            estimate=np.broadcast_to(objective.center[0] + objective.error[0], count),
-            work=sum(step.size * (len(model.terms) + _FIXED_ARRAYS) for step, model in steps),  # numbers for each box
+            midpoint_estimate=np.broadcast_to(objective.center[0] + objective.error[0], count),
+            work_per_box=sum(
+                step.num_nodes * (len(model.terms) + _NUM_FIXED_ARRAYS) for step, model in steps
+            ),  # numbers for each box
         )
 
     def _select_limits(self, constraints: RowGroup) -> Interval:
         """Return the limits of a group of constraints as columns, which broadcast over boxes."""
         return self._limits.map(lambda limits: limits[constraints.positions, None])
 
-    def _is_infeasible(self, results: list[Model]) -> np.ndarray:
+    def _is_infeasible(self, step_models: list[TaylorModel]) -> np.ndarray:
         """Mark the boxes on which some constraint is violated, or has no value, at every point."""
         is_infeasible = np.zeros(1, bool)
-        for group in self._constraints:
-            model = gather(results, group.operand)
+        for group in self._constraint_groups:
+            model = gather_operand_models(step_models, group.operand)
             limits = self._select_limits(group)
             is_outside = (model.range.lower > limits.upper) | (model.range.upper < limits.lower)
             is_infeasible = is_infeasible | (is_outside | (model.defined == NOWHERE)).any(axis=0)
         return is_infeasible
 
-    def _narrow(self, results: list[Model], boxes: Interval, indices: np.ndarray, cutoff: float) -> Interval:
+    def _narrow_by_propagation(
+        self, step_models: list[TaylorModel], boxes: Interval, indices: np.ndarray, cutoff: float
+    ) -> Interval:
         """Shrink some boxes to the part in which the constraints can hold and the objective can reach the cutoff."""
         up_to_cutoff = Interval(np.full((1, 1), -np.inf), np.full((1, 1), cutoff))
         allowed = [(self._objective.operand, up_to_cutoff)]
-        allowed += [(group.operand, self._select_limits(group)) for group in self._constraints]
-        ranges = [model.range.map(lambda array: _select_boxes(array, indices)) for model in results]
+        allowed += [(group.operand, self._select_limits(group)) for group in self._constraint_groups]
+        ranges = [model.range.map(lambda array: _select_boxes(array, indices)) for model in step_models]
         return narrow_boxes(self._schedule.steps, ranges, allowed, boxes.map(lambda corners: corners[indices]))
 
-    def _build_minorant(self, results: list[Model], boxes: np.ndarray, n: int) -> _Minorant:
+    def _build_minorant(self, step_models: list[TaylorModel], boxes: np.ndarray, n: int) -> _Minorant:
         """Lower the polynomial of the objective's Taylor model by its error, on the boxes with these indices."""
-        monomials = _list_monomials([results[self._objective.operand.step]], n)
-        model = _to_dense(results, [self._objective], boxes, monomials)
+        monomials = _list_monomials([step_models[self._objective.operand.step_index]], n)
+        model = _to_dense(step_models, [self._objective], boxes, monomials)
         center = _subtract_rounding(model.center - model.error, np.abs(model.center) + model.error, 1)
         return _Minorant(center[:, 0], model.terms[:, 0], monomials)
 
-    def _build_lagrangian(self, results: list[Model], boxes: np.ndarray, n: int, cutoff: float) -> _Minorant:
+    def _build_lagrangian(self, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float) -> _Minorant:
         """Return a quadratic polynomial for each box that is below the objective at all feasible points.
 
         It is the Lagrangian rest + Σ λᵢ rowᵢ − ½ Σ hᵢλᵢ², less all errors, which is such a bound for any multipliers λ.
         The objective is Σ weight · residual² + rest. The rows are its residuals, with h = 1 / (2 weight), and the
         constraints, with h = 0.
 
-        `results` has the Taylor models (center + terms ± error) of the computation in `n` variables, and `boxes` the
+        `step_models` has the Taylor models (center + terms ± error) of the computation in `n` variables, and `boxes` the
         indices of the boxes to treat. The multipliers are chosen to lift the bound above `cutoff` if possible.
         """
-        monomials = _list_monomials([results[group.operand.step] for group in (self._rest, *self._rows)], n)
+        monomials = _list_monomials(
+            [step_models[group.operand.step_index] for group in (self._rest, *self._row_groups)], n
+        )
 
         # The rest is a single function, so its axis of functions is dropped.
-        rest = _DenseModels(*(array[:, 0] for array in _to_dense(results, [self._rest], boxes, monomials)))
-        rows = self._center_rows(_to_dense(results, self._rows, boxes, monomials))
-        h = np.pad(1 / (2 * self._weights), (0, len(self._limits.lower)))
+        rest = _DenseModels(*(array[:, 0] for array in _to_dense(step_models, [self._rest], boxes, monomials)))
+        rows = self._center_rows(_to_dense(step_models, self._row_groups, boxes, monomials))
+        h = np.pad(1 / (2 * self._residual_weights), (0, len(self._limits.lower)))
         multipliers = self._choose_multipliers(rest, rows, h, n, cutoff)
 
         conjugates = np.sum(multipliers * (h * multipliers), axis=1) / 2
@@ -281,7 +289,7 @@ class Bounder:
         magnitude = rest_magnitude + np.sum(np.abs(multipliers) * rows.magnitude, axis=1) + conjugates
         return _Minorant(_subtract_rounding(center, magnitude, len(h)), terms, monomials)
 
-    def _center_rows(self, models: _DenseModels) -> _Rows:
+    def _center_rows(self, models: _DenseModels) -> _RowModels:
         """Return the Taylor models of the residuals and the constraints (the rows), prepared for the Lagrangian.
 
         A constraint says that its function minus some number within its limits is 0. So the midpoint of the limits is
@@ -289,7 +297,7 @@ class Bounder:
         stay as they are. Rows that cannot raise the bound are set to zero. The arrays have the axes (box, row), and
         `terms` a third one of monomials.
         """
-        residual_count = len(self._weights)
+        residual_count = len(self._residual_weights)
 
         # Intersect each constraint's limits with its range on the box.
         lower = np.maximum(models.lower[:, residual_count:], self._limits.lower)
@@ -304,14 +312,16 @@ class Bounder:
 
         # A row whose error covers all the rest of it can be 0 at every point.
         is_useful = (magnitude < _MAX_MAGNITUDE) & (error < np.abs(center) + variation)
-        return _Rows(
+        return _RowModels(
             center=np.where(is_useful, center, 0),
             terms=np.where(is_useful[..., None], models.terms, 0),
             error=np.where(is_useful, error, 0),
             magnitude=np.where(is_useful, magnitude, 0),
         )
 
-    def _choose_multipliers(self, rest: _DenseModels, rows: _Rows, h: np.ndarray, n: int, cutoff: float) -> np.ndarray:
+    def _choose_multipliers(
+        self, rest: _DenseModels, rows: _RowModels, h: np.ndarray, n: int, cutoff: float
+    ) -> np.ndarray:
         """Find multipliers of the `rows` for each box that lift the Lagrangian's bound above `cutoff` if possible.
 
         The Lagrangian is rest + Σ λᵢ rowᵢ − ½ Σ hᵢλᵢ², where `rest` and the rows are Taylor models: center + terms ·
@@ -323,14 +333,14 @@ class Bounder:
         # Choose the monomials that become variables: without constraints only those that occur in a row, and only the
         # linear ones if there are too many. The others count as errors.
         is_column = np.ones(monomial_count, bool)
-        if not self._constraints:
+        if not self._constraint_groups:
             is_column &= rows.terms.any(axis=(0, 1))
-        if monomial_count > _MAX_COLUMNS:
+        if monomial_count > _MAX_RELAXATION_COLUMNS:
             is_column[n:] = False
         columns = np.flatnonzero(is_column)
         left_out = np.flatnonzero(~is_column)
 
-        relaxation = Relaxation(
+        relaxation = ConvexRelaxation(
             g=rest.terms[:, columns],
             a=rows.terms[..., columns],
             c=rows.center,
@@ -341,34 +351,40 @@ class Bounder:
         target = cutoff - rest.center + rest.error + np.abs(rest.terms[:, left_out]).sum(axis=1)
         return find_multipliers(relaxation, target)
 
-    def _attribute_looseness(self, results: list[Model], boxes: np.ndarray, n: int, cutoff: float) -> np.ndarray:
+    def _attribute_looseness(
+        self, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float
+    ) -> np.ndarray:
         """Score each of the `n` variables by how much nonlinearity it causes on each box, to choose the one to split.
 
-        `results` has the Taylor models of the computation, and `boxes` the indices of the boxes to score. The objective
+        `step_models` has the Taylor models of the computation, and `boxes` the indices of the boxes to score. The objective
         is Σ weight · residual² + rest, and the residuals and constraints are the rows. The rest and each row get an
-        importance from 0 to 1, which `model.attribute` shares among the variables. Return an array of the shape (boxes,
+        importance from 0 to 1, which `model.attribute_to_variables` shares among the variables. Return an array of the shape (boxes,
         n).
         """
         looseness = np.zeros((len(boxes), n))
 
         # Without rows, the convex bound makes up for most of the quadratic terms, so they count less.
-        quadratic_weight = 1.0 if self._rows else _CONVEX_WEIGHT
-        for group in (self._rest, *self._rows):
-            model = gather(results, group.operand).map(lambda array: _select_boxes(array, boxes))
-            nonlinearity = np.fmin(model.error + quadratic_weight * model.quadratic_bound, _MAX_MAGNITUDE) + TINY
+        quadratic_weight = 1.0 if self._row_groups else _CONVEX_WEIGHT
+        for group in (self._rest, *self._row_groups):
+            model = gather_operand_models(step_models, group.operand).map(lambda array: _select_boxes(array, boxes))
+            nonlinearity = (
+                np.fmin(model.error + quadratic_weight * model.quadratic_bound, _MAX_MAGNITUDE) + UNDERFLOW_ALLOWANCE
+            )
 
             if group is not self._rest:
                 importance = self._weigh_rows(model, group.positions, nonlinearity, cutoff)
-            elif self._rows and np.isfinite(cutoff):
-                importance = nonlinearity / (nonlinearity + abs(cutoff) + TINY)
+            elif self._row_groups and np.isfinite(cutoff):
+                importance = nonlinearity / (nonlinearity + abs(cutoff) + UNDERFLOW_ALLOWANCE)
             else:
                 importance = np.ones((1, 1))
 
-            for variable, fraction in model.attribute(0.0, quadratic_weight).items():
+            for variable, fraction in model.attribute_to_variables(0.0, quadratic_weight).items():
                 looseness[:, variable] += np.sum(importance * fraction, axis=0)
         return looseness
 
-    def _weigh_rows(self, model: Model, positions: list[int], nonlinearity: np.ndarray, cutoff: float) -> np.ndarray:
+    def _weigh_rows(
+        self, model: TaylorModel, positions: list[int], nonlinearity: np.ndarray, cutoff: float
+    ) -> np.ndarray:
         """Rate from 0 to 1 how much the `nonlinearity` of some residuals or constraints loosens the bound on each box.
 
         `model` holds their Taylor models, and `positions` their indices in the list of all residuals and then all
@@ -376,11 +392,11 @@ class Bounder:
         shape (rows, boxes).
         """
         row_indices = np.array(positions)[:, None]
-        residual_count = len(self._weights)
+        residual_count = len(self._residual_weights)
 
         # A residual's rating grows with its nonlinearity, and levels off at the size at which its square reaches the
         # cutoff.
-        weights = np.pad(self._weights, (0, len(self._limits.lower)), constant_values=1)
+        weights = np.pad(self._residual_weights, (0, len(self._limits.lower)), constant_values=1)
         critical_size = np.fmin(np.sqrt(abs(cutoff) / weights)[row_indices], _MAX_MAGNITUDE)
         of_residuals = nonlinearity / (nonlinearity + critical_size) / np.sqrt(max(residual_count, 1))
 
@@ -397,7 +413,7 @@ def _is_square(graph: ExpressionGraph, index: int) -> bool:
     return node.operation == "power" and node.parameter == 2
 
 
-def _list_monomials(models: Sequence[Model], n: int) -> list[Monomial]:
+def _list_monomials(models: Sequence[TaylorModel], n: int) -> list[Monomial]:
     """List the linear monomials of all n variables in their order, and then the quadratic ones that occur."""
     linear = [(index,) for index in range(n)]
     quadratic = {monomial for model in models for monomial in model.terms if len(monomial) == 2}
@@ -410,11 +426,11 @@ def _select_boxes(array: np.ndarray, boxes: np.ndarray) -> np.ndarray:
 
 
 def _to_dense(
-    results: list[Model], groups: list[RowGroup], boxes: np.ndarray, monomials: list[Monomial]
+    step_models: list[TaylorModel], groups: list[RowGroup], boxes: np.ndarray, monomials: list[Monomial]
 ) -> _DenseModels:
     """Collect the Taylor models of some functions in dense arrays, for the boxes with the indices `boxes`.
 
-    `results` has the models of all steps of the computation, with arrays of the shape (entries, boxes). Each of the
+    `step_models` has the models of all steps of the computation, with arrays of the shape (entries, boxes). Each of the
     `groups` says where in these some functions are (`operand`), and which `positions` they get in the output. That has
     the axes (box, function), and its `terms` a third one for the `monomials`.
     """
@@ -424,7 +440,7 @@ def _to_dense(
     column_of = {monomial: column for column, monomial in enumerate(monomials)}
 
     for operand, positions in groups:
-        model = gather(results, operand).map(lambda array: _select_boxes(array, boxes))
+        model = gather_operand_models(step_models, operand).map(lambda array: _select_boxes(array, boxes))
         center[:, positions] = model.center.T
         error[:, positions] = model.error.T
         lower[:, positions] = model.range.lower.T
@@ -492,8 +508,8 @@ def _bound_quadratic(
 
     # Choose y as the multipliers of min gᵀd + ½‖Fᵀd‖². The search may stop once the bound exceeds `cutoff`.
     zeros = np.zeros((count, n))
-    relaxation = Relaxation(g=gradient, a=factor_transposed, c=zeros, e=zeros, h=zeros + 1)
-    y = find_multipliers(relaxation, target=cutoff - constant + concave_loss)
+    relaxation = ConvexRelaxation(g=gradient, a=factor_transposed, c=zeros, e=zeros, h=zeros + 1)
+    y = find_multipliers(relaxation, target_bound=cutoff - constant + concave_loss)
 
     tangent = gradient + (factor @ y[..., None])[..., 0]
     bound = constant - concave_loss - np.sum(y * y, axis=1) / 2 - np.abs(tangent).sum(axis=1)

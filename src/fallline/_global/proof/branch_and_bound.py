@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import numpy as np
 
-from .bounds import Bounder, Bounds
+from .bounds import BoxBounds, IntervalBounder
 from .intervals import EPS, Interval
-from .open_boxes import Batch, OpenBoxes
+from .open_boxes import BoxBatch, OpenBoxes
 
 __all__ = ["BranchAndBound"]
 
-_BATCH_NUMBERS = 3_000_000  # in the models of a batch: 24 MB, and about a tenth of a second
-_MAX_BATCH = 4096  # beyond it, NumPy's overhead is already negligible
-_BY_SIZE_PERIOD = 4  # every fourth batch takes the largest boxes, or those at a pole would keep all others waiting
-_CANDIDATES = 8  # boxes of each batch with the lowest bound, and as many with the lowest estimate
+_MAX_NUMBERS_PER_BATCH = 3_000_000  # in the models of a batch: 24 MB, and about a tenth of a second
+_MAX_BOXES_PER_BATCH = 4096  # beyond it, NumPy's overhead is already negligible
+_LARGEST_FIRST_PERIOD = (
+    4  # every fourth batch takes the largest boxes, or those at a pole would keep all others waiting
+)
+_NUM_CANDIDATES = 8  # boxes of each batch with the lowest bound, and as many with the lowest estimate
 _MIN_WIDTH = 1e-250  # of a box at 0; smaller ones vanish in the allowance for underflow
 _MIN_LOOSENESS = 1e-3  # is added to each variable's fraction, so that none is left unsplit for ever
 _WIDTH_POWER = 0.25  # with it, a variable without looseness is split when it is 1e12 times wider than the others
@@ -23,96 +25,98 @@ _GEOMETRIC_RATIO = 100.0  # of the ends, from which an interval is split at thei
 class BranchAndBound:
     """Keeps the boxes that may still hold a value below the cutoff, and one lower bound for all that were discarded.
 
-    **Attributes:** `examined` — the number of boxes that were bounded; `stuck` — the midpoints of open boxes that are
+    **Attributes:** `num_examined` — the number of boxes that were bounded; `unsplittable_boxes` — the midpoints of open boxes that are
     too small to split.
     """
 
-    def __init__(self, bounder: Bounder, lower: np.ndarray, upper: np.ndarray):
+    def __init__(self, bounder: IntervalBounder, lower: np.ndarray, upper: np.ndarray):
         """Start with one open box, between the corners `lower` and `upper`. `bounder` gives lower bounds on boxes.
 
         A variable that the problem reads only through `floor` counts as an integer.
         """
         self._bounder = bounder
-        self._is_integer = np.isin(np.arange(len(lower)), bounder.integers)
+        self._is_integer = np.isin(np.arange(len(lower)), bounder.integer_variables)
         lower = np.where(self._is_integer, np.floor(lower), lower)
         self._initial_half_widths = upper / 2 - lower / 2  # halves do not overflow
 
-        root = Batch(np.array([lower]), np.array([upper]), bounds=np.array([-np.inf]), depths=np.zeros(1, int))
-        self._open = OpenBoxes(root)
+        root = BoxBatch(np.array([lower]), np.array([upper]), value_bounds=np.array([-np.inf]), depths=np.zeros(1, int))
+        self._open_boxes = OpenBoxes(root)
         self._closed_bound = np.inf  # of the boxes that are discarded or stuck
         self._batch_size = 1  # it adapts to the work of one box
         self._batch_count = 0
 
-        self.examined = 0
-        self.stuck: list[np.ndarray] = []
+        self.num_examined = 0
+        self.unsplittable_boxes: list[np.ndarray] = []
 
     @property
     def lower_bound(self) -> float:
         """A value below which no feasible point of the initial box lies."""
-        return min(self._open.lowest_bound, self._closed_bound)
+        return min(self._open_boxes.lowest_bound, self._closed_bound)
 
     @property
     def is_empty(self) -> bool:
         """Whether no box is left to split."""
-        return self._open.count == 0
+        return self._open_boxes.count == 0
 
     @property
     def is_full(self) -> bool:
         """Whether the next batch may exceed the limit of memory."""
-        return not self._open.has_room(self._batch_size)
+        return not self._open_boxes.has_capacity_for(self._batch_size)
 
     def step(self, cutoff: float) -> np.ndarray:
         """Bound a batch of open boxes, discard those whose lower bound exceeds `cutoff`, and shrink and split the rest.
 
         Return the midpoints of a few promising boxes as rows: those with the lowest bounds, and those with the lowest
-        estimated values. A batch has the corners `lower` and `upper`, and each box's lower bound so far in `bounds`. In
+        estimated values. A batch has the corners `lower` and `upper`, and each box's lower bound so far in `value_bounds`. In
         the bounder's `result`, `lower` is the new bound.
         """
         batch = self._take_batch(cutoff)
-        if len(batch.bounds) == 0:
+        if len(batch.value_bounds) == 0:
             return batch.lower  # an empty array of points
 
         with np.errstate(all="ignore"):
             result = self._bounder(Interval(batch.lower, batch.upper), cutoff)
-            self.examined += len(batch.bounds)
+            self.num_examined += len(batch.value_bounds)
 
-            # Size the next batch by `work`, the count of numbers that one box needs.
-            self._batch_size = int(np.clip(_BATCH_NUMBERS // result.work, 2, _MAX_BATCH))
+            # Size the next batch by `work_per_box`, the count of numbers that one box needs.
+            self._batch_size = int(np.clip(_MAX_NUMBERS_PER_BATCH // result.work_per_box, 2, _MAX_BOXES_PER_BATCH))
 
             # A box keeps its parent's bound if that is higher. One that was narrowed to nothing is above the cutoff.
-            is_empty = (result.narrowed.lower > result.narrowed.upper).any(axis=1)
-            box_bounds = np.maximum(np.maximum(result.lower, batch.bounds), np.where(is_empty, cutoff, -np.inf))
+            is_empty = (result.narrowed_boxes.lower > result.narrowed_boxes.upper).any(axis=1)
+            box_bounds = np.maximum(np.maximum(result.lower, batch.value_bounds), np.where(is_empty, cutoff, -np.inf))
             is_open = (box_bounds <= cutoff) & (box_bounds < np.inf) & ~is_empty
-            self._close(box_bounds[~is_open])  # their bounds still count for the overall bound
+            self._record_closed_bounds(box_bounds[~is_open])  # their bounds still count for the overall bound
 
             result = result.select(is_open)
-            batch = batch._replace(bounds=box_bounds).select(is_open)
-            batch, looseness = self._contract(batch, result, cutoff)
-            self._open.put(self._bisect(batch, looseness))
+            batch = batch._replace(value_bounds=box_bounds).select(is_open)
+            batch, looseness = self._contract_boxes(batch, result, cutoff)
+            self._open_boxes.put(self._bisect(batch, looseness))
 
-        promising = np.union1d(np.argsort(result.estimate)[:_CANDIDATES], np.argsort(result.lower)[:_CANDIDATES])
+        promising = np.union1d(
+            np.argsort(result.midpoint_estimate)[:_NUM_CANDIDATES], np.argsort(result.lower)[:_NUM_CANDIDATES]
+        )
         return batch.lower[promising] / 2 + batch.upper[promising] / 2
 
-    def _take_batch(self, cutoff: float) -> Batch:
+    def _take_batch(self, cutoff: float) -> BoxBatch:
         """Take the next open boxes, without those that the cutoff has overtaken or that lack a required integer."""
         self._batch_count += 1
-        batch = self._open.take(self._batch_size, by_size=self._batch_count % _BY_SIZE_PERIOD == 0)
-        self._close(batch.bounds[batch.bounds > cutoff])
+        batch = self._open_boxes.take(self._batch_size, largest_first=self._batch_count % _LARGEST_FIRST_PERIOD == 0)
+        self._record_closed_bounds(batch.value_bounds[batch.value_bounds > cutoff])
 
         lower = np.where(self._is_integer, np.ceil(batch.lower), batch.lower)
         upper = np.where(self._is_integer, np.floor(batch.upper), batch.upper)
-        is_open = (batch.bounds <= cutoff) & (lower <= upper).all(axis=1)
+        is_open = (batch.value_bounds <= cutoff) & (lower <= upper).all(axis=1)
         return batch._replace(lower=lower, upper=upper).select(is_open)
 
-    def _close(self, bounds: np.ndarray) -> None:
+    def _record_closed_bounds(self, bounds: np.ndarray) -> None:
         """Account for the bounds of boxes that will not be examined again."""
         self._closed_bound = float(bounds.min(initial=self._closed_bound))
 
-    def _contract(self, batch: Batch, result: Bounds, cutoff: float) -> tuple[Batch, np.ndarray]:
+    def _contract_boxes(self, batch: BoxBatch, box_bounds: BoxBounds, cutoff: float) -> tuple[BoxBatch, np.ndarray]:
         """Cut off the parts of the boxes in which the objective is proved to exceed `cutoff`, or no point is feasible.
 
-        `result` gives two such proofs: the boxes that constraint propagation has `narrowed`, and an affine lower bound
-        with the slopes `gradient`, in coordinates from −1 to 1, and the minimum `at_corner`. Return the smaller boxes,
+        `box_bounds` gives two such proofs: the boxes that constraint propagation has `narrowed_boxes`, and an affine lower bound
+        with the slopes `affine_gradient`, in coordinates from −1 to 1, and the minimum `affine_minimum`. Return the smaller boxes,
         and each variable's looseness (its score for being split), scaled down with its width.
         """
         boxes = Interval(batch.lower, batch.upper)
@@ -120,33 +124,33 @@ class BranchAndBound:
 
         # Along each variable, the affine bound rises from its lowest corner, and reaches the cutoff at this distance
         # uphill of the midpoint. Beyond it, the box is cut off.
-        slack = (cutoff - result.at_corner)[:, None]
-        distance = (slack / np.abs(result.gradient) * (1 + 4 * EPS) - 1) * radius
+        slack = (cutoff - box_bounds.affine_minimum)[:, None]
+        distance = (slack / np.abs(box_bounds.affine_gradient) * (1 + 4 * EPS) - 1) * radius
         distance = distance + 8 * EPS * (radius + np.abs(midpoint))  # rounded outward
         is_cut = (distance < radius) & (slack >= 0)
-        upper = np.where(is_cut & (result.gradient > 0), midpoint + distance, boxes.upper)
-        lower = np.where(is_cut & (result.gradient < 0), midpoint - distance, boxes.lower)
+        upper = np.where(is_cut & (box_bounds.affine_gradient > 0), midpoint + distance, boxes.upper)
+        lower = np.where(is_cut & (box_bounds.affine_gradient < 0), midpoint - distance, boxes.lower)
 
         # Intersect with what propagation has left. Where the two have nothing in common, any remainder will do.
-        lower = np.clip(lower, result.narrowed.lower, result.narrowed.upper)
-        upper = np.clip(upper, lower, result.narrowed.upper)
+        lower = np.clip(lower, box_bounds.narrowed_boxes.lower, box_bounds.narrowed_boxes.upper)
+        upper = np.clip(upper, lower, box_bounds.narrowed_boxes.upper)
         if (lower > boxes.lower).any() or (upper < boxes.upper).any():
-            self._close(np.array([cutoff]))  # the bound of the parts that were cut off
+            self._record_closed_bounds(np.array([cutoff]))  # the bound of the parts that were cut off
 
         remaining_fraction = self._relative_widths(Interval(lower, upper)) / self._relative_widths(boxes)
-        return batch._replace(lower=lower, upper=upper), result.looseness * np.fmin(remaining_fraction, 1)
+        return batch._replace(lower=lower, upper=upper), box_bounds.looseness * np.fmin(remaining_fraction, 1)
 
     def _relative_widths(self, boxes: Interval) -> np.ndarray:
         """Return the widths relative to the initial box, or to the size of the variable where that is less."""
         scales = np.minimum(self._initial_half_widths, boxes.magnitude)
         return np.nan_to_num((boxes.upper / 2 - boxes.lower / 2) / scales)
 
-    def _bisect(self, batch: Batch, looseness: np.ndarray) -> Batch:
+    def _bisect(self, batch: BoxBatch, looseness: np.ndarray) -> BoxBatch:
         """Split each box of a batch in two, and return the halves, which inherit its lower bound.
 
         `looseness` scores how much each variable loosens each box's bound. The variable with the highest score is
         split, with a slight preference for wide ones. Boxes that cannot be split are closed, and their middles are
-        added to `self.stuck`.
+        added to `self.unsplittable_boxes`.
         """
         lower = batch.lower
         upper = batch.upper
@@ -159,10 +163,10 @@ class BranchAndBound:
         is_split = np.arange(lower.shape[1]) == split_variable[:, None]  # a mask of the shape (boxes, variables)
 
         # A box without a finite bound lies at a pole if the variables that are mostly to blame cannot be split.
-        is_at_pole = (batch.bounds == -np.inf) & (np.sum(fractions * ~can_split, axis=1) > 0.5)
+        is_at_pole = (batch.value_bounds == -np.inf) & (np.sum(fractions * ~can_split, axis=1) > 0.5)
         is_stuck = is_at_pole | ~can_split.any(axis=1)
-        self._close(batch.bounds[is_stuck])
-        self.stuck.extend(middle[is_stuck])
+        self._record_closed_bounds(batch.value_bounds[is_stuck])
+        self.unsplittable_boxes.extend(middle[is_stuck])
 
         children = batch._replace(depths=batch.depths + 1)
         lower_halves = children._replace(upper=np.where(is_split, middle, upper)).select(~is_stuck)
@@ -170,7 +174,7 @@ class BranchAndBound:
         # The upper half of an integer variable starts at the next integer, so that the halves share none.
         above_middle = np.where(self._is_integer, np.floor(middle) + 1, middle)
         upper_halves = children._replace(lower=np.where(is_split, above_middle, lower)).select(~is_stuck)
-        return Batch(*map(np.concatenate, zip(lower_halves, upper_halves, strict=True)))
+        return BoxBatch(*map(np.concatenate, zip(lower_halves, upper_halves, strict=True)))
 
 
 def _find_split_points(boxes: Interval) -> np.ndarray:

@@ -10,18 +10,18 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ...core.errors import in_one_line
+from ...core.errors import summarize_error
 from ...core.tracing._expression_graph import ExpressionGraph, Untranslatable
-from ...core.tracing._nodes import Constant, Nodes
+from ...core.tracing._nodes import Constant, NodeArray
 from ...core.tracing._scalar_program import TranslatedEquation, Translation
-from .enclose import enclose
+from .enclose import enclose_steps
 from .intervals import Interval
 from .schedule import Schedule
 from .taylor import EVERYWHERE, NOWHERE
 
 __all__ = ["compare_with_jax"]
 
-_POINTS = 4  # a wrong rule is wrong almost everywhere; several points make up for those outside a domain
+_NUM_TEST_POINTS = 4  # a wrong rule is wrong almost everywhere; several points make up for those outside a domain
 _RELATIVE_TOLERANCE = 1e-7  # some of XLA's elementary functions keep only half of the digits
 _TOLERANCE_IN_RADII = 16  # of the enclosures, as JAX's rounding error where terms cancel
 _MAX_MAGNITUDE = 1e150  # and its reciprocal; beyond, a product may overflow or underflow
@@ -36,14 +36,14 @@ def compare_with_jax(translation: Translation, box: Interval) -> None:
     Each of its equations (JAX operations) is evaluated by JAX on the graph's values of the operands. Raise
     `Untranslatable` if a result differs from the graph's.
     """
-    fractions = np.random.default_rng(0).random((_POINTS, len(box.lower)))
+    fractions = np.random.default_rng(0).random((_NUM_TEST_POINTS, len(box.lower)))
     points = (1 - fractions) * box.lower + fractions * box.upper
 
     # Collect the graph's nodes that any equation reads or writes. Other operands are constants.
     nodes: set[int] = set()
     for equation in translation.equations:
         for value in (*equation.operands, *equation.results):
-            if isinstance(value, Nodes):
+            if isinstance(value, NodeArray):
                 nodes.update(value.ids.flat)
 
     with np.errstate(all="ignore"):
@@ -55,9 +55,11 @@ def compare_with_jax(translation: Translation, box: Interval) -> None:
 def _check_equation(equation: TranslatedEquation, centers: np.ndarray, radii: np.ndarray) -> None:
     """Raise `Untranslatable` unless JAX agrees with the graph's values, centers ± radii by node and point."""
     try:
-        agreements = [_agrees_at_point(equation, centers[:, point], radii[:, point]) for point in range(_POINTS)]
+        agreements = [
+            _agrees_at_point(equation, centers[:, point], radii[:, point]) for point in range(_NUM_TEST_POINTS)
+        ]
     except Exception as error:
-        raise Untranslatable(f"`{equation.name}` cannot be compared with JAX ({in_one_line(error)})") from error
+        raise Untranslatable(f"`{equation.name}` cannot be compared with JAX ({summarize_error(error)})") from error
 
     # Inside the body of a loop or branch, rounding may take the other side of a jump at some of the points.
     is_excused = equation.has_body and True in agreements
@@ -72,20 +74,20 @@ def _evaluate_nodes(graph: ExpressionGraph, nodes: Sequence[int], points: np.nda
     for. NaN ± 0 stands for a node that has no value at the point, and NaN ± ∞ for one whose value is unknown.
     """
     schedule = Schedule(graph, nodes)
-    models = enclose(schedule.steps, Interval(points, points))  # each point is a box without width
+    models = enclose_steps(schedule.steps, Interval(points, points))  # each point is a box without width
     centers = np.zeros((len(graph.nodes), len(points)))
     radii = np.zeros_like(centers)
     node_ids = np.array(nodes, int)
 
     # Each step of the schedule computes many nodes, as the rows of one model. `positions` index into `nodes`.
     for operand, positions in schedule.group_rows(nodes):
-        model = models[operand.step]
+        model = models[operand.step_index]
         center, radius = model.range.midpoint_and_radius()
         is_known = (model.defined == EVERYWHERE) & (model.range.magnitude < _MAX_MAGNITUDE)
         center = np.where(is_known, center, np.nan)
         radius = np.where(is_known, radius, np.where(model.defined == NOWHERE, 0, np.inf))
 
-        step_shape = schedule.steps[operand.step].size, len(points)
+        step_shape = schedule.steps[operand.step_index].num_nodes, len(points)
         centers[node_ids[positions]] = np.broadcast_to(center, step_shape)[operand.rows]
         radii[node_ids[positions]] = np.broadcast_to(radius, step_shape)[operand.rows]
     return centers, radii
@@ -106,7 +108,7 @@ def _agrees_at_point(equation: TranslatedEquation, centers: np.ndarray, radii: n
     has_nan_operand = any(np.isnan(operand).any() for operand in float_operands)
 
     for result, jax_result in zip(equation.results, equation.evaluate(operands), strict=True):
-        if not isinstance(result, Nodes):  # a constant
+        if not isinstance(result, NodeArray):  # a constant
             continue
         ids = result.ids.astype(int)
         expected = np.asarray(jax_result).astype(np.float64)
@@ -138,7 +140,7 @@ def _read_operands(
     operands: list[Constant] = []
     max_radius = 0.0
     for operand, dtype in zip(equation.operands, equation.dtypes, strict=True):
-        if not isinstance(operand, Nodes):  # a constant
+        if not isinstance(operand, NodeArray):  # a constant
             operands.append(operand)
             continue
         ids = operand.ids.astype(int)

@@ -14,15 +14,15 @@ import numpy as np
 
 from .intervals import EPS, Interval, round_down, round_up
 
-__all__ = ["Elementary", "elementary", "enclose_atan2"]
+__all__ = ["ElementaryFunction", "enclose_atan2", "look_up_elementary"]
 
-_ACCURACY = 2.0**-46  # 64 units in the last place; NumPy tests its functions to 4
+_DEFAULT_ACCURACY = 2.0**-46  # 64 units in the last place; NumPy tests its functions to 4
 _ERF_ACCURACY = 2.0**-40  # Cephes documents 6e-14 for erfc
-_PI_ABOVE = math.nextafter(math.pi, 4)
+_PI_ROUNDED_UP = math.nextafter(math.pi, 4)
 
 _REALS = (-math.inf, math.inf)
 _NONNEGATIVE = (0.0, math.inf)
-_UNIT = (-1.0, 1.0)
+_UNIT_INTERVAL = (-1.0, 1.0)
 
 
 def _add_no_extrema(argument: Interval, hull: Interval) -> Interval:
@@ -30,7 +30,7 @@ def _add_no_extrema(argument: Interval, hull: Interval) -> Interval:
     return hull
 
 
-class Elementary(NamedTuple):
+class ElementaryFunction(NamedTuple):
     """A function g of one variable.
 
     **Fields:**
@@ -47,7 +47,7 @@ class Elementary(NamedTuple):
     image: tuple[float, float] = _REALS
     poles: tuple[float, ...] = ()
     add_extrema: Callable[[Interval, Interval], Interval] = _add_no_extrema
-    accuracy: float = _ACCURACY
+    accuracy: float = _DEFAULT_ACCURACY
 
     def clip_to_domain(self, argument: Interval) -> Interval:
         """Intersect an interval with the domain. A bound of zero gets the sign of the interior, as poles need it."""
@@ -91,7 +91,7 @@ def _add_turning_point(point: float, minimum: float, maximum: float, argument: I
     return Interval(lower, upper)
 
 
-def _make_power(p: float) -> Elementary:
+def _make_power(p: float) -> ElementaryFunction:
     """Return the description of the function t^p for interval arithmetic: its value, domain, poles and extrema.
 
     These depend on whether p is fractional, odd or even. `add_extrema` widens the hull of the values at an interval's
@@ -110,7 +110,7 @@ def _make_power(p: float) -> Elementary:
     poles = (0.0,) if p < 0 else ()
     is_fractional = p % 1 != 0
     if is_fractional:
-        return Elementary(
+        return ElementaryFunction(
             lambda t: value(np.abs(t)), third_derivative_bound, domain=_NONNEGATIVE, image=_NONNEGATIVE, poles=poles
         )
 
@@ -118,14 +118,14 @@ def _make_power(p: float) -> Elementary:
     is_odd = p % 2 == 1
     if is_odd:
         add_pole = functools.partial(_add_turning_point, 0.0, -math.inf, math.inf)
-        return Elementary(
+        return ElementaryFunction(
             value, third_derivative_bound, poles=poles, add_extrema=add_pole if poles else _add_no_extrema
         )
 
     # An even power turns at 0.
     value_at_zero = math.inf if p < 0 else 0.0
     add_zero = functools.partial(_add_turning_point, 0.0, value_at_zero, value_at_zero)
-    return Elementary(value, third_derivative_bound, image=_NONNEGATIVE, poles=poles, add_extrema=add_zero)
+    return ElementaryFunction(value, third_derivative_bound, image=_NONNEGATIVE, poles=poles, add_extrema=add_zero)
 
 
 def _xlogx(t: np.ndarray) -> np.ndarray:
@@ -139,47 +139,47 @@ def _one_minus_square(t: np.ndarray) -> np.ndarray:
 # Each of these bounds r³ times the magnitude of a third derivative on the interval t.
 
 
-def _bound_tan(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_tan_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     square = np.maximum(np.tan(t.lower) ** 2, np.tan(t.upper) ** 2)
     return np.where(_may_contain_phase(t, math.pi, 0.5), np.inf, 2 * (1 + square) * (1 + 3 * square) * r**3)
 
 
-def _bound_asin(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_asin_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return (1 + 2 * t.magnitude**2) / _one_minus_square(t.magnitude) ** 2.5 * r**3
 
 
-def _bound_atan(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_atan_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     hypotenuse = np.hypot(1, t.mignitude)
     return np.minimum(2 * r**3, 6 * (r / hypotenuse) ** 3 / hypotenuse)
 
 
-def _bound_erf(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_erf_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     tail_bound = 5 * (1 + t.mignitude**2) * round_up(np.exp(-(t.mignitude**2)))
     return np.minimum(2.26, tail_bound) * r**3  # the maximum is 4/√π = 2.257
 
 
-def _bound_exp(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_exp_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return round_up(np.exp(t.upper)) * r**3
 
 
-def _bound_cosh(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_cosh_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return np.cosh(t.magnitude) * r**3
 
 
-def _bound_tanh(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_tanh_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return np.minimum(2, 16 * round_up(np.exp(-2 * t.mignitude))) * r**3
 
 
-def _bound_logistic(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_logistic_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return np.minimum(0.125, round_up(np.exp(-t.mignitude))) * r**3
 
 
-def _bound_softplus(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_softplus_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return np.minimum(0.1, round_up(np.exp(-t.mignitude))) * r**3  # the maximum is 0.0962
 
 
 @functools.cache
-def _tabulate_functions() -> dict[str, Elementary]:
+def _tabulate_functions() -> dict[str, ElementaryFunction]:
     """Return the table of the elementary functions g for interval arithmetic, by name.
 
     The first field of an entry is g itself. The second is a function of an interval t and a radius r that bounds r³ ·
@@ -194,41 +194,52 @@ def _tabulate_functions() -> dict[str, Elementary]:
     add_sin_extrema = functools.partial(_add_sinusoid_extrema, 0.25)  # the maxima lie at a quarter of the period
     add_cos_extrema = functools.partial(_add_sinusoid_extrema, 0.0)
     return {
-        "exp": Elementary(np.exp, _bound_exp, image=_NONNEGATIVE),
-        "exp2": Elementary(np.exp2, lambda t, r: round_up(np.exp2(t.upper)) * (0.7 * r) ** 3, image=_NONNEGATIVE),
-        "expm1": Elementary(np.expm1, _bound_exp, image=(-1.0, math.inf)),
-        "log": Elementary(np.log, lambda t, r: 2 * (r / t.lower) ** 3, domain=_NONNEGATIVE, poles=(0.0,)),
-        "log1p": Elementary(
+        "exp": ElementaryFunction(np.exp, _bound_exp_third_derivative, image=_NONNEGATIVE),
+        "exp2": ElementaryFunction(
+            np.exp2, lambda t, r: round_up(np.exp2(t.upper)) * (0.7 * r) ** 3, image=_NONNEGATIVE
+        ),
+        "expm1": ElementaryFunction(np.expm1, _bound_exp_third_derivative, image=(-1.0, math.inf)),
+        "log": ElementaryFunction(np.log, lambda t, r: 2 * (r / t.lower) ** 3, domain=_NONNEGATIVE, poles=(0.0,)),
+        "log1p": ElementaryFunction(
             np.log1p, lambda t, r: 2 * (r / (1 + t.lower)) ** 3, domain=(-1.0, math.inf), poles=(-1.0,)
         ),
-        "xlogx": Elementary(
+        "xlogx": ElementaryFunction(
             _xlogx, lambda t, r: r * (r / t.lower) ** 2, _NONNEGATIVE, poles=(0.0,), add_extrema=add_xlogx_minimum
         ),
-        "cbrt": Elementary(np.cbrt, lambda t, r: np.cbrt(t.mignitude) * (r / t.mignitude) ** 3 * 10 / 27),
-        "sin": Elementary(np.sin, lambda t, r: r**3, image=_UNIT, add_extrema=add_sin_extrema),
-        "cos": Elementary(np.cos, lambda t, r: r**3, image=_UNIT, add_extrema=add_cos_extrema),
-        "tan": Elementary(np.tan, _bound_tan, add_extrema=_add_tangent_poles),
-        "asin": Elementary(np.arcsin, _bound_asin, domain=_UNIT),
-        "acos": Elementary(np.arccos, _bound_asin, domain=_UNIT, image=_NONNEGATIVE),
-        "atan": Elementary(np.arctan, _bound_atan),
-        "sinh": Elementary(np.sinh, _bound_cosh),
-        "cosh": Elementary(np.cosh, _bound_cosh, image=(1.0, math.inf), add_extrema=add_cosh_minimum),
-        "tanh": Elementary(np.tanh, _bound_tanh, image=_UNIT),
-        "asinh": Elementary(np.arcsinh, lambda t, r: 2 * (r / np.hypot(1, t.mignitude)) ** 3),
-        "acosh": Elementary(
+        "cbrt": ElementaryFunction(np.cbrt, lambda t, r: np.cbrt(t.mignitude) * (r / t.mignitude) ** 3 * 10 / 27),
+        "sin": ElementaryFunction(np.sin, lambda t, r: r**3, image=_UNIT_INTERVAL, add_extrema=add_sin_extrema),
+        "cos": ElementaryFunction(np.cos, lambda t, r: r**3, image=_UNIT_INTERVAL, add_extrema=add_cos_extrema),
+        "tan": ElementaryFunction(np.tan, _bound_tan_third_derivative, add_extrema=_add_tangent_poles),
+        "asin": ElementaryFunction(np.arcsin, _bound_asin_third_derivative, domain=_UNIT_INTERVAL),
+        "acos": ElementaryFunction(np.arccos, _bound_asin_third_derivative, domain=_UNIT_INTERVAL, image=_NONNEGATIVE),
+        "atan": ElementaryFunction(np.arctan, _bound_atan_third_derivative),
+        "sinh": ElementaryFunction(np.sinh, _bound_cosh_third_derivative),
+        "cosh": ElementaryFunction(
+            np.cosh, _bound_cosh_third_derivative, image=(1.0, math.inf), add_extrema=add_cosh_minimum
+        ),
+        "tanh": ElementaryFunction(np.tanh, _bound_tanh_third_derivative, image=_UNIT_INTERVAL),
+        "asinh": ElementaryFunction(np.arcsinh, lambda t, r: 2 * (r / np.hypot(1, t.mignitude)) ** 3),
+        "acosh": ElementaryFunction(
             np.arccosh, lambda t, r: 3 * (r / (t.lower - 1)) ** 3, domain=(1.0, math.inf), image=_NONNEGATIVE
         ),
-        "atanh": Elementary(
-            np.arctanh, lambda t, r: 8 * (r / _one_minus_square(t.magnitude)) ** 3, domain=_UNIT, poles=_UNIT
+        "atanh": ElementaryFunction(
+            np.arctanh,
+            lambda t, r: 8 * (r / _one_minus_square(t.magnitude)) ** 3,
+            domain=_UNIT_INTERVAL,
+            poles=_UNIT_INTERVAL,
         ),
-        "logistic": Elementary(special.expit, _bound_logistic, image=(0.0, 1.0)),
-        "softplus": Elementary(lambda t: np.logaddexp(t, 0), _bound_softplus, image=_NONNEGATIVE),
-        "erf": Elementary(special.erf, _bound_erf, image=_UNIT, accuracy=_ERF_ACCURACY),
-        "erfc": Elementary(special.erfc, _bound_erf, image=(0.0, 2.0), accuracy=_ERF_ACCURACY),
+        "logistic": ElementaryFunction(special.expit, _bound_logistic_third_derivative, image=(0.0, 1.0)),
+        "softplus": ElementaryFunction(
+            lambda t: np.logaddexp(t, 0), _bound_softplus_third_derivative, image=_NONNEGATIVE
+        ),
+        "erf": ElementaryFunction(
+            special.erf, _bound_erf_third_derivative, image=_UNIT_INTERVAL, accuracy=_ERF_ACCURACY
+        ),
+        "erfc": ElementaryFunction(special.erfc, _bound_erf_third_derivative, image=(0.0, 2.0), accuracy=_ERF_ACCURACY),
     }
 
 
-def elementary(name: str, exponent: float = 0.0) -> Elementary:
+def look_up_elementary(name: str, exponent: float = 0.0) -> ElementaryFunction:
     """Look up the function of a node of an expression graph. Only "power" uses the exponent."""
     return _make_power(exponent) if name == "power" else _tabulate_functions()[name]
 
@@ -236,7 +247,7 @@ def elementary(name: str, exponent: float = 0.0) -> Elementary:
 def enclose_atan2(y: Interval, x: Interval) -> Interval:
     """Enclose the range of atan2 on a rectangle. Away from the cut along the negative axis, extremes lie at corners."""
     corners = [np.arctan2(y_bound, x_bound) for y_bound in y for x_bound in x]
-    lower = functools.reduce(np.minimum, (round_down(corner, _ACCURACY) for corner in corners))
-    upper = functools.reduce(np.maximum, (round_up(corner, _ACCURACY) for corner in corners))
+    lower = functools.reduce(np.minimum, (round_down(corner, _DEFAULT_ACCURACY) for corner in corners))
+    upper = functools.reduce(np.maximum, (round_up(corner, _DEFAULT_ACCURACY) for corner in corners))
     meets_cut = (x.lower <= 0) & (y.lower <= 0) & (y.upper >= 0)
-    return Interval(np.where(meets_cut, -_PI_ABOVE, lower), np.where(meets_cut, _PI_ABOVE, upper))
+    return Interval(np.where(meets_cut, -_PI_ROUNDED_UP, lower), np.where(meets_cut, _PI_ROUNDED_UP, upper))

@@ -13,59 +13,59 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from . import intervals, taylor
-from .elementary import elementary, enclose_atan2
-from .intervals import EPS, TINY, Interval
-from .schedule import Operand, Step
-from .taylor import EVERYWHERE, NOWHERE, SOMEWHERE, Model, Summand
+from .elementary import enclose_atan2, look_up_elementary
+from .intervals import EPS, UNDERFLOW_ALLOWANCE, Interval
+from .schedule import Operand, ScheduleStep
+from .taylor import EVERYWHERE, NOWHERE, SOMEWHERE, Summand, TaylorModel
 
-__all__ = ["enclose", "gather"]
+__all__ = ["enclose_steps", "gather_operand_models"]
 
 _ONE = np.ones((1, 1))
 _ZERO = np.zeros((1, 1))
-_NEVER = np.zeros((1, 1), bool)
+_FALSE_MASK = np.zeros((1, 1), bool)
 _MAX_FLOAT32 = 1e38  # a number beyond it may have overflowed in the user's precision
 
 
-def enclose(steps: Sequence[Step], boxes: Interval) -> list[Model]:
+def enclose_steps(steps: Sequence[ScheduleStep], boxes: Interval) -> list[TaylorModel]:
     """Compute the Taylor models of the results of each step. `boxes` has the shape `(boxes, variables)`."""
-    results: list[Model] = []
+    results: list[TaylorModel] = []
     for step in steps:
-        operands = [gather(results, operand) for operand in step.operands]
+        operands = [gather_operand_models(results, operand) for operand in step.operands]
         results.append(_enclose_step(step, operands, boxes))
     return results
 
 
-def _enclose_step(step: Step, operands: list[Model], boxes: Interval) -> Model:
+def _enclose_step(step: ScheduleStep, operands: list[TaylorModel], boxes: Interval) -> TaylorModel:
     """Compute the Taylor models of one step's results on all `boxes`, from those of its `operands`.
 
     A step is one operation on many nodes of the expression graph. Its `parameter` is the index of a variable or the
-    exponent of a power. Its `numbers` are the values of constants, or the offsets of linear combinations.
+    exponent of a power. Its `constants` are the values of constants, or the offsets of linear combinations.
     """
     match step.operation:
         case "variable":
             index = int(step.parameter)
-            return taylor.variable(index, boxes.map(lambda corners: corners[None, :, index].copy()))
+            return taylor.model_of_variable(index, boxes.map(lambda corners: corners[None, :, index].copy()))
         case "constant":
-            return _enclose_constants(step.numbers.lower)
+            return _enclose_constants(step.constants.lower)
         case "linear":
             pairs = zip(step.operands, operands, strict=True)
             summands = [Summand(operand.weights, model, operand.are_signs) for operand, model in pairs]
-            return taylor.linear(summands, offset=step.numbers)
+            return taylor.linear_combination(summands, offset=step.constants)
         case "power" if step.parameter == 2:
-            return taylor.square(operands[0])
-        case name if name in _RULES:  # products, kinks, jumps and branches
-            return _RULES[name](*operands)
+            return taylor.square_model(operands[0])
+        case name if name in _ENCLOSURE_RULES:  # products, kinks, jumps and branches
+            return _ENCLOSURE_RULES[name](*operands)
         case name:  # a smooth function of one variable
-            return taylor.compose(elementary(name, step.parameter), operands[0])
+            return taylor.compose(look_up_elementary(name, step.parameter), operands[0])
 
 
-def gather(results: Sequence[Model], operand: Operand) -> Model:
-    """Return the Taylor models of an operand: the rows `operand.rows` of the results of the step `operand.step`.
+def gather_operand_models(step_models: Sequence[TaylorModel], operand: Operand) -> TaylorModel:
+    """Return the Taylor models of an operand: the rows `operand.rows` of the results of the step `operand.step_index`.
 
     A model's arrays have the shape (rows, boxes). An axis of length 1 stays as it is, to be broadcast. The operand of a
     linear step has a further first axis of summands in its `rows`.
     """
-    model = results[operand.step]
+    model = step_models[operand.step_index]
     arrays = (*model.range, model.center, model.error, model.defined, *model.terms.values())
     row_count = max(len(array) for array in (*arrays, *model.error_sources.values()))
 
@@ -86,7 +86,7 @@ def gather(results: Sequence[Model], operand: Operand) -> Model:
     return selected
 
 
-def _enclose_constants(values: np.ndarray) -> Model:
+def _enclose_constants(values: np.ndarray) -> TaylorModel:
     """Return the models of constants. NaN has no value, and an infinite constant is a number beyond all others."""
     largest = np.finfo(np.float64).max
     lower = np.fmin(np.fmax(values, -np.inf), largest)
@@ -94,7 +94,9 @@ def _enclose_constants(values: np.ndarray) -> Model:
     return taylor.from_range(Interval(lower, upper), {}, np.where(np.isnan(values), NOWHERE, EVERYWHERE))
 
 
-def _enclose_by_range(bounds: Interval, operands: Sequence[Model], defined: np.ndarray | None = None) -> Model:
+def _enclose_by_range(
+    bounds: Interval, operands: Sequence[TaylorModel], defined: np.ndarray | None = None
+) -> TaylorModel:
     """Return the constant model of a result that is not smooth. By default it has a value where its operands do."""
     widths = [(operand.range.upper - operand.range.lower, operand.width_sources) for operand in operands]
     if defined is None:
@@ -102,9 +104,9 @@ def _enclose_by_range(bounds: Interval, operands: Sequence[Model], defined: np.n
     return taylor.from_range(Interval(*np.broadcast_arrays(*bounds)), taylor.combine_attributions(widths), defined)
 
 
-def _subtract(a: Model, b: Model) -> Model:
+def _subtract(a: TaylorModel, b: TaylorModel) -> TaylorModel:
     summands = [Summand(_ONE[None], a, are_signs=True), Summand(-_ONE[None], b, are_signs=True)]
-    return taylor.linear(summands, offset=Interval(_ZERO, _ZERO))
+    return taylor.linear_combination(summands, offset=Interval(_ZERO, _ZERO))
 
 
 def _relax_ramp(argument: Interval) -> tuple[np.ndarray, np.ndarray]:
@@ -120,10 +122,10 @@ def _relax_ramp(argument: Interval) -> tuple[np.ndarray, np.ndarray]:
 
     gap_at_upper_end = np.where(slope < 1, (1 - slope) * positive_part, 0)
     gap_at_lower_end = np.where(slope > 0, slope * negative_part, 0)
-    return slope, np.maximum(gap_at_upper_end, gap_at_lower_end) * (1 + 2 * EPS) + TINY
+    return slope, np.maximum(gap_at_upper_end, gap_at_lower_end) * (1 + 2 * EPS) + UNDERFLOW_ALLOWANCE
 
 
-def _enclose_maximum(a: Model, b: Model) -> Model:
+def _enclose_maximum(a: TaylorModel, b: TaylorModel) -> TaylorModel:
     """Enclose max(a, b) = b + max(a − b, 0), between its secant and a parallel line."""
     difference = _subtract(a, b)
     slope, gap = _relax_ramp(difference.range)
@@ -132,33 +134,35 @@ def _enclose_maximum(a: Model, b: Model) -> Model:
         Summand(slope[None], _drop_unused_error(a, slope)),
         Summand(1 - slope[None], _drop_unused_error(b, 1 - slope)),
     ]
-    model = taylor.linear(summands, offset=Interval(_ZERO, gap), known_range=bounds)
+    model = taylor.linear_combination(summands, offset=Interval(_ZERO, gap), known_range=bounds)
     return _attribute_gap(model, gap, difference)
 
 
-def _drop_unused_error(u: Model, weight: np.ndarray) -> Model:
+def _drop_unused_error(u: TaylorModel, weight: np.ndarray) -> TaylorModel:
     """Remove a model's error where its weight is 0, since that error may be infinite, as in max(x, −∞)."""
     if np.isfinite(u.error).all():
         return u
     return dataclasses.replace(u, error=np.where(weight == 0, 0, u.error))
 
 
-def _enclose_absolute(u: Model) -> Model:
+def _enclose_absolute(u: TaylorModel) -> TaylorModel:
     """Enclose |u| = 2 max(u, 0) − u, between its secant and a parallel line."""
     slope, gap = _relax_ramp(u.range)
     bounds = Interval(u.range.mignitude, u.range.magnitude)
-    model = taylor.linear([Summand(2 * slope[None] - 1, u)], offset=Interval(_ZERO, 2 * gap), known_range=bounds)
+    model = taylor.linear_combination(
+        [Summand(2 * slope[None] - 1, u)], offset=Interval(_ZERO, 2 * gap), known_range=bounds
+    )
     return _attribute_gap(model, gap, u)
 
 
-def _attribute_gap(model: Model, gap: np.ndarray, argument: Model) -> Model:
+def _attribute_gap(model: TaylorModel, gap: np.ndarray, argument: TaylorModel) -> TaylorModel:
     """Attribute the part of a model's error that is the gap at a kink to the variables of the kink's argument."""
     other_error = np.maximum(model.error - gap / 2, 0)
     parts = [(other_error, model.error_sources), (gap / 2, argument.width_sources)]
     return dataclasses.replace(model, error_sources=taylor.combine_attributions(parts))
 
 
-def _enclose_logaddexp(a: Model, b: Model) -> Model:
+def _enclose_logaddexp(a: TaylorModel, b: TaylorModel) -> TaylorModel:
     """Enclose log(eᵃ + eᵇ) = u + softplus(v − u), where u is the operand with the higher lower bound."""
     lower = _enclose_logaddexp_of_numbers(a.range.lower, b.range.lower).lower
     upper = _enclose_logaddexp_of_numbers(a.range.upper, b.range.upper).upper
@@ -166,9 +170,9 @@ def _enclose_logaddexp(a: Model, b: Model) -> Model:
     is_a_larger = a.range.lower >= b.range.lower
     larger = taylor.where(is_a_larger, a, b)
     smaller = taylor.where(is_a_larger, b, a)
-    excess = taylor.compose(elementary("softplus"), _subtract(smaller, larger))
+    excess = taylor.compose(look_up_elementary("softplus"), _subtract(smaller, larger))
     summands = [Summand(_ONE[None], larger, are_signs=True), Summand(_ONE[None], excess, are_signs=True)]
-    return taylor.linear(summands, offset=Interval(_ZERO, _ZERO), known_range=Interval(lower, upper))
+    return taylor.linear_combination(summands, offset=Interval(_ZERO, _ZERO), known_range=Interval(lower, upper))
 
 
 def _enclose_logaddexp_of_numbers(a: np.ndarray, b: np.ndarray) -> Interval:
@@ -176,15 +180,15 @@ def _enclose_logaddexp_of_numbers(a: np.ndarray, b: np.ndarray) -> Interval:
     smaller = np.minimum(a, b)
     difference = intervals.add(Interval(smaller, smaller), Interval(-larger, -larger))
     difference = Interval(difference.lower, np.minimum(difference.upper, 0))
-    return intervals.add(Interval(larger, larger), elementary("softplus").range(difference))
+    return intervals.add(Interval(larger, larger), look_up_elementary("softplus").range(difference))
 
 
-def _enclose_staircase(function: Callable[[np.ndarray], np.ndarray], u: Model) -> Model:
+def _enclose_staircase(function: Callable[[np.ndarray], np.ndarray], u: TaylorModel) -> TaylorModel:
     """Enclose a nondecreasing function with jumps, such as `floor`, that NumPy computes exactly."""
     return _enclose_by_range(u.range.map(function), [u])
 
 
-def _enclose_rounding(u: Model) -> Model:
+def _enclose_rounding(u: TaylorModel) -> TaylorModel:
     """Enclose the nearest integer, under any rule for ties."""
 
     def round_ties_down(t: np.ndarray) -> np.ndarray:
@@ -194,14 +198,14 @@ def _enclose_rounding(u: Model) -> Model:
     return _enclose_by_range(Interval(round_ties_down(u.range.lower), -round_ties_down(-u.range.upper)), [u])
 
 
-def _enclose_truth(is_true: np.ndarray, is_false: np.ndarray, operand: Model) -> Model:
+def _enclose_truth(is_true: np.ndarray, is_false: np.ndarray, operand: TaylorModel) -> TaylorModel:
     """Enclose a truth value 0 or 1, given the boxes on which it is certain. Without an operand's value it is false."""
     is_true = is_true & (operand.defined == EVERYWHERE)
     is_false = is_false | (operand.defined == NOWHERE)
     return _enclose_by_range(Interval(1.0 * is_true, 1.0 - is_false), [operand], EVERYWHERE)
 
 
-def _enclose_comparison(relation: str, a: Model, b: Model) -> Model:
+def _enclose_comparison(relation: str, a: TaylorModel, b: TaylorModel) -> TaylorModel:
     """Enclose the truth value of a < b ("lt"), a ≤ b ("le") or a = b ("eq")."""
     difference = _subtract(a, b)
     is_less = (difference.range.upper < 0) | (a.range.upper < b.range.lower)
@@ -216,7 +220,7 @@ def _enclose_comparison(relation: str, a: Model, b: Model) -> Model:
     return _enclose_truth(is_true=is_at_most & is_at_least, is_false=is_less | is_greater, operand=difference)
 
 
-def _enclose_select(condition: Model, if_false: Model, if_true: Model) -> Model:
+def _enclose_select(condition: TaylorModel, if_false: TaylorModel, if_true: TaylorModel) -> TaylorModel:
     """Return the Taylor model of `where(condition, if_true, if_false)`, where the condition has the values 0 and 1.
 
     On a box that decides the condition, it is that of the chosen branch. On any other box, only the hull of the
@@ -241,7 +245,7 @@ def _enclose_select(condition: Model, if_false: Model, if_true: Model) -> Model:
     return taylor.where(is_decided, chosen, taylor.from_range(hull, error_sources, defined))
 
 
-def _enclose_sign_of_power(base: Model, exponent: Model) -> Model:
+def _enclose_sign_of_power(base: TaylorModel, exponent: TaylorModel) -> TaylorModel:
     """Enclose the sign of a power: 1 for a base ≥ 0. A negative base gives ±1 at integer exponents, else no value."""
     has_integer_exponent = np.floor(exponent.range.upper) >= exponent.range.lower
     is_nonnegative = base.range.lower >= 0
@@ -251,15 +255,15 @@ def _enclose_sign_of_power(base: Model, exponent: Model) -> Model:
     return _enclose_by_range(Interval(lower, _ONE), [base, exponent], np.minimum(defined, base.defined))
 
 
-def _enclose_atan2(y: Model, x: Model) -> Model:
+def _enclose_atan2(y: TaylorModel, x: TaylorModel) -> TaylorModel:
     """Enclose atan2 as atan(y/x) where x > 0 on the whole box, and elsewhere by its range alone."""
     by_range = _enclose_by_range(enclose_atan2(y.range, x.range), [y, x])
-    ratio = taylor.product(y, taylor.compose(elementary("power", -1.0), x))
-    return taylor.where(x.range.lower > 0, taylor.compose(elementary("atan"), ratio), by_range)
+    ratio = taylor.multiply_models(y, taylor.compose(look_up_elementary("power", -1.0), x))
+    return taylor.where(x.range.lower > 0, taylor.compose(look_up_elementary("atan"), ratio), by_range)
 
 
-_RULES: dict[str, Callable[..., Model]] = {
-    "mul": taylor.product,
+_ENCLOSURE_RULES: dict[str, Callable[..., TaylorModel]] = {
+    "mul": taylor.multiply_models,
     "max": _enclose_maximum,
     "logaddexp": _enclose_logaddexp,
     "abs": _enclose_absolute,
@@ -267,8 +271,8 @@ _RULES: dict[str, Callable[..., Model]] = {
     "atan2": _enclose_atan2,
     "sign_of_power": _enclose_sign_of_power,
     "round": _enclose_rounding,
-    "is_defined": lambda u: _enclose_truth(np.isfinite(u.range.magnitude), _NEVER, u),
-    "is_finite": lambda u: _enclose_truth(u.range.magnitude < _MAX_FLOAT32, _NEVER, u),
+    "is_defined": lambda u: _enclose_truth(np.isfinite(u.range.magnitude), _FALSE_MASK, u),
+    "is_finite": lambda u: _enclose_truth(u.range.magnitude < _MAX_FLOAT32, _FALSE_MASK, u),
     **{name: functools.partial(_enclose_comparison, name) for name in ("lt", "le", "eq")},
     **{name: functools.partial(_enclose_staircase, getattr(np, name)) for name in ("floor", "ceil", "trunc", "sign")},
 }

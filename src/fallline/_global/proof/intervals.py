@@ -12,11 +12,25 @@ from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["EPS", "TINY", "Interval", "add", "multiply", "round_down", "round_up", "weighted_sum", "where"]
+__all__ = [
+    "EPS",
+    "UNDERFLOW_ALLOWANCE",
+    "Interval",
+    "add",
+    "multiply",
+    "round_down",
+    "round_up",
+    "weighted_sum",
+    "where",
+]
 
 EPS = 2.0**-52  # twice the largest relative error of one operation
-TINY = 1e-290  # above the sum of all errors of underflow in one rule, and far from the slow subnormal numbers
-_HUGE = 1e290  # no lower bound is above this, nor an upper one below its negative, so that sums of them do not overflow
+UNDERFLOW_ALLOWANCE = (
+    1e-290  # above the sum of all errors of underflow in one rule, and far from the slow subnormal numbers
+)
+_MAX_FINITE_BOUND = (
+    1e290  # no lower bound is above this, nor an upper one below its negative, so that sums of them do not overflow
+)
 
 
 class Interval(NamedTuple):
@@ -58,28 +72,28 @@ def where(condition: np.ndarray, if_true: Interval, if_false: Interval) -> Inter
     return Interval(lower, upper)
 
 
-def round_down(values: np.ndarray, error: float = EPS) -> np.ndarray:
+def round_down(values: np.ndarray, relative_error: float = EPS) -> np.ndarray:
     """Return lower bounds of numbers that were computed with the right sign and at most this relative error."""
-    capped = np.minimum(values, _HUGE)
-    lower = capped - (np.abs(capped) * (error + EPS) + TINY)
+    capped = np.minimum(values, _MAX_FINITE_BOUND)
+    lower = capped - (np.abs(capped) * (relative_error + EPS) + UNDERFLOW_ALLOWANCE)
     lower = np.where(np.signbit(values), lower, np.maximum(lower, 0))
     return np.fmax(lower, -np.inf)  # replaces NaN by −∞
 
 
-def round_up(values: np.ndarray, error: float = EPS) -> np.ndarray:
+def round_up(values: np.ndarray, relative_error: float = EPS) -> np.ndarray:
     """Return upper bounds of numbers that were computed with the right sign and at most this relative error."""
-    return -round_down(-values, error)
+    return -round_down(-values, relative_error)
 
 
-def _add_down(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+def _add_rounding_down(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     """Bound a + b from below. A sum has only a relative error, also where it cancels or underflows."""
-    total = np.minimum(a + b, _HUGE)
+    total = np.minimum(a + b, _MAX_FINITE_BOUND)
     return np.fmax(total - np.abs(total) * (2 * EPS), -np.inf)
 
 
 def add(a: Interval, b: Interval) -> Interval:
     """Enclose the sum of two intervals."""
-    return Interval(_add_down(a.lower, b.lower), -_add_down(-a.upper, -b.upper))
+    return Interval(_add_rounding_down(a.lower, b.lower), -_add_rounding_down(-a.upper, -b.upper))
 
 
 def multiply(a: Interval, b: Interval) -> Interval:
@@ -90,8 +104,8 @@ def multiply(a: Interval, b: Interval) -> Interval:
     maximum = np.fmax(np.fmax(corners[0], corners[1]), np.fmax(corners[2], corners[3]))
 
     # A computed 0 may be an underflow of either sign, so move past it. Known signs then restore the bound 0.
-    lower = round_down(minimum - TINY)
-    upper = round_up(maximum + TINY)
+    lower = round_down(minimum - UNDERFLOW_ALLOWANCE)
+    upper = round_up(maximum + UNDERFLOW_ALLOWANCE)
     have_same_sign = ((a.lower >= 0) & (b.lower >= 0)) | ((a.upper <= 0) & (b.upper <= 0))
     have_opposite_signs = ((a.lower >= 0) & (b.upper <= 0)) | ((a.upper <= 0) & (b.lower >= 0))
     return Interval(
@@ -115,10 +129,10 @@ def weighted_sum(weights: np.ndarray, terms: Interval, *, are_signs: bool) -> In
         if not weights.all():  # a weight of 0 cancels even an infinite bound
             lower = np.where(weights == 0, 0, lower)
             upper = np.where(weights == 0, 0, upper)
-    return Interval(_sum_down(lower), -_sum_down(-upper))
+    return Interval(_sum_rounding_down(lower), -_sum_rounding_down(-upper))
 
 
-def _sum_down(terms: np.ndarray) -> np.ndarray:
+def _sum_rounding_down(terms: np.ndarray) -> np.ndarray:
     """Bound the sum along the first axis from below.
 
     In any order, the error of adding n terms is below (n − 1) u Σ|terms|, for the unit roundoff u (Higham 2002, 4.2).
@@ -126,4 +140,4 @@ def _sum_down(terms: np.ndarray) -> np.ndarray:
     if len(terms) == 1:
         return terms[0]
     lower = terms.sum(axis=0) - (len(terms) + 1) * EPS * np.abs(terms).sum(axis=0)
-    return np.fmax(np.minimum(lower, _HUGE), -np.inf)
+    return np.fmax(np.minimum(lower, _MAX_FINITE_BOUND), -np.inf)

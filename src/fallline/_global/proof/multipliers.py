@@ -17,17 +17,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["Relaxation", "find_multipliers"]
+__all__ = ["ConvexRelaxation", "find_multipliers"]
 
 _MAX_ITERATIONS = 20  # at a reduction of the gap by 5 to 10 in each, enough for a relative gap of 1e-12
-_CENTERING = 0.1  # fraction of the mean complementarity at which a step aims
+_CENTERING_FRACTION = 0.1  # fraction of the mean complementarity at which a step aims
 _FRACTION_TO_BOUNDARY = 0.99  # the usual one; it keeps the iterates strictly inside
 _RIDGE = 1e-15  # relative; a few rounding errors, so that dependent columns give no zero pivot
-_FLOOR = 1e-100  # keeps the scales of an all-zero problem positive
-_PENALTY = 1e-10  # relative h of a constraint; the normal equations then keep five digits
+_MIN_SCALE = 1e-100  # keeps the scales of an all-zero problem positive
+_CONSTRAINT_SOFTNESS = 1e-10  # relative h of a constraint; the normal equations then keep five digits
 
 
-class Relaxation(NamedTuple):
+class ConvexRelaxation(NamedTuple):
     """The problems min gᵀz + Σ vᵢ² / (2hᵢ) with v = c + Az + e∘ξ and z, ξ ∈ [−1, 1], with a first axis of boxes."""
 
     g: np.ndarray
@@ -53,19 +53,19 @@ def _transposed_matvec(matrices: np.ndarray, vectors: np.ndarray) -> np.ndarray:
     return (vectors[:, None] @ matrices)[:, 0]
 
 
-def find_multipliers(problem: Relaxation, target: np.ndarray) -> np.ndarray:
+def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.ndarray:
     """Find multipliers λ for each box that give a high lower bound on its convex problem, by an interior-point method.
 
     The problem is min gᵀz + Σ vᵢ² / (2hᵢ) with v = c + Az + e∘ξ and z, ξ ∈ [−1, 1]. Any λ gives a valid bound, its dual
     value. Return the best λ found, of the shape (boxes, rows). Work on a box ends once it is clear on which side of its
-    `target` the minimum lies.
+    `target_bound` the minimum lies.
     """
     best_multipliers = np.zeros(problem.c.shape)
     best_bound = -np.abs(problem.g).sum(axis=1)  # that of λ = 0
-    active: np.ndarray = np.arange(len(target))  # the indices of the boxes that are still worked on
+    active: np.ndarray = np.arange(len(target_bound))  # the indices of the boxes that are still worked on
 
     # A row with h = 0 is a constraint, which the iteration treats as a stiff penalty.
-    penalized_h, iterate = _initialize(problem, target)
+    penalized_h, iterate = _initialize(problem, target_bound)
     for iteration in range(_MAX_ITERATIONS):
         try:
             iterate, multipliers = _take_newton_step(problem, penalized_h, iterate)
@@ -79,19 +79,19 @@ def find_multipliers(problem: Relaxation, target: np.ndarray) -> np.ndarray:
         # A primal value below the target shows that no bound can reach it. Such a box still gets a second iteration,
         # whose bound helps to contract it.
         value = _primal_value(problem, penalized_h, iterate.x)
-        may_reach_target = (value > target[active]) | (iteration == 0)
-        stays_active: np.ndarray = (best_bound[active] <= target[active]) & may_reach_target & np.isfinite(value)
+        may_reach_target = (value > target_bound[active]) | (iteration == 0)
+        stays_active: np.ndarray = (best_bound[active] <= target_bound[active]) & may_reach_target & np.isfinite(value)
         if not stays_active.any():
             break
         if not stays_active.all():
             active = active[stays_active]
             penalized_h = penalized_h[stays_active]
-            problem = Relaxation(*(array[stays_active] for array in problem))
+            problem = ConvexRelaxation(*(array[stays_active] for array in problem))
             iterate = _Iterate(*(array[stays_active] for array in iterate))
     return best_multipliers
 
 
-def _initialize(problem: Relaxation, target: np.ndarray) -> tuple[np.ndarray, _Iterate]:
+def _initialize(problem: ConvexRelaxation, target_bound: np.ndarray) -> tuple[np.ndarray, _Iterate]:
     """Replace each constraint (h = 0) by a stiff penalty, and start at the center x = 0. Return that h and the start.
 
     The dual variables get the size of the objective's gradient at the center.
@@ -101,15 +101,15 @@ def _initialize(problem: Relaxation, target: np.ndarray) -> tuple[np.ndarray, _I
     is_constraint = h == 0
     multipliers = np.where(is_constraint, 0, np.sign(c) * np.maximum(np.abs(c) - e, 0) / h)
     gradient_norm = np.abs(g + _transposed_matvec(a, multipliers)).sum(axis=1) + (e * np.abs(multipliers)).sum(axis=1)
-    dual_scale = ((gradient_norm + np.abs(target)) / variable_count + _FLOOR**2)[:, None]
+    dual_scale = ((gradient_norm + np.abs(target_bound)) / variable_count + _MIN_SCALE**2)[:, None]
 
-    row_magnitude = np.abs(a).sum(axis=2) + np.abs(c) + _FLOOR
-    penalized_h = np.where(is_constraint, _PENALTY * row_magnitude**2 / dual_scale, h)
+    row_magnitude = np.abs(a).sum(axis=2) + np.abs(c) + _MIN_SCALE
+    penalized_h = np.where(is_constraint, _CONSTRAINT_SOFTNESS * row_magnitude**2 / dual_scale, h)
     x = np.zeros((len(a), variable_count))
     return penalized_h, _Iterate(x, upper_duals=x + dual_scale, lower_duals=x + dual_scale)
 
 
-def _take_newton_step(problem: Relaxation, h: np.ndarray, iterate: _Iterate) -> tuple[_Iterate, np.ndarray]:
+def _take_newton_step(problem: ConvexRelaxation, h: np.ndarray, iterate: _Iterate) -> tuple[_Iterate, np.ndarray]:
     """Take one damped primal–dual interior-point step for each box's convex problem in −1 ≤ x ≤ 1.
 
     `h` replaces the problem's own, with stiff penalties for its constraints. The step aims at slack · dual = μ for all
@@ -119,7 +119,7 @@ def _take_newton_step(problem: Relaxation, h: np.ndarray, iterate: _Iterate) -> 
     x, upper_duals, lower_duals = iterate
     upper_slack = 1 - x
     lower_slack = 1 + x
-    mu = _CENTERING * np.mean(upper_duals * upper_slack + lower_duals * lower_slack, axis=1, keepdims=True) / 2
+    mu = _CENTERING_FRACTION * np.mean(upper_duals * upper_slack + lower_duals * lower_slack, axis=1, keepdims=True) / 2
     barrier_hessian = upper_duals / upper_slack + lower_duals / lower_slack
     barrier_gradient = mu / upper_slack - mu / lower_slack
 
@@ -140,7 +140,7 @@ def _take_newton_step(problem: Relaxation, h: np.ndarray, iterate: _Iterate) -> 
 
 
 def _solve_newton_system(
-    problem: Relaxation, h: np.ndarray, x: np.ndarray, barrier_gradient: np.ndarray, barrier_hessian: np.ndarray
+    problem: ConvexRelaxation, h: np.ndarray, x: np.ndarray, barrier_gradient: np.ndarray, barrier_hessian: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
     """Compute Newton's step in x = (z, ξ) for gᵀz + Σ vᵢ² / (2hᵢ) plus a barrier, where v = c + Az + e∘ξ.
 
@@ -170,14 +170,14 @@ def _solve_newton_system(
     return np.hstack([z_step, xi_step]), multipliers
 
 
-def _dual_value(problem: Relaxation, multipliers: np.ndarray) -> np.ndarray:
+def _dual_value(problem: ConvexRelaxation, multipliers: np.ndarray) -> np.ndarray:
     """Compute the lower bound λᵀc − eᵀ|λ| − ½ Σ hᵢλᵢ² − ‖g + Aᵀλ‖₁ that the multipliers λ give."""
     g, a, c, e, h = problem
     row_terms = np.sum(multipliers * (c - h * multipliers / 2) - e * np.abs(multipliers), axis=1)
     return row_terms - np.abs(g + _transposed_matvec(a, multipliers)).sum(axis=1)
 
 
-def _primal_value(problem: Relaxation, h: np.ndarray, x: np.ndarray) -> np.ndarray:
+def _primal_value(problem: ConvexRelaxation, h: np.ndarray, x: np.ndarray) -> np.ndarray:
     """Compute the objective at the z of x = (z, ξ), with the best ξ for it."""
     z = x[:, : problem.g.shape[1]]
     residuals = np.maximum(np.abs(problem.c + _matvec(problem.a, z)) - problem.e, 0)

@@ -18,7 +18,7 @@ import numpy as np
 from ...core.tracing._expression_graph import ExpressionGraph, Untranslatable
 from .intervals import Interval
 
-__all__ = ["Combination", "Operand", "RowGroup", "Schedule", "Step", "expand_linear", "round_factor"]
+__all__ = ["LinearCombination", "Operand", "RowGroup", "Schedule", "ScheduleStep", "expand_linear", "round_factor"]
 
 _LINEAR_OPERATIONS = ("sum", "scale")
 _MAX_FACTOR = 1e280  # and its reciprocal; beyond, rounding a factor could overflow or underflow
@@ -27,20 +27,20 @@ _MAX_FACTOR = 1e280  # and its reciprocal; beyond, rounding a factor could overf
 class Operand(NamedTuple):
     """Rows of an earlier step's result. In a linear step, `rows` and `weights` have a first axis that is summed."""
 
-    step: int
+    step_index: int
     rows: np.ndarray
     weights: np.ndarray = np.ones(())
     are_signs: bool = False
 
 
-class Step(NamedTuple):
-    """An operation on `size` nodes. `numbers` are the values of constants, or the offsets of linear combinations."""
+class ScheduleStep(NamedTuple):
+    """An operation on `num_nodes` nodes. `constants` are the values of constants, or the offsets of linear combinations."""
 
     operation: str
     parameter: float
-    size: int
+    num_nodes: int
     operands: tuple[Operand, ...]
-    numbers: Interval
+    constants: Interval
 
 
 class RowGroup(NamedTuple):
@@ -50,21 +50,21 @@ class RowGroup(NamedTuple):
     positions: list[int]
 
 
-class Location(NamedTuple):
+class NodeLocation(NamedTuple):
     """The step that computes a node, and the node's row in that step's result."""
 
-    step: int
+    step_index: int
     row: int
 
 
-class Combination(NamedTuple):
+class LinearCombination(NamedTuple):
     """The linear combination Σ weights[node] · node + offset, with exact coefficients."""
 
     weights: dict[int, Fraction]
     offset: Fraction
 
 
-def expand_linear(graph: ExpressionGraph, root: int, is_shared: Sequence[bool] | None = None) -> Combination:
+def expand_linear(graph: ExpressionGraph, root: int, is_shared: Sequence[bool] | None = None) -> LinearCombination:
     """Expand the nested sums and constant factors of the node `root` into offset + Σ weight · node, in exact fractions.
 
     The expansion stops at nonlinear nodes, and at the linear ones that `is_shared` marks by index. A node's index is
@@ -80,7 +80,7 @@ def expand_linear(graph: ExpressionGraph, root: int, is_shared: Sequence[bool] |
         index = -heapq.heappop(heap)
         weight = pending_weights.pop(index)
         node = graph.nodes[index]
-        number = graph.number(index)  # the value of a constant, or else None
+        number = graph.constant_value(index)  # the value of a constant, or else None
         is_kept_whole = index != root and is_shared is not None and is_shared[index]
 
         if number is not None:
@@ -96,8 +96,10 @@ def expand_linear(graph: ExpressionGraph, root: int, is_shared: Sequence[bool] |
                 pending_weights[operand] = pending_weights.get(operand, 0) + weight
 
     # A term with the weight 0 is dropped only if it has a value everywhere (is total), since 0 · NaN is NaN.
-    weights = {index: weight for index, weight in weights.items() if weight != 0 or not graph.is_total(index)}
-    return Combination(weights, offset)
+    weights = {
+        index: weight for index, weight in weights.items() if weight != 0 or not graph.is_defined_everywhere(index)
+    }
+    return LinearCombination(weights, offset)
 
 
 def round_factor(factor: Fraction) -> float:
@@ -132,20 +134,20 @@ class Schedule:
         self._graph = graph
 
         # Each needed node maps to its expansion if it is linear, and else to None.
-        self._combinations = _collect_needed_nodes(graph, outputs)
-        self.locations: dict[int, Location] = {}
+        self._linear_expansions = _collect_needed_nodes(graph, outputs)
+        self.locations: dict[int, NodeLocation] = {}
 
         # Nodes with the same signature, the same operation on results of the same steps, become the rows of one step.
         # In the order of their indices, operands come before their users.
         step_by_signature: dict[Hashable, int] = {}
         groups: list[list[int]] = []
-        for node in sorted(self._combinations):
+        for node in sorted(self._linear_expansions):
             signature = self._compute_signature(node)
             if signature not in step_by_signature:
                 step_by_signature[signature] = len(groups)
                 groups.append([])
             step = step_by_signature[signature]
-            self.locations[node] = Location(step, row=len(groups[step]))
+            self.locations[node] = NodeLocation(step, row=len(groups[step]))
             groups[step].append(node)
         self.steps = [self._build_step(group) for group in groups]
 
@@ -153,7 +155,7 @@ class Schedule:
         """Group a list of nodes by the step that computes them."""
         positions_by_step: dict[int, list[int]] = {}
         for position, node in enumerate(nodes):
-            positions_by_step.setdefault(self.locations[node].step, []).append(position)
+            positions_by_step.setdefault(self.locations[node].step_index, []).append(position)
 
         groups = []
         for step, positions in positions_by_step.items():
@@ -163,42 +165,42 @@ class Schedule:
 
     def _compute_signature(self, index: int) -> Hashable:
         """Return a key that is equal for nodes which apply the same operation to results of the same steps."""
-        combination = self._combinations[index]
+        combination = self._linear_expansions[index]
         if combination is not None:
-            terms_by_step = Counter(self.locations[term].step for term in combination.weights)
+            terms_by_step = Counter(self.locations[term].step_index for term in combination.weights)
             return "linear", *sorted(terms_by_step.items())
         node = self._graph.nodes[index]
         parameter = 0 if node.operation == "constant" else node.parameter  # all constants share a step
-        return node.operation, parameter, *(self.locations[operand].step for operand in node.operands)
+        return node.operation, parameter, *(self.locations[operand].step_index for operand in node.operands)
 
-    def _build_step(self, group: list[int]) -> Step:
+    def _build_step(self, group: list[int]) -> ScheduleStep:
         """Build the one array operation that computes a `group` of graph nodes, given by their indices.
 
         All of them apply the same operation to results of the same earlier steps. Linear nodes have their expansions in
-        `_combinations`, and get a linear step.
+        `_linear_expansions`, and get a linear step.
         """
-        combinations = [self._combinations[index] for index in group]
+        combinations = [self._linear_expansions[index] for index in group]
         if combinations[0] is not None:
-            return self._build_linear_step(cast(list[Combination], combinations))
+            return self._build_linear_step(cast(list[LinearCombination], combinations))
 
         # For each position of an operand, gather the rows that the nodes read from that operand's step.
         nodes = [self._graph.nodes[index] for index in group]
         operands = []
         for position, first_operand in enumerate(nodes[0].operands):
             rows = np.array([self.locations[node.operands[position]].row for node in nodes], int)
-            operands.append(Operand(self.locations[first_operand].step, rows))
+            operands.append(Operand(self.locations[first_operand].step_index, rows))
 
         # Only for constants do the parameters differ between the nodes: they are their values.
         parameters = np.array([[float(node.parameter)] for node in nodes])
-        return Step(
+        return ScheduleStep(
             operation=nodes[0].operation,
             parameter=float(nodes[0].parameter),
-            size=len(group),
+            num_nodes=len(group),
             operands=tuple(operands),
-            numbers=Interval(parameters, parameters),
+            constants=Interval(parameters, parameters),
         )
 
-    def _build_linear_step(self, combinations: list[Combination]) -> Step:
+    def _build_linear_step(self, combinations: list[LinearCombination]) -> ScheduleStep:
         """Build the step that computes several linear combinations offset + Σ weight · node at once.
 
         They all take the same number of terms from each earlier step. The result has one operand for each such step,
@@ -212,7 +214,7 @@ class Schedule:
         rows = np.array([[self.locations[node].row for node, _ in terms] for terms in term_lists], int).T
         weights = np.array([[round_factor(weight) for _, weight in terms] for terms in term_lists]).T
         is_sign = np.array([[weight in (1, -1) for _, weight in terms] for terms in term_lists], bool).T
-        step_of_term = np.array([self.locations[node].step for node, _ in term_lists[0]], int)
+        step_of_term = np.array([self.locations[node].step_index for node, _ in term_lists[0]], int)
 
         operands = []
         for step in np.unique(step_of_term):
@@ -220,23 +222,23 @@ class Schedule:
 
             # The weights get a last axis for the boxes. Products with weights of ±1 (signs) need no rounding.
             operands.append(Operand(int(step), rows[mask], weights[mask, :, None], are_signs=bool(is_sign[mask].all())))
-        return Step(
+        return ScheduleStep(
             operation="linear",
             parameter=0,
-            size=len(combinations),
+            num_nodes=len(combinations),
             operands=tuple(operands),
-            numbers=Interval(offsets[:, :1], offsets[:, 1:]),
+            constants=Interval(offsets[:, :1], offsets[:, 1:]),
         )
 
 
-def _collect_needed_nodes(graph: ExpressionGraph, outputs: Sequence[int]) -> dict[int, Combination | None]:
+def _collect_needed_nodes(graph: ExpressionGraph, outputs: Sequence[int]) -> dict[int, LinearCombination | None]:
     """Find the nodes of a graph that must be computed for the `outputs`, and return them as the keys of a dictionary.
 
     A linear node maps to its expansion offset + Σ weight · node, and any other node to None. The sums and factors
     inside an expansion are not needed themselves, except for sums with several users, which are computed once.
     """
     is_shared = _mark_shared_sums(graph, outputs)
-    needed: dict[int, Combination | None] = {}
+    needed: dict[int, LinearCombination | None] = {}
     pending = list(outputs)
     while pending:
         index = pending.pop()

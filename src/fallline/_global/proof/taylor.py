@@ -23,12 +23,25 @@ from typing import NamedTuple, TypeAlias, TypeVar
 import numpy as np
 
 from . import intervals
-from .elementary import Elementary
-from .intervals import EPS, TINY, Interval
+from .elementary import ElementaryFunction
+from .intervals import EPS, UNDERFLOW_ALLOWANCE, Interval
 
 __all__ = [
-    "EVERYWHERE", "NOWHERE", "SOMEWHERE", "Attribution", "Model", "Monomial", "Summand", "combine_attributions",
-    "compose", "from_range", "linear", "product", "square", "variable", "where",
+    "EVERYWHERE",
+    "NOWHERE",
+    "SOMEWHERE",
+    "Attribution",
+    "Monomial",
+    "Summand",
+    "TaylorModel",
+    "combine_attributions",
+    "compose",
+    "from_range",
+    "linear_combination",
+    "model_of_variable",
+    "multiply_models",
+    "square_model",
+    "where",
 ]  # fmt: skip
 
 Monomial: TypeAlias = tuple[int, ...]
@@ -42,16 +55,20 @@ NOWHERE, SOMEWHERE, EVERYWHERE = (np.full((1, 1), level, np.int8) for level in r
 
 _Key = TypeVar("_Key")
 
-_MAX_PAIRS = 150  # products of linear terms that a rule keeps; beyond 12 variables they cost more than they gain
-_MAX_AMOUNT = 1e150  # that is attributed to a variable; sums of these do not overflow
-_WIDTH_AT_ZERO = 1.5  # a bisection halves a factor that contains 0, as it does one whose ends differ by e^1.5
-_WIDTH_AT_POLE = 20.0  # the other factor matters only once the pole is excluded
-_INTERPOLATION = 0.07  # above max|s³ − s| / 3! = 0.0642, with room for rounding and for nodes off by `_MAX_NODE_ERROR`
+_MAX_TERM_PRODUCTS = (
+    150  # products of linear terms that a rule keeps; beyond 12 variables they cost more than they gain
+)
+_MAX_ATTRIBUTED_AMOUNT = 1e150  # that is attributed to a variable; sums of these do not overflow
+_LOG_WIDTH_AT_ZERO = 1.5  # a bisection halves a factor that contains 0, as it does one whose ends differ by e^1.5
+_LOG_WIDTH_AT_POLE = 20.0  # the other factor matters only once the pole is excluded
+_INTERPOLATION_ERROR_FACTOR = (
+    0.07  # above max|s³ − s| / 3! = 0.0642, with room for rounding and for nodes off by `_MAX_NODE_ERROR`
+)
 _MAX_NODE_ERROR = 1e-3  # of an interval's rounded midpoint, relative to its radius, up to which it is interpolated
 
 
 @dataclasses.dataclass(frozen=True)
-class Model:
+class TaylorModel:
     """Taylor models of shape `(functions, boxes)`; either axis may be broadcast.
 
     Each function lies in `range`, and within `error` of the polynomial with the constant `center` and the coefficients
@@ -83,9 +100,9 @@ class Model:
     @functools.cached_property
     def width_sources(self) -> Attribution:
         """The fraction of the model's width that each variable causes."""
-        return self.attribute(linear_weight=1.0, quadratic_weight=1.0)
+        return self.attribute_to_variables(linear_weight=1.0, quadratic_weight=1.0)
 
-    def attribute(self, linear_weight: float, quadratic_weight: float) -> Attribution:
+    def attribute_to_variables(self, linear_weight: float, quadratic_weight: float) -> Attribution:
         """Return the fraction of the model's spread that each variable causes, as a dictionary by the variable's index.
 
         The spread is the error, plus `linear_weight` times the magnitudes of the linear terms, plus `quadratic_weight`
@@ -100,14 +117,14 @@ class Model:
             weight = linear_weight if len(monomial) == 1 else quadratic_weight / 2  # half for each of its variables
             if weight == 0:
                 continue
-            amount = weight * np.fmin(np.abs(term), _MAX_AMOUNT)
+            amount = weight * np.fmin(np.abs(term), _MAX_ATTRIBUTED_AMOUNT)
             for index in monomial:
                 amounts[index] = amounts[index] + amount
-        return _normalize(amounts)
+        return _normalize_to_fractions(amounts)
 
-    def map(self, select: Callable[[np.ndarray], np.ndarray]) -> Model:
+    def map(self, select: Callable[[np.ndarray], np.ndarray]) -> TaylorModel:
         """Apply the same selection of functions or boxes to each of the model's arrays."""
-        return Model(
+        return TaylorModel(
             range=self.range.map(select),
             center=select(self.center),
             terms={monomial: select(term) for monomial, term in self.terms.items()},
@@ -126,10 +143,10 @@ def _sum_magnitudes(terms: Sequence[np.ndarray]) -> np.ndarray:
 
 def _limit_amount(amount: np.ndarray) -> np.ndarray:
     """Make an amount finite and positive, so that it can be normalized."""
-    return np.fmin(amount, _MAX_AMOUNT) + 1 / _MAX_AMOUNT
+    return np.fmin(amount, _MAX_ATTRIBUTED_AMOUNT) + 1 / _MAX_ATTRIBUTED_AMOUNT
 
 
-def _normalize(amounts: dict[int, np.ndarray]) -> Attribution:
+def _normalize_to_fractions(amounts: dict[int, np.ndarray]) -> Attribution:
     scale = 1 / functools.reduce(np.add, amounts.values())
     return {index: amount * scale for index, amount in amounts.items()}
 
@@ -151,17 +168,17 @@ def combine_attributions(
         amount = _limit_amount(amount)
         for index, fraction in fractions.items():
             _accumulate(totals, index, reduce(amount * fraction))
-    return _normalize(totals)
+    return _normalize_to_fractions(totals)
 
 
 def _accumulate(sums: dict[_Key, np.ndarray], key: _Key, addend: np.ndarray) -> None:
     sums[key] = sums[key] + addend if key in sums else addend
 
 
-def variable(index: int, bounds: Interval) -> Model:
+def model_of_variable(index: int, bounds: Interval) -> TaylorModel:
     """Return the exact model midpoint + radius · d of a variable, which defines its scaled coordinate d."""
     midpoint, radius = bounds.midpoint_and_radius()
-    return Model(
+    return TaylorModel(
         range=bounds,
         center=midpoint,
         terms={(index,): radius},
@@ -170,13 +187,15 @@ def variable(index: int, bounds: Interval) -> Model:
     )
 
 
-def from_range(bounds: Interval, error_sources: Attribution, defined: np.ndarray) -> Model:
+def from_range(bounds: Interval, error_sources: Attribution, defined: np.ndarray) -> TaylorModel:
     """Return the constant model of a function of which only the range is known."""
     midpoint, radius = bounds.midpoint_and_radius()
-    return Model(range=bounds, center=midpoint, terms={}, error=radius, error_sources=error_sources, defined=defined)
+    return TaylorModel(
+        range=bounds, center=midpoint, terms={}, error=radius, error_sources=error_sources, defined=defined
+    )
 
 
-def where(condition: np.ndarray, a: Model, b: Model) -> Model:
+def where(condition: np.ndarray, a: TaylorModel, b: TaylorModel) -> TaylorModel:
     """Return the Taylor model that equals `a` where the mask `condition` holds, and `b` elsewhere.
 
     `error_sources` holds the fraction of the error that each variable causes.
@@ -187,17 +206,19 @@ def where(condition: np.ndarray, a: Model, b: Model) -> Model:
         return {key: np.where(condition, first.get(key, 0.0), second.get(key, 0.0)) for key in first | second}
 
     fractions = choose_entries(a.error_sources, b.error_sources)
-    return Model(
+    return TaylorModel(
         range=intervals.where(condition, a.range, b.range),
         center=np.where(condition, a.center, b.center),
         terms=choose_entries(a.terms, b.terms),
         error=np.where(condition, a.error, b.error),
-        error_sources={index: fraction + TINY for index, fraction in fractions.items()},  # their sum must be positive
+        error_sources={
+            index: fraction + UNDERFLOW_ALLOWANCE for index, fraction in fractions.items()
+        },  # their sum must be positive
         defined=np.where(condition, a.defined, b.defined),
     )
 
 
-def _tighten(model: Model, attribute_width: Callable[[], Attribution]) -> Model:
+def _tighten_range(model: TaylorModel, attribute_width: Callable[[], Attribution]) -> TaylorModel:
     """Intersect a model's range with that of its polynomial. Where the error exceeds the range, keep only the range.
 
     In that case `attribute_width` says which variables cause the width of the range.
@@ -219,7 +240,7 @@ class Summand(NamedTuple):
     """The sum Σ weights · operands along a first axis. Each weight may have been rounded, unless all `are_signs`."""
 
     weights: np.ndarray
-    operands: Model
+    operands: TaylorModel
     are_signs: bool = False
 
 
@@ -227,7 +248,9 @@ def _sum_first_axis(array: np.ndarray) -> np.ndarray:
     return array[0] if len(array) == 1 else array.sum(axis=0)
 
 
-def linear(summands: Sequence[Summand], offset: Interval, known_range: Interval | None = None) -> Model:
+def linear_combination(
+    summands: Sequence[Summand], offset: Interval, known_range: Interval | None = None
+) -> TaylorModel:
     """Return the Taylor model of Σ weights · operands over all `summands`, plus a number from the interval `offset`.
 
     A model is center + Σ terms · monomials ± error, with a range. Each summand has arrays of weights and models whose
@@ -259,10 +282,10 @@ def linear(summands: Sequence[Summand], offset: Interval, known_range: Interval 
 
     # Add the rounding errors of this computation, and an allowance for underflow.
     additions = sum(len(summand.weights) for summand in summands)
-    error = error + (additions + 4) * EPS * magnitude + TINY
+    error = error + (additions + 4) * EPS * magnitude + UNDERFLOW_ALLOWANCE
     error_sources = combine_attributions(error_parts, _sum_first_axis)
-    model = Model(bounds if known_range is None else known_range, center, terms, error, error_sources, defined)
-    return _tighten(model, lambda: model.width_sources)  # intersects the range with the polynomial's
+    model = TaylorModel(bounds if known_range is None else known_range, center, terms, error, error_sources, defined)
+    return _tighten_range(model, lambda: model.width_sources)  # intersects the range with the polynomial's
 
 
 def _list_linear_terms(terms: dict[Monomial, np.ndarray]) -> list[tuple[int, np.ndarray]]:
@@ -270,7 +293,7 @@ def _list_linear_terms(terms: dict[Monomial, np.ndarray]) -> list[tuple[int, np.
     return [(monomial[0], term) for monomial, term in terms.items() if len(monomial) == 1]
 
 
-def product(a: Model, b: Model) -> Model:
+def multiply_models(a: TaylorModel, b: TaylorModel) -> TaylorModel:
     """Return the Taylor model of the product of two models. Terms above the second order go into the error.
 
     A model is center + Σ terms · monomials ± error, with a range. `linear_bound` and `quadratic_bound` bound the
@@ -287,7 +310,7 @@ def product(a: Model, b: Model) -> Model:
     # Products of two linear terms are kept, unless there are too many.
     linear_a = _list_linear_terms(a.terms)
     linear_b = _list_linear_terms(b.terms)
-    if len(linear_a) * len(linear_b) > _MAX_PAIRS:
+    if len(linear_a) * len(linear_b) > _MAX_TERM_PRODUCTS:
         truncation = truncation + a.linear_bound * b.linear_bound
         linear_a = []
     for (j, a_j), (k, b_k) in itertools.product(linear_a, linear_b):
@@ -300,7 +323,7 @@ def product(a: Model, b: Model) -> Model:
     # With polynomials P, Q and errors ε, δ: (P + ε)·b = P·Q + P·δ + ε·b.
     error_from_a = a.error * b.range.magnitude
     error_from_b = b.error * (np.abs(a.center) + a.linear_bound + a.quadratic_bound)
-    rounding = (len(linear_a) + 8) * EPS * (a.total_bound * b.total_bound + error_from_a) + TINY
+    rounding = (len(linear_a) + 8) * EPS * (a.total_bound * b.total_bound + error_from_a) + UNDERFLOW_ALLOWANCE
     error = truncation + error_from_a + error_from_b + rounding
     error_sources = combine_attributions(
         [
@@ -310,18 +333,18 @@ def product(a: Model, b: Model) -> Model:
             (truncation / 2, b.width_sources),
         ]
     )
-    model = Model(
+    model = TaylorModel(
         intervals.multiply(a.range, b.range), center, terms, error, error_sources, np.minimum(a.defined, b.defined)
     )
 
     # Intersect the range with the polynomial's. If only the range is kept, each factor is blamed by its relative width.
-    return _tighten(model, lambda: combine_attributions((_log_width(u.range), u.width_sources) for u in (a, b)))
+    return _tighten_range(model, lambda: combine_attributions((_log_width(u.range), u.width_sources) for u in (a, b)))
 
 
 def _log_width(bounds: Interval) -> np.ndarray:
     """Return the width of log|u| on an interval, which is what a factor u adds to that of a product."""
-    width = np.where(bounds.mignitude > 0, np.log(bounds.magnitude / bounds.mignitude), _WIDTH_AT_ZERO)
-    return np.where(np.isfinite(bounds.magnitude), width, _WIDTH_AT_POLE)
+    width = np.where(bounds.mignitude > 0, np.log(bounds.magnitude / bounds.mignitude), _LOG_WIDTH_AT_ZERO)
+    return np.where(np.isfinite(bounds.magnitude), width, _LOG_WIDTH_AT_POLE)
 
 
 class _Parabola(NamedTuple):
@@ -335,15 +358,15 @@ class _Parabola(NamedTuple):
     unit: np.ndarray
 
 
-def square(u: Model) -> Model:
+def square_model(u: TaylorModel) -> TaylorModel:
     """Return the model of u², by expanding it around the center of u."""
     bounds = Interval(intervals.round_down(u.range.mignitude**2), intervals.round_up(u.range.magnitude**2))
     one = np.ones((1, 1))
     parabola = _Parabola(g0=u.center**2, g1=2 * u.center, g2=one, remainder=0 * one, origin=u.center, unit=one)
-    return _substitute(u, parabola, bounds, u.defined)
+    return _substitute_into_parabola(u, parabola, bounds, u.defined)
 
 
-def compose(function: Elementary, u: Model) -> Model:
+def compose(function: ElementaryFunction, u: TaylorModel) -> TaylorModel:
     """Return the model of g(u), from the parabola through the function g at the ends and the midpoint of u's range."""
     domain_lower, domain_upper = function.domain
     is_inside = (u.range.lower >= domain_lower) & (u.range.upper <= domain_upper)
@@ -355,10 +378,12 @@ def compose(function: Elementary, u: Model) -> Model:
     argument = function.clip_to_domain(u.range)
     end_values = function.value(argument.lower), function.value(argument.upper)
     bounds = function.range(argument, end_values)
-    return _substitute(u, _interpolate(function, argument, end_values), bounds, defined)
+    return _substitute_into_parabola(u, _interpolate_by_parabola(function, argument, end_values), bounds, defined)
 
 
-def _interpolate(function: Elementary, argument: Interval, end_values: tuple[np.ndarray, np.ndarray]) -> _Parabola:
+def _interpolate_by_parabola(
+    function: ElementaryFunction, argument: Interval, end_values: tuple[np.ndarray, np.ndarray]
+) -> _Parabola:
     """Interpolate a function by a parabola at the ends and the midpoint of an interval, with a rigorous remainder.
 
     `end_values` are the function's values at the ends of `argument`. The parabola is g0 + g1 s + g2 s², where s runs
@@ -373,18 +398,20 @@ def _interpolate(function: Elementary, argument: Interval, end_values: tuple[np.
     g2 = (right + left) / 2 - middle
 
     # The parabola misses the function at the three nodes, by the rounding of the values and of the nodes themselves.
-    node_error = 2 * EPS * (np.abs(midpoint) + TINY) / radius + 2 * EPS
-    value_error = (function.accuracy + 4 * EPS) * (np.abs(left) + np.abs(middle) + np.abs(right)) + TINY
+    node_error = 2 * EPS * (np.abs(midpoint) + UNDERFLOW_ALLOWANCE) / radius + 2 * EPS
+    value_error = (function.accuracy + 4 * EPS) * (np.abs(left) + np.abs(middle) + np.abs(right)) + UNDERFLOW_ALLOWANCE
     error_at_nodes = value_error + node_error * (np.abs(g1) + 3 * np.abs(g2))
 
     # The error of interpolation is bounded by the third derivative. Errors at the nodes are magnified by the Lebesgue
     # constant, which is below 2 for three equidistant nodes.
-    remainder = _INTERPOLATION * function.third_derivative_bound(argument, radius) + 2 * error_at_nodes
+    remainder = _INTERPOLATION_ERROR_FACTOR * function.third_derivative_bound(argument, radius) + 2 * error_at_nodes
     remainder = np.where(node_error <= _MAX_NODE_ERROR, remainder, np.inf)
     return _Parabola(g0=middle, g1=g1, g2=g2, remainder=remainder, origin=midpoint, unit=radius)
 
 
-def _substitute(u: Model, parabola: _Parabola, bounds: Interval, defined: np.ndarray) -> Model:
+def _substitute_into_parabola(
+    u: TaylorModel, parabola: _Parabola, bounds: Interval, defined: np.ndarray
+) -> TaylorModel:
     """Return the Taylor model of g0 + g1 s + g2 s² ± remainder, where s = (u − origin) / unit for the model `u`.
 
     A model is center + Σ terms · monomials ± error. `bounds` is the range of the result, and `defined` says where it
@@ -406,7 +433,7 @@ def _substitute(u: Model, parabola: _Parabola, bounds: Interval, defined: np.nda
     terms = {monomial: derivative * term for monomial, term in s_terms.items()}
     truncation = s_quadratic * (2 * s_linear + s_quadratic)  # bounds the third and fourth order of s²
     linear_terms = sorted(_list_linear_terms(s_terms), key=lambda pair: pair[0])
-    if len(linear_terms) ** 2 > _MAX_PAIRS:
+    if len(linear_terms) ** 2 > _MAX_TERM_PRODUCTS:
         truncation = truncation + s_linear**2
         linear_terms = []
     center = _add_square(center, terms, g2, linear_terms)  # also adds to `terms` in place
@@ -418,12 +445,12 @@ def _substitute(u: Model, parabola: _Parabola, bounds: Interval, defined: np.nda
     s_bound = np.abs(s_center) + s_linear + s_quadratic + s_error
     magnitude = np.abs(g0) + s_bound * (np.abs(g1) + np.abs(g2) * s_bound) + remainder
     rounding = (len(linear_terms) + 16) * EPS * magnitude
-    underflow = TINY * (1 + np.abs(g1) + np.abs(g2))
+    underflow = UNDERFLOW_ALLOWANCE * (1 + np.abs(g1) + np.abs(g2))
     error = new_error + inherited_error + rounding + underflow
 
     # Attribute the error to the variables, which guides the splitting, and intersect the range with the polynomial's.
     error_sources = combine_attributions([(new_error, u.width_sources), (inherited_error, u.error_sources)])
-    return _tighten(Model(bounds, center, terms, error, error_sources, defined), lambda: u.width_sources)
+    return _tighten_range(TaylorModel(bounds, center, terms, error, error_sources, defined), lambda: u.width_sources)
 
 
 def _add_square(

@@ -17,7 +17,7 @@ from jaxtyping import Array, Float
 
 from ...constrained.model_function_cg import model_function_cg
 from ...constrained.models import Composite, Factorization, ModelFunction, Smooth
-from ...constrained.sets import L1Ball, within
+from ...constrained.sets import L1Ball, make_product_set
 from ...core.running import loop
 from ...parts.prox import L1, Ball, Box
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -63,7 +63,7 @@ def _outliers(scale: Scale, seeds: int) -> Built:
 @functools.partial(jax.jit, static_argnames="steps")
 def _subgradient(x: Point, size: Array, data: tuple[Array, Array], steps: int) -> Float[Array, ""]:
     """The best value of the projected subgradient method with steps of length `size`/√k."""
-    region = within(SETS)
+    region = make_product_set(SETS)
 
     def step(carry: tuple[Point, Array], k: Array) -> tuple[tuple[Point, Array], None]:
         x, best = carry

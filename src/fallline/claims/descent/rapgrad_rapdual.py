@@ -17,7 +17,7 @@ from ...core.running import loop
 from ...core.running.stopping import gradient_norm
 from ...descent.folded_concave import SCAD
 from ...descent.rapdual import Blocks, MultiBlock, RaDual
-from ...descent.rapgrad import RaGrad, coefficients, default_inner_steps
+from ...descent.rapgrad import RaGrad, compute_coefficients, default_inner_steps
 from ...descent.rapgrad_rapdual import rapgrad_rapdual
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
@@ -320,7 +320,7 @@ def _model(scale: Scale, seeds: int) -> Built:
 def _errors(track: Track, one: Regression, minimizer: Any, seeds: int, merged: bool) -> Measured:
     """Squared distance to the minimizer after 1, 2, … 8 times 1/(1 − α) gradients, each from a run of its own."""
     m = len(one.rows)
-    times = 1 / coefficients(m, one.mu, one.smoothness).one_minus_alpha
+    times = 1 / compute_coefficients(m, one.mu, one.smoothness).one_minus_alpha
     asked = [round(k * times) for k in range(1, 9)]
     problem, each = (one.problem(1), m) if merged else (one.problem(), 1)
     errors: list[list[float]] = []

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ...core.algorithms.solver import with_array_numbers
+from ...core.algorithms.solver import numbers_as_arrays
 from ...distributed.dadao import dadao
 from ...distributed.extra import extra
 from ...distributed.graphs import named_graph
@@ -52,7 +52,7 @@ def _regression(scale: Scale, seeds: int) -> Built:
     def run(solver: Any, seed: int) -> dict[str, list[float]]:
         """The records up to the level, or all 400."""
         found = _along(
-            problem, with_array_numbers(solver, np.float64), minimum, jax.random.split(jax.random.key(seed), 400)
+            problem, numbers_as_arrays(solver, np.float64), minimum, jax.random.split(jax.random.key(seed), 400)
         )
         return {name: a.tolist()[: 1 + (first_below(found["error"], LEVEL) or 400)] for name, a in found.items()}
 

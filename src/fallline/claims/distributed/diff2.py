@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ...core.running import loop
-from ...data.packaged import health_insurance
+from ...data.packaged import load_health_insurance
 from ...distributed.diff2 import diff2
 from ...distributed.sharded import Sharded, shard
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -48,7 +48,7 @@ def _start(seed: int) -> dict[str, Any]:
 
 
 def _insurance(rows: int, scale: Scale, seeds: int) -> Built:
-    features, visits = health_insurance()
+    features, visits = load_health_insurance()
     some = np.random.default_rng(0).permutation(len(visits))[:rows]
     features, targets = (((a - a.mean(0)) / a.std(0))[some].astype(np.float32) for a in (features, np.log1p(visits)))
     problem = Sharded(_losses, shard((features.clip(-3, 3), targets), 5))

@@ -17,7 +17,7 @@ import numpy as np
 import optax
 from jaxtyping import Array
 
-from ...core.algorithms.solver import begin
+from ...core.algorithms.solver import init_solver_state
 from ...core.arrays import trees
 from ...core.running import loop
 from ...core.running.sweep import sweep
@@ -182,7 +182,7 @@ def _along(problem: Sharded, solver: Round, x0: Any, server: Array) -> Array:
         gap = jnp.max(jnp.abs(virtual - trees.flatten(dense)))
         return (state, dense), gap / (1 + jnp.max(jnp.abs(virtual)))
 
-    return jax.lax.scan(step, (begin(solver, problem, x0, None), x0), jnp.arange(200))[1]
+    return jax.lax.scan(step, (init_solver_state(solver, problem, x0, None), x0), jnp.arange(200))[1]
 
 
 def _draw_distances(measured: Measured, axis: Any) -> None:

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ...core.running import loop
-from ...distributed.replicas import arrivals, lossy_mean
+from ...distributed.replicas import draw_arrivals, lossy_mean
 from ...distributed.sharded import Sharded, shard
 from ...distributed.unreliable_network import mixing_constants, unreliable_network
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -116,8 +116,10 @@ def _simulated(n: int, rate: float, answers_arrive: bool) -> jax.Array:
     """α₁ and α₂ from the traces of 100,000 matrices, which are what a round makes of unit vectors."""
 
     def traces(key: jax.Array) -> jax.Array:
-        arrived = arrivals(n, 1, rate, key)
-        mixed = lossy_mean(jnp.eye(n), arrived._replace(back=arrived.back | answers_arrive), jnp.eye(n))
+        arrived = draw_arrivals(n, 1, rate, key)
+        mixed = lossy_mean(
+            jnp.eye(n), arrived._replace(reaches_worker=arrived.reaches_worker | answers_arrive), jnp.eye(n)
+        )
         return jnp.stack([jnp.sum(mixed**2), jnp.sum(mixed.sum(0) ** 2) / n])
 
     return (jax.lax.map(traces, jax.random.split(jax.random.key(0), 100_000), batch_size=500).mean(0) - 1) / (n - 1)

@@ -12,7 +12,7 @@ import optax
 from jaxtyping import Array
 
 from ...core.running import loop
-from ...data.classes import mnist
+from ...data.classes import load_mnist
 from ...federated.clients import Clients, dirichlet_split
 from ...parts.dense import DenseNetwork, dense_network
 
@@ -21,12 +21,12 @@ __all__ = ["accuracies", "accuracy", "divided", "losses", "network", "testing", 
 
 def training() -> tuple[Any, Any]:
     """Pixels and labels."""
-    return mnist()[0][:4000], mnist()[1][:4000]
+    return load_mnist()[0][:4000], load_mnist()[1][:4000]
 
 
 def testing() -> tuple[Any, Any]:
     """Those of the other digits."""
-    return mnist()[0][4000:], mnist()[1][4000:]
+    return load_mnist()[0][4000:], load_mnist()[1][4000:]
 
 
 def divided(clients: int, concentration: float, seed: int) -> list[Any]:

@@ -44,7 +44,7 @@ def _common(track: Track, networks: Any, shuffled: bool) -> Measured:
             other = second[1][k][order] if shuffled else second[1][k]
             match = match_units(first[1][k], other, untrained=(first[0][k], second[0][k]))
             found = match.predict((0.0, 0.01, 0.03, 0.1))
-            sparse = found.error[found.used <= match.layers[0].units / 2]
+            sparse = found.error[found.used <= match.layers[0].num_units / 2]
             rows.append(
                 {
                     "best partner": match.greedy.mean,

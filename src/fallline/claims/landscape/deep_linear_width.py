@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float
 
-from ...landscape.deep_linear_width import deep_linear_width, step_size
+from ...landscape.deep_linear_width import compute_theorem_step_size, deep_linear_width
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 
@@ -38,7 +38,7 @@ def _grid(scale: Scale, seeds: int) -> Built:
     X, phi = _data()
     values = np.linalg.eigvalsh(X @ X.T)
     fit, *_ = np.linalg.lstsq(X.T, (phi @ X).T)
-    steps = np.array([step_size(X, depth, D_OUT) * 3 * depth * values[-1] / D_OUT for depth in depths])
+    steps = np.array([compute_theorem_step_size(X, depth, D_OUT) * 3 * depth * values[-1] / D_OUT for depth in depths])
     return {"depths": depths, "widths": WIDTHS[scale], "seeds": seeds}, [
         Check("rank of X", float(np.sum(values > 1e-10 * values[-1])), ">=", D_IN),
         Check("|κ − 3|", abs(float(values[-1] / values[0]) - KAPPA), "<=", 1e-12),

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ...landscape.dynamical_stability import dynamical_stability, largest_stable_step, moment_map
+from ...landscape.dynamical_stability import dynamical_stability, largest_stable_step, propagate_second_moment
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 
@@ -140,7 +140,7 @@ def _growth(rows: Array, eta: Array, share: Array, steps: int) -> Array:
 
     def step(carry: tuple[Array, Array], _: Any) -> tuple[tuple[Array, Array], None]:
         moment, _ = carry
-        moved = moment_map(rows, moment, eta, share)
+        moved = propagate_second_moment(rows, moment, eta, share)
         size = jnp.trace(moved)
         return (moved / size, size), None
 

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 from jaxtyping import Array
 
-from ...landscape.harmonics import harmonic_spectrum, multiplicities, zonal
+from ...landscape.harmonics import count_harmonics_by_degree, evaluate_legendre_polynomials, harmonic_spectrum
 from ...landscape.training_complexity import gradient_signal, hard_family, training_complexity
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -27,7 +27,7 @@ def _sizes(scale: Scale, seeds: int) -> Built:
     """The numbers of units and examples."""
     units, examples = {Scale.SMOKE: (2000, 1000), Scale.SMALL: (4000, 3000), Scale.FULL: (20_000, 15_000)}[scale]
     return {"units": units, "examples": examples}, [
-        Check("examples for each harmonic", examples / multiplicities(5, 4).sum(), ">=", 5.0),
+        Check("examples for each harmonic", examples / count_harmonics_by_degree(5, 4).sum(), ">=", 5.0),
     ]
 
 
@@ -95,7 +95,9 @@ def _target(scale: Scale, seeds: int) -> Built:
     degrees, steps = {Scale.SMOKE: (3, 1000), Scale.SMALL: (4, 3000), Scale.FULL: (4, 30_000)}[scale]
     inputs = np.random.default_rng(shifted(0)).standard_normal((6000, 5)).astype(np.float32)
     inputs /= np.linalg.norm(inputs, axis=1, keepdims=True)
-    parts = np.stack(zonal(inputs[:, 0], 5, degrees)[1:]) * np.sqrt(multiplicities(5, degrees)[1:, None])
+    parts = np.stack(evaluate_legendre_polynomials(inputs[:, 0], 5, degrees)[1:]) * np.sqrt(
+        count_harmonics_by_degree(5, degrees)[1:, None]
+    )
     return {"inputs": inputs, "target": parts.sum(0, dtype=np.float32), "steps": steps}, [
         Check("energy of the target for each degree, apart from 1", abs(float(np.mean(parts**2)) - 1), "<=", 0.2),
     ]

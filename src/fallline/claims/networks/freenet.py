@@ -12,10 +12,10 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ...data.packaged import indian_pines, indian_pines_survey
+from ...data.packaged import load_indian_pines_labels, load_indian_pines_scene
 from ...networks.segmentation.freenet import freenet
 from ...networks.segmentation.scene_network import FreeNet
-from ...problems.land_cover import few_labels, painted_scene
+from ...problems.land_cover import generate_scene, subsample_labels
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track, on_average
 from ..drawing import curves
 from ..effects import Effects, difference, ratio
@@ -50,26 +50,26 @@ def _right(found: Any, truth: Any, labels: Any) -> float:
 def _surveyed(scale: Scale, seeds: int) -> Built:
     """Indian Pines with 50 labels a class, half of a small one; a synthetic scene with 20 for the smallest scale."""
     if scale is Scale.SMOKE:
-        (image, truth) = painted_scene(0)
+        (image, truth) = generate_scene(0)
         count = 20
         steps = _SMALL_STEPS
         sides = (5,)
     else:
-        image = indian_pines()
-        truth = indian_pines_survey()
+        image = load_indian_pines_scene()
+        truth = load_indian_pines_labels()
         count = 50
         sides = (5, 9, 13)
         steps = {Scale.SMALL: 150, Scale.FULL: 1000}[scale]
 
     def network(seed: int) -> float:
-        labels = few_labels(truth, count, seed)
+        labels = subsample_labels(truth, count, seed)
         return _right(freenet(image, labels, steps=steps, held_out=0.0, key=seed).labels, truth, labels)
 
     def machine(side: int, seed: int) -> float:
-        return _machine(image, truth, few_labels(truth, count, seed), side)
+        return _machine(image, truth, subsample_labels(truth, count, seed), side)
 
     methods = {"network": network, "pixels": functools.partial(machine, 1)}
-    least = np.min(np.bincount(few_labels(truth, count, 0).ravel())[1:])
+    least = np.min(np.bincount(subsample_labels(truth, count, 0).ravel())[1:])
     return {"methods": methods, "baseline": tuned(machine, sides, seeds, lambda right: -right), "seeds": seeds}, [
         Check("fewest labels of a class", float(least), ">=", 10.0)
     ]
@@ -113,15 +113,16 @@ MAP = Claim(
 @functools.cache
 def _mapped(seed: int, size: int) -> tuple[float, float]:
     """Accuracies of the network, and of a support vector machine on single pixels."""
-    image, truth = painted_scene(shifted(seed))
-    labels = few_labels(truth, 20, shifted(seed))
+    image, truth = generate_scene(shifted(seed))
+    labels = subsample_labels(truth, 20, shifted(seed))
     found = freenet(image, labels, size=size, steps=_SMALL_STEPS, held_out=0.0, key=shifted(seed))
     return _right(found.labels, truth, labels), _machine(image, truth, labels, 1)
 
 
 def _scenes(scale: Scale, seeds: int) -> Built:
     least = min(
-        np.min(np.bincount(few_labels(painted_scene(s)[1], 20, s).ravel())[1:]) for s in map(shifted, range(seeds))
+        np.min(np.bincount(subsample_labels(generate_scene(s)[1], 20, s).ravel())[1:])
+        for s in map(shifted, range(seeds))
     )
     return {"seeds": seeds}, [Check("fewest labels of a class", float(least), ">=", 10.0)]
 

@@ -16,9 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ...networks.equations.cosine_network import drawn_modes
+from ...networks.equations.cosine_network import sparsify_by_sampling
 from ...networks.equations.elliptic_equation import EllipticEquation, barron_norm
-from ...networks.equations.neural_pde import descend, neural_pde
+from ...networks.equations.neural_pde import generate_descent_iterates, neural_pde
 from ...networks.equations.periodic_pde import periodic_neural_pde
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import COLORS, curves
@@ -69,30 +69,30 @@ def _equations(scale: Scale, seeds: int) -> Built:
         for d in sizes
         for k in (sizes[d], 2 * sizes[d])
     ]
-    off = max(float(np.max(np.abs(equation.derivative(exact)))) for equation, exact in made)
+    off = max(float(np.max(np.abs(equation.compute_energy_gradient(exact)))) for equation, exact in made)
     return {"equations": made}, [Check("derivative of the energy at the known solution", off, "<=", 1e-9)]
 
 
 def _energy(equation: EllipticEquation, c: np.ndarray) -> float:
-    u = equation.values(c)
-    return 0.5**c.ndim * float(np.sum(equation.laplacian * c**2)) / 2 + equation.integral(
-        u**4 / 4 - equation.source * u
+    u = equation.evaluate_at_nodes(c)
+    return 0.5**c.ndim * float(np.sum(equation.laplacian_eigenvalues * c**2)) / 2 + equation.integrate(
+        u**4 / 4 - equation.source_at_nodes * u
     )
 
 
 def _plain(equation: EllipticEquation) -> Any:
     """Gradient descent in L² with the largest stable step, for slopes of the reaction up to 10."""
-    c = np.zeros_like(equation.laplacian)
+    c = np.zeros_like(equation.laplacian_eigenvalues)
     while True:
         yield c
-        c = c - 2 / (equation.laplacian.max() + 10) * equation.derivative(c)
+        c = c - 2 / (equation.laplacian_eigenvalues.max() + 10) * equation.compute_energy_gradient(c)
 
 
 def _descents(track: Track, equations: Any, preconditioned: bool) -> Measured:
     """For each equation the energy's gaps, the Barron norms, and the largest norm relative to its bound."""
     found: dict[str, Any] = {"gaps": [], "norms": [], "share of bound": [], "wanted norm": []}
     for equation, exact in track(equations, "equations"):
-        iterates = descend(equation, STEP) if preconditioned else _plain(equation)
+        iterates = generate_descent_iterates(equation, STEP) if preconditioned else _plain(equation)
         passed = list(itertools.islice(iterates, STEPS + 1))
         least = _energy(equation, exact)
         source = barron_norm(equation.project(equation.source))
@@ -159,7 +159,7 @@ def _sampling(track: Track, c: Any, drawings: int, by_size: bool) -> Measured:
     share = 0.5**c.ndim
     drawn_from = c if by_size else np.sign(c) * np.sum(np.abs(c)) / np.count_nonzero(c)
     for m in track(found["modes"], "widths"):
-        errors = [np.sum((drawn_modes(drawn_from, m, rng) - c) ** 2) for _ in range(drawings)]
+        errors = [np.sum((sparsify_by_sampling(drawn_from, m, rng) - c) ** 2) for _ in range(drawings)]
         found["error"].append(share * float(np.mean(errors)))
         found["expected"].append(share * float(np.sum(np.abs(c)) ** 2 - np.sum(c**2)) / m)
     return found
@@ -246,7 +246,7 @@ def _deep_ritz(steps: int) -> tuple[list[float], list[float]]:
 def _one_equation(scale: Scale, seeds: int) -> Built:
     equation = EllipticEquation(_source, _cube, 2, 8, 40)
     exact = _solution(8, 2)
-    off = float(np.max(np.abs(equation.derivative(exact))))
+    off = float(np.max(np.abs(equation.compute_energy_gradient(exact))))
     steps = 300 if scale is Scale.SMOKE else 3000
     return {"steps": steps}, [Check("derivative of the energy at the known solution", off, "<=", 1e-9)]
 

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ...online.learner import Learner, Rounds, Set
+from ...online.learner import FeasibleSet, Learner, Rounds
 from ...online.optimistic_omd import OptimisticOMD, optimistic_omd
 from ...online.stream import play_stream
 from ...parts.prox import Ball
@@ -48,7 +48,7 @@ STRONG = optimistic_omd(BALL, gradient_bound=G, smoothness=L, strong_convexity=L
 class GradientDescent(Learner):
     """x_{t+1} = Π(x_t − scale D / (G √t) g_t)."""
 
-    within: Set
+    within: FeasibleSet
     scale: Any = 1.0
 
     def begin(self, x: PyTree) -> Any:

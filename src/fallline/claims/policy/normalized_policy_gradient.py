@@ -15,7 +15,7 @@ from jaxtyping import Array
 from ...core.running.sweep import sweep
 from ...parts.curvature import gradient_and_hvp
 from ...policy.networks import Policy
-from ...policy.normalized_policy_gradient import METHODS, policy_gradient, tracked_gradient
+from ...policy.normalized_policy_gradient import METHOD_VARIANTS, policy_gradient, tracked_gradient
 from ...policy.rollout import PolicyProblem
 from ...policy.tasks import point_mass
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -137,7 +137,7 @@ class _Gains(eqx.Module):
 @functools.cache
 def _returns(method: str, seeds: int, episodes: int, baseline: bool, hidden: tuple[int, ...]) -> dict[str, Any]:
     """The discounted return of each seed, at the best of five step sizes."""
-    rule = METHODS[method]
+    rule = METHOD_VARIANTS[method]
     problem = PolicyProblem(point_mass(), 0.95, evaluations=256)
     sizes = (0.1, 0.25, 0.5, 1.5, 5.0) if rule.normalizes else (0.001, 0.003, 0.01, 0.03, 0.1)
     sizes = tuple(size / 4 for size in sizes) if hidden else sizes

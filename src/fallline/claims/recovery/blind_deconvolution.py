@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float
 
-from ...data.packaged import photograph
+from ...data.packaged import load_photograph
 from ...recovery.deconvolution.bilinear import Pair, pair_distance
 from ...recovery.deconvolution.blind_deconvolution import blind_deconvolution
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -178,7 +178,7 @@ INCOHERENCE = Claim(
 def small_china(side: int) -> Float[np.ndarray, "side side"]:
     """The middle of the photograph, in squares of pixels."""
     each = 384 // side
-    return photograph("china")[21:405, 128:512].reshape(side, each, side, each).mean(axis=(1, 3))
+    return load_photograph("china")[21:405, 128:512].reshape(side, each, side, each).mean(axis=(1, 3))
 
 
 def shake(rng: np.random.Generator, size: int) -> Float[np.ndarray, "size size"]:

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ...data.packaged import photograph
+from ...data.packaged import load_photograph
 from ...recovery.convotron import convotron, patch_indices
 from ..claim import Built, Check, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -119,7 +119,7 @@ OVERLAPPING = Claim(
 def _photograph(scale: Scale, seeds: int) -> Built:
     """Pieces of 16 × 16 pixels without their mean, half of them negated, and the outputs of a planted 5 × 5 filter."""
     rng = np.random.default_rng(0)
-    image = photograph("china")
+    image = load_photograph("china")
     n = {Scale.SMOKE: 1000, Scale.SMALL: 4000, Scale.FULL: 20_000}[scale]
     rows = rng.integers(0, image.shape[0] - 16, n)
     columns = rng.integers(0, image.shape[1] - 16, n)

@@ -13,7 +13,7 @@ import numpy as np
 from jaxtyping import Float, Int
 from scipy.sparse.linalg import eigsh
 
-from ...problems.digits import SIDE, digits
+from ...problems.digits import IMAGE_SIDE, digits
 from ...recovery.synchronization.joint_alignment import joint_alignment
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -229,8 +229,8 @@ def _shifted(scale: Scale, seeds: int) -> Built:
     pixels, labels = digits()
     images = {}
     for digit in (3, 4) if scale is Scale.SMOKE else range(10):  # for some others the control does as well
-        straight = pixels[labels == digit][:100].reshape(-1, SIDE, SIDE)
-        shifts = np.random.default_rng(shifted(digit)).integers(SIDE, size=100)
+        straight = pixels[labels == digit][:100].reshape(-1, IMAGE_SIDE, IMAGE_SIDE)
+        shifts = np.random.default_rng(shifted(digit)).integers(IMAGE_SIDE, size=100)
         images[f"{digit}"] = straight, _turned(straight, shifts), shifts
     return {"images": images}, [Check("images of each digit", min(len(s) for s, _, _ in images.values()), ">=", 100)]
 
@@ -241,7 +241,7 @@ def _turned(images: Float[np.ndarray, "n 8 8"], shifts: Int[np.ndarray, " n"]) -
 
 def _straightened(images: Any, x: Int[np.ndarray, " n"], mean: Any) -> Float[np.ndarray, "n 8 8"]:
     """The images turned back by x, with the common shift, which nothing tells, that brings them nearest to `mean`."""
-    choices = [_turned(images, shift - x) for shift in range(SIDE)]
+    choices = [_turned(images, shift - x) for shift in range(IMAGE_SIDE)]
     return min(choices, key=lambda turned: float(np.sum((turned.mean(axis=0) - mean) ** 2)))
 
 
@@ -263,7 +263,7 @@ def _lined_up(track: Track, images: Mapping[str, Any], all_pairs: bool) -> Measu
         measured[digit] = {
             "spread over that before": _spread(aligned) / _spread(straight),
             "shifted": _spread(turned) / _spread(straight),
-            "other shifts than the planted": _mismatch(found.x, shifts, SIDE),
+            "other shifts than the planted": _mismatch(found.x, shifts, IMAGE_SIDE),
             "means": [image.mean(axis=0).tolist() for image in (straight, turned, aligned)],
         }
     return measured

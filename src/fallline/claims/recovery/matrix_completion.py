@@ -17,7 +17,7 @@ import optax
 from jaxtyping import Array, Float
 
 from ...core.algorithms.optimizer import optimizer
-from ...data.packaged import indian_pines
+from ...data.packaged import load_indian_pines_scene
 from ...recovery.low_rank.matrix_completion import completion_problem, matrix_completion
 from ...recovery.structures import Factors, product_distance
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
@@ -210,7 +210,7 @@ LEAST_SQUARES = Claim(
 
 def _scene(scale: Scale, seeds: int) -> Built:
     """Pixels by bands (at `smoke` every fourth pixel), and a mask of the known fifth for each seed."""
-    matrix = indian_pines().reshape(-1, 200)[:: 4 if scale is Scale.SMOKE else 1]
+    matrix = load_indian_pines_scene().reshape(-1, 200)[:: 4 if scale is Scale.SMOKE else 1]
     masks = [np.random.default_rng(shifted(seed)).random(matrix.shape) < 0.2 for seed in range(seeds)]
     singular = np.sqrt(np.linalg.eigvalsh(matrix.T @ matrix)[::-1])
     best = float(np.sqrt(np.sum(singular[3:] ** 2) / np.sum(singular**2)))

@@ -12,7 +12,7 @@ import numpy as np
 from jaxtyping import Float
 
 from ...parts.nets import ConvNet
-from ...problems.digits import SIDE, digits
+from ...problems.digits import IMAGE_SIDE, digits
 from ...recovery.learned.gram import Gram
 from ...recovery.learned.neumann_networks import Restorer, Unrolled, neumann_networks
 from ...recovery.operators import Dense
@@ -83,10 +83,10 @@ FORMS = {
 
 def _matrix(task: str) -> Float[np.ndarray, "m 64"]:
     if task == TASKS[0]:
-        return np.random.default_rng(shifted(0)).standard_normal((16, SIDE**2)) / 4
-    inside = np.zeros((SIDE, SIDE), bool)
+        return np.random.default_rng(shifted(0)).standard_normal((16, IMAGE_SIDE**2)) / 4
+    inside = np.zeros((IMAGE_SIDE, IMAGE_SIDE), bool)
     inside[2:6, 2:6] = True
-    return np.eye(SIDE**2)[~inside.ravel()]
+    return np.eye(IMAGE_SIDE**2)[~inside.ravel()]
 
 
 @functools.cache
@@ -137,7 +137,9 @@ def _above(measured: Measured) -> list[Check]:
 def _show(measured: Measured, axis: Any) -> None:
     """Rows: the digits, the Wiener filter, the network; a block of three columns for each task."""
     blocks = [
-        np.vstack([np.hstack([np.reshape(pixels, (SIDE, SIDE)) for pixels in rows]) for rows in row["pictures"]])
+        np.vstack(
+            [np.hstack([np.reshape(pixels, (IMAGE_SIDE, IMAGE_SIDE)) for pixels in rows]) for rows in row["pictures"]]
+        )
         for row in measured.values()
     ]
     axis.imshow(np.hstack(blocks), cmap="gray_r", vmin=0, vmax=1)

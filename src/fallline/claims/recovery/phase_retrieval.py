@@ -17,7 +17,7 @@ from jaxtyping import Array, Float
 from ...core.algorithms.optimizer import optimizer
 from ...core.running import loop
 from ...core.running.stopping import gradient_norm
-from ...data.packaged import photograph
+from ...data.packaged import load_photograph
 from ...recovery.losses import TruncatedPoisson
 from ...recovery.operators import CodedDiffraction, Dense, coded_diffraction
 from ...recovery.phase.phase_retrieval import METHODS
@@ -166,7 +166,7 @@ PATTERNS = 12
 
 def _photograph(scale: Scale, seeds: int) -> Built:
     """The image, and how many draws of the masks."""
-    grey = photograph()
+    grey = load_photograph()
     if scale is not Scale.FULL:
         side = 64 if scale is Scale.SMOKE else 128
         top, left = ((size - side) // 2 for size in grey.shape)

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ...data.packaged import photograph
+from ...data.packaged import load_photograph
 from ...recovery.learned.wiener import StationaryWiener
 from ...recovery.operators import FromFunctions
 from ..claim import Check, Measured
@@ -47,7 +47,7 @@ def deblurring(side: int) -> Deblurring:
     """Squares of `side` pixels under a periodic Gaussian blur, with noise. Those to train on are also transposed."""
     rng = np.random.default_rng(shifted(0))
     op = _blur(side)
-    both = np.array([photograph(name) for name in ("china", "flower")], np.float32)
+    both = np.array([load_photograph(name) for name in ("china", "flower")], np.float32)
 
     def squares(part: Any) -> Any:
         windows = np.lib.stride_tricks.sliding_window_view(part, (side, side), axis=(1, 2))

@@ -14,7 +14,7 @@ import numpy as np
 from jaxtyping import Bool, Float
 
 from ...core.running import loop
-from ...data.packaged import indian_pines
+from ...data.packaged import load_indian_pines_scene
 from ...recovery.low_rank.robust_pca import ObservedMatrix, RobustPCA, robust_pca_start, trimmed_gradient
 from ...recovery.problem import Recovery
 from ...recovery.starts import spectral
@@ -123,7 +123,7 @@ def _salted(scale: Scale, seeds: int) -> Built:
     """Pixels by bands, clean and with salt."""
     side = {Scale.SMOKE: 40, Scale.SMALL: 60, Scale.FULL: 100}[scale]
     rng = np.random.default_rng(0)
-    clean = indian_pines()[40 : 40 + side, 40 : 40 + side].reshape(side * side, -1)
+    clean = load_indian_pines_scene()[40 : 40 + side, 40 : 40 + side].reshape(side * side, -1)
     errors = _regular(rng, *clean.shape, SALT_SHARE)
     return {"clean": clean, "salted": clean + errors * rng.choice([-SALT, SALT], clean.shape)}, [
         Check(

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING
 from jaxtyping import PyTree
 
 from ...core.errors import InputError
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...distributed._changes import choose_encoding
 from ...distributed.codecs import Codec, Plain
-from .._hooks.codecs import on_device
+from .._hooks.codecs import make_device_codec
 from .._shards import ParameterPart
-from .peers import Peers
+from .peers import PeerGroup
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
 
-class Averaging:
+class AveragingRounds:
     """The state of one process in `fallline.distributed.co2(codec=...)`, whose docstring has the update.
 
     The last entry of a message is 1 while its sender trains, and 0 once that waits in `finish`. Uncompressed messages
@@ -29,28 +29,28 @@ class Averaging:
     **Attributes:** `steps`, the local steps since the last round ended.
     """
 
-    def __init__(self, part: ParameterPart, peers: Peers, codec: Codec):
+    def __init__(self, part: ParameterPart, peers: PeerGroup, codec: Codec):
         """Start from the current parameters as the workers' common model, and choose how messages are encoded.
 
         `part` reads and writes this process's parameters as one vector, and `peers` exchanges it with the other
         workers. `codec` is the compression that the user has asked for.
         """
-        self._torch = pytorch()
-        self._part = part
+        self._torch = import_torch()
+        self._parameter_shard = part
         self._peers = peers
-        self._common = part.read()
+        self._common_model = part.read_vector()
 
-        size = len(self._common)
+        size = len(self._common_model)
         if not size:  # a shard may be empty, which no codec takes
             codec = Plain()
 
         # A message is `_gain` times the worker's difference from the common model, and the mean of all messages is
         # applied with `_mean_weight`. `_codec` is None if nothing is compressed; its name is checked on loading.
         codec, self._gain, self._mean_weight = choose_encoding(codec, size)
-        self._codec = None if type(codec) is Plain else on_device(codec, size)
+        self._codec = None if type(codec) is Plain else make_device_codec(codec, size)
         self._codec_name = f"{type(codec).__name__} of {codec.nbytes(size) if size else 0} bytes"
-        message_dtype = self._common.dtype if self._codec is None else self._torch.float32
-        self._buffer = self._common.new_empty(size, dtype=message_dtype)
+        message_dtype = self._common_model.dtype if self._codec is None else self._torch.float32
+        self._buffer = self._common_model.new_empty(size, dtype=message_dtype)
 
         # The messages of the exchange that is under way, or None.
         self._sent: Tensor | None = None
@@ -64,9 +64,9 @@ class Averaging:
 
     def end_round(self) -> None:
         """Apply the messages of the round before, and begin to send the next one."""
-        model = self._part.read()
+        model = self._parameter_shard.read_vector()
         self._receive(model)
-        self._part.write(model)
+        self._parameter_shard.write_vector(model)
         self._send(model, is_training=True)
         self.steps = 0
 
@@ -76,7 +76,7 @@ class Averaging:
         The workers may have taken different numbers of steps, and those that still train need a message from every
         worker in each round. `_receive` updates `model` and the common model in place.
         """
-        model = self._part.read()
+        model = self._parameter_shard.read_vector()
         self._receive(model)
         is_anyone_training = True
         while is_anyone_training:
@@ -85,10 +85,10 @@ class Averaging:
 
         # Average the differences from the common model, without compression. They are small, so their sum has less
         # rounding error than that of the models.
-        mean_difference = model.sub_(self._common).div_(self._peers.count)
-        self._peers.start_sum(mean_difference)
+        mean_difference = model.sub_(self._common_model).div_(self._peers.world_size)
+        self._peers.start_all_reduce_sum(mean_difference)
         self._peers.wait()
-        self._part.write(self._common.add_(mean_difference))
+        self._parameter_shard.write_vector(self._common_model.add_(mean_difference))
         self.steps = 0
 
     def _send(self, model: Tensor, *, is_training: bool) -> None:
@@ -98,19 +98,19 @@ class Averaging:
         in `_received`.
         """
         torch = self._torch
-        difference = torch.sub(model, self._common, out=self._buffer).mul_(self._gain)
+        difference = torch.sub(model, self._common_model, out=self._buffer).mul_(self._gain)
         self._rounds += 1
         if self._codec is None:
             # Uncompressed messages are summed in place by an all-reduce, so that gets a copy.
             message = torch.cat([difference, difference.new_full((1,), is_training)])
-            self._received = self._peers.start_sum(message.clone())
+            self._received = self._peers.start_all_reduce_sum(message.clone())
         else:
             # Compressed messages cannot be summed, and are gathered. A random codec gets a different seed for each
             # worker, shard and round.
-            seed = zlib.crc32(repr((self._peers.rank, self._part.position, self._rounds)).encode())
+            seed = zlib.crc32(repr((self._peers.rank, self._parameter_shard.shard_coordinates, self._rounds)).encode())
             encoded = self._codec.encode(difference, seed)
             message = torch.cat([encoded, encoded.new_full((1,), is_training)])
-            self._received = self._peers.start_gather(message)
+            self._received = self._peers.start_all_gather(message)
         self._sent = message
 
     def _receive(self, model: Tensor) -> bool:
@@ -131,19 +131,19 @@ class Averaging:
 
         # A weight above 1 lengthens the step during training. After it, messages only bring the models together.
         is_anyone_training = bool(self._received[..., -1].any())
-        weight = (self._mean_weight if is_anyone_training else 1.0) / self._peers.count
+        weight = (self._mean_weight if is_anyone_training else 1.0) / self._peers.world_size
 
         if self._codec is None:  # an all-reduce has summed the messages already
             update = weight * messages
-            self._common.add_(update)
+            self._common_model.add_(update)
             update.sub_(own_message)
         else:
-            # `add(encoded, out, weight)` decodes a message and adds that multiple of it to `out`.
+            # `add_decoded(encoded, out, weight)` decodes a message and adds that multiple of it to `out`.
             update = self._buffer.zero_()
             for encoded in messages:
-                self._codec.add(encoded, update, weight)
-            self._common.add_(update)
-            self._codec.add(own_message, update, -1.0)
+                self._codec.add_decoded(encoded, update, weight)
+            self._common_model.add_(update)
+            self._codec.add_decoded(own_message, update, -1.0)
         model.add_(update)
 
         self._sent = None
@@ -155,7 +155,7 @@ class Averaging:
         self._peers.wait()
         return {
             "codec": self._codec_name,
-            "x": self._common.clone(),
+            "x": self._common_model.clone(),
             "sent": None if self._sent is None else self._sent.clone(),
             "received": None if self._received is None else self._received.clone(),
             "rounds": self._rounds,
@@ -168,12 +168,12 @@ class Averaging:
         **Raises:** `InputError` if the stored messages are those of another codec or model.
         """
         saved = f"{state['codec']} for {len(state['x'])} parameters"
-        expected = f"{self._codec_name} for {len(self._common)} parameters"
+        expected = f"{self._codec_name} for {len(self._common_model)} parameters"
         if saved != expected:
-            raise InputError("state", f"that of a run with {saved}", f"that of one with {expected}")
+            raise InputError("state", got=f"that of a run with {saved}", expected=f"that of one with {expected}")
 
-        device = self._common.device
-        self._common.copy_(state["x"])
+        device = self._common_model.device
+        self._common_model.copy_(state["x"])
         self._sent = None if state["sent"] is None else state["sent"].to(device, copy=True)
         self._received = None if state["received"] is None else state["received"].to(device, copy=True)
         self._rounds = state["rounds"]

@@ -7,43 +7,43 @@ from typing import TYPE_CHECKING
 
 from jaxtyping import PyTree
 
-from ...core.models.tensors import pytorch
-from ...distributed.co2 import CO2, GAP_MEMORY
+from ...core.models.tensors import import_torch
+from ...distributed.co2 import CO2, GAP_SMOOTHING
 from .._shards import ParameterPart
-from .peers import Peers
+from .peers import PeerGroup
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
 
-class OuterMomentum:
+class OuterMomentumRounds:
     """The state of one process in `fallline.distributed.co2` without a codec, whose docstring has the update.
 
     **Attributes:** `steps`, the local steps since the last round ended.
     """
 
-    def __init__(self, part: ParameterPart, peers: Peers, method: CO2):
+    def __init__(self, part: ParameterPart, peers: PeerGroup, method: CO2):
         """Start from the current parameters as the workers' common model, with zero momentum and no pending change.
 
         `part` reads and writes this process's parameters as one vector, `peers` exchanges it with the other workers,
         and `method` has the options of the outer step.
         """
-        self._torch = pytorch()
-        self._part = part
+        self._torch = import_torch()
+        self._parameter_shard = part
         self._peers = peers
-        self._method = method
+        self._outer_options = method
 
-        # Each round's local steps begin at `_start`. Without lookahead that is the common model itself, not a copy.
-        self._common = part.read()
-        self._start = self._common.clone() if method.lookahead else self._common
-        self._momentum = self._torch.zeros_like(self._common)
-        self._mean_change = self._torch.zeros_like(self._common)
+        # Each round's local steps begin at `_round_start`. Without lookahead that is the common model itself, not a copy.
+        self._common_model = part.read_vector()
+        self._round_start = self._common_model.clone() if method.lookahead else self._common_model
+        self._momentum = self._torch.zeros_like(self._common_model)
+        self._mean_change = self._torch.zeros_like(self._common_model)
 
         # The gap is the size of the last outer step, for each coordinate or as a norm. Relative to its running mean,
         # the usual gap, it sets the penalty on stale changes.
-        gap_shape = self._common.shape if method.penalty == "coordinates" else ()
-        self._gap = self._common.new_zeros(gap_shape)
-        self._usual_gap = self._common.new_zeros(gap_shape)
+        gap_shape = self._common_model.shape if method.penalty == "coordinates" else ()
+        self._outer_step_length = self._common_model.new_zeros(gap_shape)
+        self._mean_outer_step_length = self._common_model.new_zeros(gap_shape)
         self._step_size = 0.0
         self.steps = 0
 
@@ -64,46 +64,48 @@ class OuterMomentum:
             self._send_change()
         self._apply_mean()
         self._mean_change.zero_()
-        self._start = self._common.clone() if self._method.lookahead else self._common
-        self._part.write(self._start)
+        self._round_start = self._common_model.clone() if self._outer_options.lookahead else self._common_model
+        self._parameter_shard.write_vector(self._round_start)
 
     def _agree_on_round(self) -> bool:
         """Adopt the workers' largest step size, and return whether any of them has taken a step in this round.
 
         Their schedules differ after a skipped step, but the outer step must be the same for all.
         """
-        status = self._common.new_tensor([self._step_size, self.steps])
-        self._step_size, max_steps = self._peers.maximum(status).tolist()
+        status = self._common_model.new_tensor([self._step_size, self.steps])
+        self._step_size, max_steps = self._peers.all_reduce_max(status).tolist()
         return max_steps > 0
 
     def _send_change(self) -> None:
         """Apply the previous round's mean change, reset the parameters, and begin to send this round's change.
 
-        The change is the distance that the local steps have moved from `_start`, in units of their step size. Its mean
+        The change is the distance that the local steps have moved from `_round_start`, in units of their step size. Its mean
         over the workers will arrive in `_mean_change`.
         """
-        worker_count = self._peers.count
+        worker_count = self._peers.world_size
         step_size = self._step_size or 1.0  # while it is zero the model has not moved
-        contribution = (self._start - self._part.read()).div_(
+        contribution = (self._round_start - self._parameter_shard.read_vector()).div_(
             step_size * worker_count
         )  # this worker's term of the mean
 
-        # This outer step moves `_common`. Without lookahead, `_start` is the same tensor and moves with it.
+        # This outer step moves `_common_model`. Without lookahead, `_round_start` is the same tensor and moves with it.
         self._apply_mean()
 
-        if self._method.lookahead:  # the next mean has not arrived, so this worker's own change stands in for it
+        if self._outer_options.lookahead:  # the next mean has not arrived, so this worker's own change stands in for it
             expected_move, _, _ = self._outer_step(worker_count * contribution)
-            self._start = self._common - expected_move
-        self._part.write(self._start)
+            self._round_start = self._common_model - expected_move
+        self._parameter_shard.write_vector(self._round_start)
 
-        self._mean_change = self._peers.start_sum(contribution)
+        self._mean_change = self._peers.start_all_reduce_sum(contribution)
         self.steps = 0
 
     def _apply_mean(self) -> None:
         """Take the outer step on the common model, with the mean change that has arrived."""
-        move, self._momentum, self._usual_gap = self._outer_step(self._mean_change)
-        self._gap = move.abs() if self._method.penalty == "coordinates" else self._part.norm(move)
-        self._common.sub_(move)
+        move, self._momentum, self._mean_outer_step_length = self._outer_step(self._mean_change)
+        self._outer_step_length = (
+            move.abs() if self._outer_options.penalty == "coordinates" else self._parameter_shard.norm(move)
+        )
+        self._common_model.sub_(move)
 
     def _outer_step(self, mean: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return what the next outer step subtracts for this mean change, and the momentum and usual gap after it.
@@ -111,13 +113,13 @@ class OuterMomentum:
         The change is a round old. So it is divided by a penalty, which grows with the gap, the length of the last outer
         step, relative to the usual gap, their running mean.
         """
-        method = self._method
-        running_mean = GAP_MEMORY * self._usual_gap + (1 - GAP_MEMORY) * self._gap
-        usual_gap = self._torch.where(self._usual_gap > 0, running_mean, self._gap)
+        method = self._outer_options
+        running_mean = GAP_SMOOTHING * self._mean_outer_step_length + (1 - GAP_SMOOTHING) * self._outer_step_length
+        usual_gap = self._torch.where(self._mean_outer_step_length > 0, running_mean, self._outer_step_length)
         if method.penalty is None:
             penalty = method.constant
         else:
-            penalty = 1 + self._gap / self._torch.where(usual_gap > 0, usual_gap, 1)
+            penalty = 1 + self._outer_step_length / self._torch.where(usual_gap > 0, usual_gap, 1)
 
         momentum = (mean / penalty).add_(self._momentum, alpha=method.momentum)
         momentum.clamp_(-method.clip, method.clip)
@@ -131,29 +133,29 @@ class OuterMomentum:
         """
         self._peers.wait()
         state = {
-            "x": self._common.clone(),
+            "x": self._common_model.clone(),
             "momentum": self._momentum.clone(),
             "pending": self._mean_change.clone(),
-            "gap": self._gap.clone(),
-            "usual_gap": self._usual_gap.clone(),
+            "gap": self._outer_step_length.clone(),
+            "usual_gap": self._mean_outer_step_length.clone(),
             "steps": self.steps,
             "step_size": self._step_size,
         }
-        if self._method.lookahead:
-            state["start"] = self._start.clone()
+        if self._outer_options.lookahead:
+            state["start"] = self._round_start.clone()
         return state
 
     def load(self, state: Mapping[str, PyTree]) -> None:
         """Continue from `save`."""
 
         def copy_of(name: str) -> Tensor:
-            return state[name].to(self._common, copy=True)
+            return state[name].to(self._common_model, copy=True)
 
-        self._common = copy_of("x")
-        self._start = copy_of("start") if self._method.lookahead else self._common
+        self._common_model = copy_of("x")
+        self._round_start = copy_of("start") if self._outer_options.lookahead else self._common_model
         self._momentum = copy_of("momentum")
         self._mean_change = copy_of("pending")
-        self._gap = copy_of("gap")
-        self._usual_gap = copy_of("usual_gap")
+        self._outer_step_length = copy_of("gap")
+        self._mean_outer_step_length = copy_of("usual_gap")
         self._step_size = state["step_size"]
         self.steps = state["steps"]

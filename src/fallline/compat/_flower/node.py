@@ -13,10 +13,10 @@ from flwr.app import Context, Message, RecordDict
 from jax.experimental.compilation_cache import compilation_cache
 from jaxtyping import PyTree
 
-from ...core.checkpoints.array_file import decoding, read_arrays, write_arrays
+from ...core.checkpoints.array_file import read_arrays, reporting_damaged_file, write_arrays
 from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import FalllineError
-from ...federated.parties import Agreement, Letter, answer
+from ...federated.parties import Agreement, NodeMessage, handle_message
 from .records import read_records, write_records
 
 _RECORD_PREFIX = "fallline: "  # tells our records in the state of a node from the user's
@@ -39,8 +39,8 @@ class FlowerNode:
         """Answer a request of the server, and return the reply as a message of Flower.
 
         An error of this library becomes a reply that states it, and other errors are raised. With a differentially
-        private method, every error is only logged on the node, and the reply gives no details. A `Letter` is a message
-        with the JSON fields `words`.
+        private method, every error is only logged on the node, and the reply gives no details. A `NodeMessage` is a message
+        with the JSON fields `header`.
         """
         _enable_compilation_cache(self.cache)
         try:
@@ -48,31 +48,31 @@ class FlowerNode:
         except Exception as error:
             if self.agreement.method.is_private:  # the text of any error may quote private data
                 _log.exception("this node cannot answer")
-                reply = Letter({"error": "it failed, and its own log says why"})
+                reply = NodeMessage({"error": "it failed, and its own log says why"})
             elif isinstance(error, FalllineError):
-                reply = Letter({"error": str(error)})
+                reply = NodeMessage({"error": str(error)})
             else:
                 raise
 
-        reply.words["place"] = _partition_id(context)  # by which the server orders the nodes and recognizes them
+        reply.header["place"] = _partition_id(context)  # by which the server orders the nodes and recognizes them
         return Message(write_records(reply), reply_to=message)
 
-    def _answer(self, message: Message, context: Context) -> Letter:
+    def _answer(self, message: Message, context: Context) -> NodeMessage:
         """Restore this node's state from earlier requests, compute its reply, and save the new state.
 
         The state is kept in a file if the run has a checkpoint folder, and otherwise in Flower's context, which a
-        restart empties. A `Letter` is a message with the JSON fields `words` and some arrays.
+        restart empties. A `NodeMessage` is a message with the JSON fields `header` and some arrays.
         """
         file = self._state_file(context)
         state = _read_context(context.state) if file is None else _read_file(file)
         request = read_records(message.content)
 
-        # `self.load` is the user's function that returns the node's data. `answer` changes `state` in place.
+        # `self.load` is the user's function that returns the node's data. `handle_message` changes `state` in place.
         use_final_model = functools.partial(self.on_node, context)
         node_data = self.load(context)
-        reply = answer(self.agreement, node_data, request, state, use_final_model)
+        reply = handle_message(self.agreement, node_data, request, state, use_final_model)
 
-        if request.words["kind"] in _REQUESTS_THAT_CHANGE_STATE:
+        if request.header["kind"] in _REQUESTS_THAT_CHANGE_STATE:
             if file is None:
                 _write_context(context.state, state)
             else:
@@ -94,13 +94,13 @@ def _partition_id(context: Context) -> int | None:
     return None if partition is None else int(partition)
 
 
-def _read_context(records: RecordDict) -> dict[str, Letter]:
+def _read_context(records: RecordDict) -> dict[str, NodeMessage]:
     """Return the entries of a node's state from the records of its context."""
     names = [name for name in records.config_records if name.startswith(_RECORD_PREFIX)]
     return {name.removeprefix(_RECORD_PREFIX): read_records(records, name) for name in names}
 
 
-def _write_context(records: RecordDict, state: Mapping[str, Letter]) -> None:
+def _write_context(records: RecordDict, state: Mapping[str, NodeMessage]) -> None:
     """Replace the state of a node in the records of its context. The user's own records stay."""
     outdated = [name for name in records if name.startswith(_RECORD_PREFIX)]
     for name in outdated:
@@ -109,22 +109,22 @@ def _write_context(records: RecordDict, state: Mapping[str, Letter]) -> None:
         records.update(write_records(entry, _RECORD_PREFIX + name))
 
 
-def _read_file(file: Path) -> dict[str, Letter]:
+def _read_file(file: Path) -> dict[str, NodeMessage]:
     """Return the entries of a node's state from its file, or none if there is no file yet."""
     if not file.exists():
         return {}
     arrays, header = read_arrays(file)
-    state: dict[str, Letter] = {}
-    with decoding(file):
+    state: dict[str, NodeMessage] = {}
+    with reporting_damaged_file(file):
         for name, (fields, array_count) in header["letters"].items():
-            state[name] = Letter(fields, [arrays[f"[{name!r}][{index}]"] for index in range(array_count)])
+            state[name] = NodeMessage(fields, [arrays[f"[{name!r}][{index}]"] for index in range(array_count)])
     return state
 
 
-def _write_file(file: Path, state: Mapping[str, Letter]) -> None:
+def _write_file(file: Path, state: Mapping[str, NodeMessage]) -> None:
     """Save the state of a node. The file's header gets each entry's JSON fields and its number of arrays."""
     arrays = {name: list(entry.arrays) for name, entry in state.items()}
-    descriptions = {name: (entry.words, len(entry.arrays)) for name, entry in state.items()}
+    descriptions = {name: (entry.header, len(entry.arrays)) for name, entry in state.items()}
     write_arrays(file, arrays, {"kind": "node", "letters": descriptions})
 
 

@@ -1,4 +1,4 @@
-"""Convert a `Letter`, a federation's message of JSON fields and arrays of bytes, to Flower's records and back."""
+"""Convert a `NodeMessage`, a federation's message of JSON fields and arrays of bytes, to Flower's records and back."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import cast
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 
-from ...federated.parties import Letter
+from ...federated.parties import NodeMessage
 
 _HEADER_BYTES = 128  # of a vector in NumPy's format, which pads it to a multiple of 64
 
@@ -17,29 +17,29 @@ _HEADER_BYTES = 128  # of a vector in NumPy's format, which pads it to a multipl
 _PARSING_ERRORS = (LookupError, TypeError, ValueError, AttributeError, EOFError, RecursionError)
 
 
-def write_records(letter: Letter, name: str = "letter") -> RecordDict:
+def write_records(letter: NodeMessage, name: str = "letter") -> RecordDict:
     """Return two records under this name, one for the JSON fields of a letter and one for its arrays."""
-    fields = ConfigRecord({"words": json.dumps(letter.words)})
+    fields = ConfigRecord({"words": json.dumps(letter.header)})
     arrays = ArrayRecord(list(letter.arrays))
     return RecordDict({name: fields, f"{name}, arrays": arrays})
 
 
-def read_records(records: RecordDict, name: str = "letter") -> Letter:
+def read_records(records: RecordDict, name: str = "letter") -> NodeMessage:
     """Undo `write_records`."""
     fields = json.loads(cast(str, records[name]["words"]))
     stored_arrays = cast(ArrayRecord, records[f"{name}, arrays"])
     arrays = [_read_bytes(stored_arrays[str(index)].data) for index in range(len(stored_arrays))]
-    return Letter({**fields}, arrays)  # the unpacking refuses JSON that is no object
+    return NodeMessage({**fields}, arrays)  # the unpacking refuses JSON that is no object
 
 
-def read_reply(message: Message) -> Letter:
+def read_reply(message: Message) -> NodeMessage:
     """Return the letter in a node's reply. If there is none, return one whose field "error" says why."""
     if message.has_error():
-        return Letter({"error": message.error.reason or "it failed"})
+        return NodeMessage({"error": message.error.reason or "it failed"})
     try:
         return read_records(message.content)
     except _PARSING_ERRORS:
-        return Letter({"error": "its reply is empty or malformed"})
+        return NodeMessage({"error": "its reply is empty or malformed"})
 
 
 def _read_bytes(content: bytes) -> np.ndarray:

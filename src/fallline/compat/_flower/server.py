@@ -15,7 +15,7 @@ from jaxtyping import PyTree
 
 from ...core.errors import RunError
 from ...core.running._metric_log import MetricLog, Metrics
-from ...federated.parties import Agreement, Letter, Server
+from ...federated.parties import Agreement, NodeMessage, Server
 from ...federated.trained import Trained
 from .records import read_reply, write_records
 
@@ -72,7 +72,7 @@ class FlowerServer:
                 )
             time.sleep(_POLL_SECONDS)
 
-    def _exchange(self, grid: Grid, requests: Mapping[int, Letter]) -> dict[int, Letter]:
+    def _exchange(self, grid: Grid, requests: Mapping[int, NodeMessage]) -> dict[int, NodeMessage]:
         """Send each connected node its request. Return the replies that come in time, by the id of their node."""
         recipients = requests.keys() & set(grid.get_node_ids())
         if not recipients:

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ...core.models.tensors import as_tensor, pytorch
+from ...core.models.tensors import as_tensor, import_torch
 from ...distributed._changes import GroupLayout, GroupMaxima
 from ...distributed.aggregators import Aggregator, Majority, Mean, Total
 from ...distributed.codecs import QSGD, Codec, Plain, RandomK, Signs, TopK
@@ -37,7 +37,7 @@ class DeviceCodec:
 
     def __init__(self, size: int):
         self.size = size
-        self.torch = pytorch()
+        self.torch = import_torch()
         self._decoded: Tensor | None = None  # reused, since new memory costs a CPU more than decoding does
 
     def encode(self, v: Tensor, seed: int) -> Tensor:
@@ -48,7 +48,7 @@ class DeviceCodec:
         """Write the vector that the words represent into `out`, and return that."""
         return out.copy_(words.view(self.torch.float32))
 
-    def add(self, words: Tensor, out: Tensor, weight: float) -> None:
+    def add_decoded(self, words: Tensor, out: Tensor, weight: float) -> None:
         """Add a multiple of the vector that the words represent to `out`."""
         work_space = self.torch.empty_like(out) if self._decoded is None else self._decoded
         self._decoded = self.decode(words, work_space)
@@ -59,7 +59,7 @@ class DeviceCodec:
         return self.torch.Generator(v.device).manual_seed(seed)
 
 
-class _Sparse(DeviceCodec):
+class _SparseCodec(DeviceCodec):
     """Sends the indices of `count` entries, the largest or random ones, and then their values."""
 
     def __init__(self, size: int, count: int, is_random: bool):
@@ -78,10 +78,10 @@ class _Sparse(DeviceCodec):
         return torch.cat([indices.int(), v[indices].view(torch.int32)])
 
     def decode(self, words: Tensor, out: Tensor) -> Tensor:
-        self.add(words, out.zero_(), 1.0)
+        self.add_decoded(words, out.zero_(), 1.0)
         return out
 
-    def add(self, words: Tensor, out: Tensor, weight: float) -> None:
+    def add_decoded(self, words: Tensor, out: Tensor, weight: float) -> None:
         indices = words[: self.count]
         values = words[self.count :].view(self.torch.float32)
         out.index_add_(0, indices, weight * values)
@@ -94,7 +94,7 @@ def _find_largest(v: Tensor, k: int) -> Tensor:
     then lie in the k columns with the largest maxima, or in the remainder that does not fill a row. So two selections
     among about √(nk) numbers suffice: one of the columns, and one among their entries.
     """
-    torch = pytorch()
+    torch = import_torch()
     row_count = math.isqrt(len(v) // k)
     if row_count < _MIN_SELECTION_ROWS:
         return v.abs().topk(k, sorted=False).indices
@@ -112,7 +112,7 @@ def _find_largest(v: Tensor, k: int) -> Tensor:
     return candidates[magnitudes.topk(k, sorted=False).indices]
 
 
-class _GroupMaxima(DeviceCodec):
+class _GroupMaximaCodec(DeviceCodec):
     """Sends the row and the sign of the largest entry in each column of a matrix, and then a magnitude for each row."""
 
     def __init__(self, size: int, layout: GroupLayout):
@@ -146,10 +146,10 @@ class _GroupMaxima(DeviceCodec):
         return torch.cat([_pack_flags(padded_bits), row_magnitudes.view(torch.int32)])
 
     def decode(self, words: Tensor, out: Tensor) -> Tensor:
-        self.add(words, out.zero_(), 1.0)
+        self.add_decoded(words, out.zero_(), 1.0)
         return out
 
-    def add(self, words: Tensor, out: Tensor, weight: float) -> None:
+    def add_decoded(self, words: Tensor, out: Tensor, weight: float) -> None:
         """Add `weight` times the entries that were sent, one for each column of the matrix, to the vector `out`."""
         torch = self.torch
         code_words = self.layout.code_words
@@ -182,26 +182,26 @@ class _GroupMaxima(DeviceCodec):
         columns = self.torch.arange(self.layout.columns, device=rows.device)
         return columns.add_(rows, alpha=self.layout.columns)
 
-    def _bit_positions(self, like: Tensor) -> Tensor:
-        """Return the positions of the bits within a code, as a column on the device of `like`."""
-        return self.torch.arange(self.layout.code_bits, dtype=self.torch.int32, device=like.device)[:, None]
+    def _bit_positions(self, template: Tensor) -> Tensor:
+        """Return the positions of the bits within a code, as a column on the device of `template`."""
+        return self.torch.arange(self.layout.code_bits, dtype=self.torch.int32, device=template.device)[:, None]
 
 
 def _pack_flags(flags: Tensor) -> Tensor:
     """Pack booleans into words, 32 to each, with the first in the lowest bit. This overwrites `flags`."""
-    torch = pytorch()
+    torch = import_torch()
     packed = flags.view(torch.int64).mul_(_BYTES_TO_BITS).bitwise_right_shift_(_HIGHEST_BYTE_SHIFT)
     return packed.to(torch.uint8).view(torch.int32)
 
 
-def _bits_of_bytes(like: Tensor) -> Tensor:
-    """Return the table of the eight bits of each value of a byte, the lowest first, on the device of `like`."""
-    torch = pytorch()
-    values = torch.arange(256, dtype=torch.int32, device=like.device)
+def _bits_of_bytes(template: Tensor) -> Tensor:
+    """Return the table of the eight bits of each value of a byte, the lowest first, on the device of `template`."""
+    torch = import_torch()
+    values = torch.arange(256, dtype=torch.int32, device=template.device)
     return (values[:, None] >> values[:8]) & 1
 
 
-class _Signs(DeviceCodec):
+class _SignCodec(DeviceCodec):
     """Sends a bit for each entry, and then the scale if there is one."""
 
     def __init__(self, size: int, scale: str):
@@ -245,7 +245,7 @@ class _Signs(DeviceCodec):
         return out
 
 
-class _Quantized(DeviceCodec):
+class _QuantizedCodec(DeviceCodec):
     """QSGD: sends a signed level for each entry, and then the norm."""
 
     def __init__(self, size: int, levels: int, norm: str):
@@ -254,9 +254,9 @@ class _Quantized(DeviceCodec):
         self.norm = norm
         self.bits = next(bits for bits in (2, 4, 8) if 2 * levels < 2**bits)  # per entry; they divide a byte
 
-    def _shifts(self, like: Tensor) -> Tensor:
-        """Return the position of each code's lowest bit in its byte, on the device of `like`."""
-        return self.torch.arange(0, 8, self.bits, dtype=self.torch.uint8, device=like.device)
+    def _shifts(self, template: Tensor) -> Tensor:
+        """Return the position of each code's lowest bit in its byte, on the device of `template`."""
+        return self.torch.arange(0, 8, self.bits, dtype=self.torch.uint8, device=template.device)
 
     def encode(self, v: Tensor, seed: int) -> Tensor:
         """Quantize a vector as in QSGD, and return 32-bit words: the packed levels, and last the norm as a float32.
@@ -290,7 +290,7 @@ class _Quantized(DeviceCodec):
         return out.mul_(norm / self.levels)
 
 
-class _OnHost(DeviceCodec):
+class _HostCodec(DeviceCodec):
     """Runs any codec in JAX."""
 
     def __init__(self, size: int, codec: Codec):
@@ -330,32 +330,32 @@ def fits_any_length(codec: Codec) -> bool:
     return _has_device_form(codec) and getattr(codec, "k", None) is None
 
 
-def on_device(codec: Codec, size: int) -> DeviceCodec:
+def make_device_codec(codec: Codec, size: int) -> DeviceCodec:
     """Return the form of a codec for tensors of `size` entries.
 
     **Raises:** `InputError` if the codec does not fit that size.
     """
     if isinstance(codec, GroupMaxima):
-        return _GroupMaxima(size, codec.layout)
+        return _GroupMaximaCodec(size, codec.layout)
     if not _has_device_form(codec):
-        return _OnHost(size, codec)
+        return _HostCodec(size, codec)
     if isinstance(codec, TopK | RandomK):
-        return _Sparse(size, codec.count(size), codec.random)
+        return _SparseCodec(size, codec.count(size), codec.random)
     if isinstance(codec, Signs):
-        return _Signs(size, codec.scale)
+        return _SignCodec(size, codec.scale)
     if isinstance(codec, QSGD):
-        return _Quantized(size, codec.levels, codec.norm)
+        return _QuantizedCodec(size, codec.levels, codec.norm)
     return DeviceCodec(size)
 
 
-def aggregate(aggregator: Aggregator, codec: DeviceCodec, messages: Tensor, out: Tensor) -> None:
+def aggregate_messages(aggregator: Aggregator, codec: DeviceCodec, messages: Tensor, out: Tensor) -> None:
     """Decode the rows of `messages`, one from each process, and write their aggregate into `out`.
 
     Sums, means and majority votes on unscaled signs are accumulated on the device, one message at a time. Any other
     aggregator runs in JAX, and gets all decoded vectors on the host.
     """
-    torch = pytorch()
-    is_vote = isinstance(aggregator, Majority) and isinstance(codec, _Signs) and codec.scale == "none"
+    torch = import_torch()
+    is_vote = isinstance(aggregator, Majority) and isinstance(codec, _SignCodec) and codec.scale == "none"
     is_sum_of_messages = type(aggregator) in (Mean, Total) or is_vote
     if not is_sum_of_messages:
         vectors = torch.stack([codec.decode(message, torch.empty_like(out)) for message in messages])
@@ -366,7 +366,7 @@ def aggregate(aggregator: Aggregator, codec: DeviceCodec, messages: Tensor, out:
     weight = 1 / len(messages) if type(aggregator) is Mean else 1.0
     out.zero_()
     for message in messages:
-        codec.add(message, out, weight)
+        codec.add_decoded(message, out, weight)
 
     # The sum of the votes is an integer, so adding ½ changes its sign only at a tie, which then gives +1 and not 0.
     if isinstance(aggregator, Majority):

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...distributed.aggregators import Aggregator
 from ...distributed.codecs import Codec
 from ...distributed.feedback import ErrorFeedback
-from ...distributed.round import codec_of
-from .codecs import DeviceCodec, aggregate, fits_any_length, on_device
+from ...distributed.round import get_codec
+from .codecs import DeviceCodec, aggregate_messages, fits_any_length, make_device_codec
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -27,7 +27,7 @@ _BYTES_PER_WORD = 4
 _MIN_ENTRIES = 1024  # the signs of fewer entries take about as many bytes as the headers of a packet
 
 
-class Method(NamedTuple):
+class ExchangeMethod(NamedTuple):
     """How gradients are exchanged, with the parts of a `fallline.distributed.Round`.
 
     The `uplink` encodes each process's gradient, the `aggregator` combines them, and the `downlink`, if there is one,
@@ -42,7 +42,7 @@ class Method(NamedTuple):
     @property
     def is_divisible(self) -> bool:
         """Whether the method can treat parts of the gradient separately."""
-        codecs = [codec_of(link) for link in (self.uplink, self.downlink) if link is not None]
+        codecs = [get_codec(link) for link in (self.uplink, self.downlink) if link is not None]
         return self.aggregator.coordinatewise and all(fits_any_length(codec) for codec in codecs)
 
 
@@ -70,7 +70,7 @@ def segment_sizes(sizes: Sequence[int], first_capacity: int, capacity: int) -> l
     return segments[::-1]
 
 
-class Segment:
+class GradientSegment:
     """The exchange of one range of the gradient, and the memories that carry its error feedback or momentum.
 
     With a downlink the entries are cut into a block for each process, which aggregates that block for all. Without one
@@ -78,19 +78,19 @@ class Segment:
     says whether the encoded vector was finite.
 
     A step calls `add_gradient` for each parameter, and then `send_gradient`, `send_aggregate` and `receive_aggregate`.
-    If all gradients were finite, it ends with `commit`.
+    If all gradients were finite, it ends with `commit_memories`.
 
     **Attributes:** `uplink_memory`, with a row for each block; `downlink_memory`, for this process's block, or None;
     `missing_entries`, the number of entries whose gradient this step has not yet added.
     """
 
-    def __init__(self, size: int, method: Method, group: ProcessGroup, device: Device):
+    def __init__(self, size: int, method: ExchangeMethod, group: ProcessGroup, device: Device):
         """Allocate the codecs, memories and work spaces for `size` entries of the gradient, exchanged within `group`.
 
         `method.uplink` encodes each process's gradient. If there is a `method.downlink`, which encodes the aggregate,
         the entries are cut into one block for each process to aggregate. Otherwise they are one block.
         """
-        torch = pytorch()
+        torch = import_torch()
         self._torch = torch
         self.size = size
         self.missing_entries = size
@@ -99,12 +99,12 @@ class Segment:
 
         block_count = 1 if method.downlink is None else group.size()
         block_size = -(-size // block_count)  # rounded up; the last blocks are padded with zeros
-        self._uplink = on_device(codec_of(method.uplink), block_size)
+        self._uplink = make_device_codec(get_codec(method.uplink), block_size)
         self._downlink: DeviceCodec | None = None
         if method.downlink is method.uplink:
             self._downlink = self._uplink  # one codec needs only one work space
         elif method.downlink is not None:
-            self._downlink = on_device(codec_of(method.downlink), block_size)
+            self._downlink = make_device_codec(get_codec(method.downlink), block_size)
 
         # The memories carry the compression error, or the momentum, from one step to the next.
         self.uplink_memory: Tensor = torch.zeros(block_count, block_size, dtype=torch.float32, device=device)
@@ -166,7 +166,7 @@ class Segment:
             return 0
         received_messages, finite_flags = self._wait_for_messages()
         block = self._aggregate
-        aggregate(self._method.aggregator, self._uplink, received_messages, block)
+        aggregate_messages(self._method.aggregator, self._uplink, received_messages, block)
 
         # Entries beyond the segment's size are padding. A codec may decode their zeros as other numbers, which must get
         # neither into the message nor into the memory.
@@ -190,13 +190,13 @@ class Segment:
         words, finite_flags = self._wait_for_messages()
         blocks = work_space[: self.uplink_memory.numel()].view_as(self.uplink_memory)
         if self._downlink is None:
-            aggregate(self._method.aggregator, self._uplink, words, blocks[0])
+            aggregate_messages(self._method.aggregator, self._uplink, words, blocks[0])
         else:
             for block_words, block in zip(words, blocks, strict=True):
                 self._downlink.decode(block_words, block)
         return blocks.view(-1), finite_flags.all()
 
-    def commit(self) -> None:
+    def commit_memories(self) -> None:
         """Keep the memories of this step. The old ones are the work space of the next."""
         self.uplink_memory, self._outgoing = self._outgoing, self.uplink_memory
         if self.downlink_memory is not None:
@@ -207,7 +207,7 @@ class Segment:
         is_finite = vector.sum().isfinite()
         words = codec.encode(vector, seed % 2**32)
         if has_feedback:
-            codec.add(words, vector, -1.0)
+            codec.add_decoded(words, vector, -1.0)
         return self._torch.cat([words, is_finite[None].int()])
 
     def _start_exchange(self, messages: Tensor) -> int:

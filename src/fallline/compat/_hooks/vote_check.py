@@ -6,7 +6,7 @@ import importlib
 import weakref
 from typing import TYPE_CHECKING
 
-from ...core.errors import warn
+from ...core.errors import warn_user
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -69,7 +69,7 @@ class VoteCheck:
         # NaN fails this test. A scaler skips such a step, and the next one is checked.
         self._is_done = vote_magnitude > 0
         if 0 < vote_magnitude < _MIN_VOTE_SIZE:
-            warn(
+            warn_user(
                 f"majority_vote: the votes of ±1 reach the optimizer as ±{vote_magnitude:.2g}, so training will stall; "
                 "pass a GradScaler as `scaler=`, and do not clip the gradients"
             )

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...descent import adagrad_norm
 from .native import NativeOptimizer, decay_weights, default_options
-from .tensors import Group, State, batches, local_gradient, local_shard, state_dtype, sum_over_parameters
+from .tensors import (
+    ParamGroup,
+    State,
+    local_gradient,
+    local_shard,
+    split_into_batches,
+    state_dtype,
+    sum_over_parameters,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim.optimizer import ParamsT  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 
 class AdaGradNorm(NativeOptimizer):
@@ -22,13 +30,13 @@ class AdaGradNorm(NativeOptimizer):
     def __init__(self, params: ParamsT, lr: float = 1.0, **options: float):
         super().__init__(params, adagrad_norm, lr, **(default_options(adagrad_norm) | options))
 
-    def _initial_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:
         accumulator = torch.full(
             (), group["initial_accumulator"], dtype=state_dtype(parameter), device=parameter.device
         )
         return {"step": 0, "sum_of_squares": accumulator}
 
-    def _share_state(self, group: Group) -> State:
+    def _share_state(self, group: ParamGroup) -> State:
         """Let all parameters of a group refer to one state, and return it.
 
         `torch.distributed.checkpoint` requires a state for each parameter. After loading, some may have none, so the
@@ -40,7 +48,7 @@ class AdaGradNorm(NativeOptimizer):
             self.state[parameter] = shared
         return shared
 
-    def _update(self, group: Group, parameters: list[Tensor]) -> None:
+    def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
         """Take the step x ← x − lr · g / √S in place, where S sums the squared norms of all gradients so far.
 
         `parameters` are those of the group that have a gradient. Of a sharded parameter, this process updates only its
@@ -59,14 +67,14 @@ class AdaGradNorm(NativeOptimizer):
         gradient_factor = -float(group["lr"]) * accumulator.rsqrt()
 
         # A batch has parameters of one device and dtype, which one fused call can update.
-        for batch in batches(parameters):
+        for batch in split_into_batches(parameters):
             weights = [local_shard(parameter) for parameter in batch]
             batch_gradients = [gradients[parameter] for parameter in batch]
             updates = torch._foreach_mul(batch_gradients, gradient_factor.to(batch[0].device))
             decay_weights(group, weights)
             torch._foreach_add_(weights, updates)
 
-    def _convert_optax_state(self, group: Group, arrays: list[Tensor], step: int) -> list[State]:
+    def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
         """Give the only leaf of the Optax state to the first parameter. The next step shares it with the others."""
         (accumulator,) = arrays
         states: list[State] = [{} for _ in group["params"]]

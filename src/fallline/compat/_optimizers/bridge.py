@@ -16,20 +16,20 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ...core.algorithms.extra_arguments import declared
+from ...core.algorithms.extra_arguments import find_extra_arguments
 from ...core.arrays import trees
-from ...core.errors import InputError, check_nonnegative, in_one_line
-from ...core.models.tensors import as_array, as_tensor, pytorch
+from ...core.errors import InputError, check_nonnegative, summarize_error
+from ...core.models.tensors import as_array, as_tensor, import_torch
 from .compiled import Factory, compute_updates, init_state, make_transformation, split_options
-from .tensors import Group, Options, State, hessian_products, is_sharded, parameter_names
+from .tensors import Options, ParamGroup, State, hessian_products, is_sharded, parameter_names
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim.optimizer import ParamsT, StateDict  # pyright: ignore[reportMissingImports]
 
-__all__ = ["Factory", "OptaxOptimizer", "foreign_state_error"]
+__all__ = ["Factory", "OptaxOptimizer", "incompatible_state_error"]
 
-torch = pytorch()
+torch = import_torch()
 Optimizer: Any = torch.optim.Optimizer  # PyTorch is optional, so a type checker may not know this base class
 
 
@@ -55,7 +55,9 @@ class OptaxOptimizer(Optimizer):
 
     def __init__(self, params: ParamsT, factory: Factory, lr: float = 1e-3, **options: object):
         if not callable(factory):
-            raise InputError("factory", type(factory).__name__, "a function of the learning rate, such as optax.adam")
+            raise InputError(
+                "factory", got=type(factory).__name__, expected="a function of the learning rate, such as optax.adam"
+            )
         self.factory = factory
         super().__init__(params, {"lr": lr, "weight_decay": _default_weight_decay(factory), **options})
         self._names = tuple(self.defaults)  # of the factory's options; PyTorch later adds its own to `defaults`
@@ -70,14 +72,16 @@ class OptaxOptimizer(Optimizer):
         self._check_group(group)
         self.param_groups.append(group)
 
-    def _check_group(self, group: Group) -> None:
+    def _check_group(self, group: ParamGroup) -> None:
         """Raise `InputError` if a group has invalid options, or parameters that this optimizer cannot update."""
         if any(parameter.is_complex() for parameter in group["params"]):
-            raise InputError("params", "complex parameters", "real ones")
+            raise InputError("params", got="complex parameters", expected="real ones")
         has_sharded_parameters = any(is_sharded(parameter) for parameter in group["params"])
         if has_sharded_parameters and not self._can_shard(group):
             expected = "whole ones. Sharded ones work with DiffGrad, MFAC, AdaGradNorm and the default form of PSGD"
-            raise InputError("params", f"sharded parameters (FSDP, DTensor) for this {type(self).__name__}", expected)
+            raise InputError(
+                "params", got=f"sharded parameters (FSDP, DTensor) for this {type(self).__name__}", expected=expected
+            )
 
         check_nonnegative("lr", float(group["lr"]))
         check_nonnegative("weight_decay", group["weight_decay"] or 0)
@@ -86,17 +90,17 @@ class OptaxOptimizer(Optimizer):
         try:
             self._check_options(group)
         except TypeError as error:  # the factory has no argument of that name
-            raise InputError("options", in_one_line(error), "those of the transformation") from error
+            raise InputError("options", got=summarize_error(error), expected="those of the transformation") from error
 
-    def _can_shard(self, group: Group) -> bool:
+    def _can_shard(self, group: ParamGroup) -> bool:
         """Whether the parameters of this group may be sharded."""
         return False
 
-    def _check_options(self, group: Group) -> None:
+    def _check_options(self, group: ParamGroup) -> None:
         """Call the factory with the options of a group, for the errors that it raises."""
         make_transformation(self.factory, self._options(group))
 
-    def _options(self, group: Group) -> Options:
+    def _options(self, group: ParamGroup) -> Options:
         """Return the current options of a group that are arguments of the factory."""
         names = getattr(self, "_names", self.defaults)  # PyTorch's constructor adds the groups before `_names` exists
         options = {name: group[name] for name in names}
@@ -111,7 +115,7 @@ class OptaxOptimizer(Optimizer):
         """Return the shape in which the transformation sees a parameter."""
         return tuple(parameter.shape)
 
-    def _arrays_by_name(self, group: Group, tensors: list[Tensor]) -> dict[str, np.ndarray]:
+    def _arrays_by_name(self, group: ParamGroup, tensors: list[Tensor]) -> dict[str, np.ndarray]:
         """Convert a tensor for each parameter of a group, such as its gradient, to the pytree that Optax gets.
 
         The arrays are NumPy's views of the tensors. A compiled call reads them in place, and they are made much faster
@@ -130,12 +134,12 @@ class OptaxOptimizer(Optimizer):
                 self._step(group, loss)
         return loss
 
-    def _step(self, group: Group, loss: Tensor | float | None) -> None:
+    def _step(self, group: ParamGroup, loss: Tensor | float | None) -> None:
         """Update the parameters of a group."""
-        with _precision_of(group):
+        with _precision_context(group):
             self._apply_updates(group, self._compute_updates(group, loss))
 
-    def _compute_updates(self, group: Group, loss: Tensor | float | None) -> dict[str, Array]:
+    def _compute_updates(self, group: ParamGroup, loss: Tensor | float | None) -> dict[str, Array]:
         """Take one step of a parameter group's Optax transformation, and return the updates by parameter name.
 
         The parameters themselves are not changed. The group's state is kept under its first parameter: "optax" is the
@@ -181,9 +185,9 @@ class OptaxOptimizer(Optimizer):
         # They must be on the device of the gradients from the start, or the second step would compile again.
         cpu = jax.devices("cpu")[0]
         state["optax"], state["updates"] = jax.device_put((state["optax"], updates), cpu, may_alias=False)
-        state["needs"] = declared(make_transformation(self.factory, options))
+        state["needs"] = find_extra_arguments(make_transformation(self.factory, options))
 
-    def _apply_updates(self, group: Group, updates: Mapping[str, Array]) -> None:
+    def _apply_updates(self, group: ParamGroup, updates: Mapping[str, Array]) -> None:
         """Add the `updates`, which are given by name, in place to those parameters of the group that have a gradient.
 
         If the Optax factory has no argument `weight_decay`, the decay is applied here, decoupled as in AdamW.
@@ -202,7 +206,7 @@ class OptaxOptimizer(Optimizer):
                 parameter.add_(update)
 
     def _extra_arguments(
-        self, needs: frozenset[str], group: Group, gradients: list[Tensor], loss: Tensor | float | None, step: int
+        self, needs: frozenset[str], group: ParamGroup, gradients: list[Tensor], loss: Tensor | float | None, step: int
     ) -> dict[str, PyTree]:
         """Return the keyword arguments that the Optax transformation takes beside the gradients, as named in `needs`.
 
@@ -212,12 +216,16 @@ class OptaxOptimizer(Optimizer):
         **Raises:** `InputError` if it needs per-example gradients, or the loss where there is no closure.
         """
         if "per_example_gradients" in needs:
-            raise InputError("factory", "a transformation of per-example gradients", "one of the batch's gradient")
+            raise InputError(
+                "factory", got="a transformation of per-example gradients", expected="one of the batch's gradient"
+            )
 
         arguments: dict[str, PyTree] = {}
         if "value" in needs:
             if loss is None:
-                raise InputError("closure", None, "a function that returns the loss, which this transformation needs")
+                raise InputError(
+                    "closure", got=None, expected="a function that returns the loss, which this transformation needs"
+                )
             arguments["value"] = as_array(torch.as_tensor(loss)).reshape(())
         if "key" in needs:
             arguments["key"] = jax.random.key(step)
@@ -273,7 +281,7 @@ class OptaxOptimizer(Optimizer):
             if any(stored):
                 self._load(group, stored)
 
-    def _load(self, group: Group, stored: list[State]) -> None:
+    def _load(self, group: ParamGroup, stored: list[State]) -> None:
         """Rebuild a parameter group's Optax state from a saved one, and store it under its first parameter.
 
         `stored` has the saved state of each parameter. The first has the leaves of the Optax state as "arrays".
@@ -281,7 +289,7 @@ class OptaxOptimizer(Optimizer):
         **Raises:** `InputError` if their number or their shapes are not those of this optimizer's state.
         """
         saved_tensors = stored[0].get("arrays")
-        with _precision_of(group):
+        with _precision_context(group):
             # Tracing the initialization gives the state's structure, shapes and dtypes, without computing it.
             parameter_arrays = self._arrays_by_name(group, group["params"])
             traced_options, static_options = split_options(self.factory, self._options(group), parameter_arrays)
@@ -289,21 +297,23 @@ class OptaxOptimizer(Optimizer):
                 init_state.eval_shape(self.factory, traced_options, static_options, parameter_arrays)
             )
             if saved_tensors is None or len(saved_tensors) != len(expected_leaves):
-                raise foreign_state_error()
+                raise incompatible_state_error()
             leaves = [
                 _tensor_to_leaf(tensor, expected)
                 for tensor, expected in zip(saved_tensors, expected_leaves, strict=True)
             ]
 
         if [leaf.shape for leaf in leaves] != [leaf.shape for leaf in expected_leaves]:
-            raise foreign_state_error()
+            raise incompatible_state_error()
         optax_state = jax.tree.unflatten(structure, leaves)
         self.state[group["params"][0]] = {"optax": optax_state, "step": int(stored[0]["step"])}
 
 
-def foreign_state_error() -> InputError:
+def incompatible_state_error() -> InputError:
     """Return the error for a `state_dict` that does not fit."""
-    return InputError("state_dict", "the state of another optimizer or model", "one saved by this optimizer")
+    return InputError(
+        "state_dict", got="the state of another optimizer or model", expected="one saved by this optimizer"
+    )
 
 
 @functools.cache
@@ -319,7 +329,7 @@ def _default_weight_decay(factory: Factory) -> float | None:
     return argument.default
 
 
-def _precision_of(group: Group) -> AbstractContextManager[object]:
+def _precision_context(group: ParamGroup) -> AbstractContextManager[object]:
     """Return a context in which JAX computes in float64 exactly if a parameter of the group has that dtype."""
     return jax.enable_x64(any(parameter.dtype == torch.float64 for parameter in group["params"]))
 
@@ -334,13 +344,13 @@ def _copy_for_saving(state: State) -> State:
 
 def _leaf_to_tensor(leaf: Array) -> Tensor:
     """Copy an array into a tensor. A random key becomes its integers."""
-    if trees.is_key(leaf):
+    if trees.is_random_key(leaf):
         leaf = jax.random.key_data(leaf)
     return torch.from_dlpack(leaf).clone()
 
 
-def _tensor_to_leaf(tensor: Tensor, like: Array) -> Array:
-    """Copy a tensor into an array with the dtype of `like`, which may be a random key."""
+def _tensor_to_leaf(tensor: Tensor, template: Array) -> Array:
+    """Copy a tensor into an array with the dtype of `template`, which may be a random key."""
     view = jnp.from_dlpack(tensor.detach().cpu().contiguous())
     array = jnp.array(view, copy=True)
-    return jax.random.wrap_key_data(array) if trees.is_key(like) else array.astype(like.dtype)
+    return jax.random.wrap_key_data(array) if trees.is_random_key(template) else array.astype(template.dtype)

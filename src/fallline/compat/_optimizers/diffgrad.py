@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import optax
 
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...descent import diffgrad
-from .native import NativeOptimizer, optax_order
-from .tensors import Group, State, batches, local_gradient, local_shard, zero_state
+from .native import NativeOptimizer, optax_leaf_order
+from .tensors import ParamGroup, State, local_gradient, local_shard, split_into_batches, zero_state
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim.optimizer import ParamsT  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 _STATE_TENSORS = ("exp_avg", "exp_avg_sq", "previous_grad")  # in the order of the Optax state
 
@@ -33,17 +33,17 @@ class DiffGrad(NativeOptimizer):
     ):
         super().__init__(params, _diffgrad, lr, betas=betas, eps=eps, weight_decay=weight_decay)
 
-    def _initial_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:
         return {"step": 0} | {name: zero_state(parameter) for name in _STATE_TENSORS}
 
-    def _update(self, group: Group, parameters: list[Tensor]) -> None:
+    def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
         """Count the step, and update together the parameters that have taken equally many."""
         for parameter in parameters:
             self._state_of(group, parameter)["step"] += 1
-        for batch in batches(parameters, key=lambda parameter: self.state[parameter]["step"]):
+        for batch in split_into_batches(parameters, key=lambda parameter: self.state[parameter]["step"]):
             self._update_batch(group, batch)
 
-    def _update_batch(self, group: Group, batch: list[Tensor]) -> None:
+    def _update_batch(self, group: ParamGroup, batch: list[Tensor]) -> None:
         """Take diffGrad's step in place, for parameters of one device and dtype that have taken equally many steps.
 
         It is Adam's step, with each entry damped by the friction sigmoid(|previous gradient − gradient|). Of a sharded
@@ -83,10 +83,10 @@ class DiffGrad(NativeOptimizer):
         # The numerators are no longer needed, so their memory takes the gradient for the next step.
         torch._foreach_copy_(previous_gradients, gradients)
 
-    def _convert_optax_state(self, group: Group, arrays: list[Tensor], step: int) -> list[State]:
+    def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
         """Distribute the leaves of an Optax state, of which the first is the count, among the parameters."""
         states: list[State] = [{"step": step} for _ in group["params"]]
-        destinations = [(name, index) for name in _STATE_TENSORS for index in optax_order(group)]
+        destinations = [(name, index) for name in _STATE_TENSORS for index in optax_leaf_order(group)]
         for (name, index), array in zip(destinations, arrays[1:], strict=True):
             states[index][name] = array
         return states

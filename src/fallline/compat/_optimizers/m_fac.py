@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...core.models.tensors import pytorch
-from ...descent.m_fac import m_fac, relative_damping, window_size
-from .native import NativeOptimizer, default_options, optax_order
-from .tensors import Group, State, local_gradient, local_shard, state_dtype, sum_over_parameters, zero_state
+from ...core.models.tensors import import_torch
+from ...descent.m_fac import m_fac, relative_damping, resolve_window_size
+from .native import NativeOptimizer, default_options, optax_leaf_order
+from .tensors import ParamGroup, State, local_gradient, local_shard, state_dtype, sum_over_parameters, zero_state
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim.optimizer import ParamsT  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 # Multiples of ε tr K that are added to the damping, should rounding errors leave the Gram matrix K indefinite. All are
 # tried at once, since testing one before the next would wait for the device.
@@ -34,7 +34,7 @@ class MFAC(NativeOptimizer):
     def __init__(self, params: ParamsT, lr: float = 1e-3, momentum: float = 0.0, **options: float | None):
         super().__init__(params, m_fac, lr, **(default_options(m_fac) | options | {"momentum": momentum}))
 
-    def _initial_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:
         """Return an empty window and a zero momentum, and in the sparse mode the mask of the nonzero weights."""
         window_dtype = state_dtype(group["params"][0])
         zeros = torch.zeros_like(parameter, dtype=window_dtype, memory_format=torch.contiguous_format)
@@ -45,19 +45,19 @@ class MFAC(NativeOptimizer):
             state["alive"] = parameter.detach() != 0
         return state
 
-    def _initial_group_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_group_state(self, group: ParamGroup, parameter: Tensor) -> State:
         """Return the Gram matrix of an empty window, and a damping λ of 0, which stands for one not yet chosen."""
         size = self._window_size(group)
         gram = torch.zeros(size, size, dtype=state_dtype(group["params"][0]), device=parameter.device)
         return {"step": 0, "gram": gram, "lam": gram.new_zeros(())}
 
-    def _window_size(self, group: Group) -> int:
+    def _window_size(self, group: ParamGroup) -> int:
         """Return the number m of gradients in the window, whose default depends on their size in bytes."""
         parameters = group["params"]
         entries = sum(parameter.numel() for parameter in parameters)
-        return window_size(group["m"], entries, state_dtype(parameters[0]).itemsize)
+        return resolve_window_size(group["m"], entries, state_dtype(parameters[0]).itemsize)
 
-    def _group_state(self, group: Group, trained_parameter: Tensor) -> State:
+    def _group_state(self, group: ParamGroup, trained_parameter: Tensor) -> State:
         """Return the state that holds the group's Gram matrix. At the first step `trained_parameter` gets it."""
         for parameter in group["params"]:
             if "gram" in self.state[parameter]:
@@ -66,7 +66,7 @@ class MFAC(NativeOptimizer):
         state.update(self._initial_group_state(group, trained_parameter))
         return state
 
-    def _update(self, group: Group, parameters: list[Tensor]) -> None:
+    def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
         """Put the gradient g into the window G, and step along the running average of F⁻¹g, with F = λI + GᵀG/m.
 
         G has the last m gradients as rows, in a ring buffer, and each parameter stores its own columns of it. F is
@@ -105,7 +105,7 @@ class MFAC(NativeOptimizer):
             momentum.lerp_(direction.to(momentum.dtype), 1 - group["momentum"])
             weights.add_(momentum, alpha=-float(group["lr"]))
 
-    def _store_gradient(self, group: Group, parameter: Tensor, row: int) -> Tensor:
+    def _store_gradient(self, group: ParamGroup, parameter: Tensor, row: int) -> Tensor:
         """Put a parameter's gradient into a row of its window, and return the window as a matrix."""
         state = self._state_of(group, parameter)
         window = local_shard(state["window"])
@@ -116,7 +116,7 @@ class MFAC(NativeOptimizer):
             gradient.masked_fill_(~local_shard(state["alive"]), 0)
         return window.view(len(window), gradient.numel())
 
-    def _convert_optax_state(self, group: Group, arrays: list[Tensor], step: int) -> list[State]:
+    def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
         """Convert the saved leaves of M-FAC's Optax state into a state for each parameter of the group.
 
         Those `arrays` begin with the window of gradients and its Gram matrix. Optax treats the group as one flat
@@ -139,7 +139,7 @@ class MFAC(NativeOptimizer):
 
         # The flat vector has the parameters sorted by name, which may differ from their order in the group.
         parameters = group["params"]
-        optax_indices = optax_order(group)
+        optax_indices = optax_leaf_order(group)
         sizes = [parameters[index].numel() for index in optax_indices]
         states: list[State] = [{} for _ in parameters]
         states[0] = group_state
@@ -149,7 +149,7 @@ class MFAC(NativeOptimizer):
         return states
 
 
-def _choose_damping(group: Group, group_state: State, squared_norm: Tensor) -> Tensor | float:
+def _choose_damping(group: ParamGroup, group_state: State, squared_norm: Tensor) -> Tensor | float:
     """Return the damping λ: the user's, or a fraction of the squared norm of the first gradient that is not zero."""
     if group["lam"] is not None:
         return group["lam"]

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 import jax
 
-from ...core.models.tensors import pytorch
-from .bridge import OptaxOptimizer, foreign_state_error
+from ...core.models.tensors import import_torch
+from .bridge import OptaxOptimizer, incompatible_state_error
 from .compiled import Factory
-from .tensors import Group, State, is_sharded, parameter_names, shard_like
+from .tensors import ParamGroup, State, is_sharded, parameter_names, shard_like
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 
 class NativeOptimizer(OptaxOptimizer):
@@ -26,23 +26,23 @@ class NativeOptimizer(OptaxOptimizer):
     with a trained parameter, because `torch.distributed.checkpoint` does not restore the state of a frozen one.
     """
 
-    def _update(self, group: Group, parameters: list[Tensor]) -> None:
+    def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
         """Update `parameters`, which are those of the group that have a gradient, and their state."""
         raise NotImplementedError
 
-    def _initial_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:
         """Return the state of one parameter before its first step."""
         raise NotImplementedError
 
-    def _initial_group_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_group_state(self, group: ParamGroup, parameter: Tensor) -> State:
         """Return the state of a whole group before its first step, which `parameter` keeps beside its own."""
         return {}
 
-    def _convert_optax_state(self, group: Group, arrays: list[Tensor], step: int) -> list[State]:
+    def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
         """Return the state of each parameter from the leaves of an Optax state, which release 0.2 stored."""
         raise NotImplementedError
 
-    def _step(self, group: Group, loss: Tensor | float | None) -> None:
+    def _step(self, group: ParamGroup, loss: Tensor | float | None) -> None:
         """Update those parameters of a group that have a gradient. The loss is not needed."""
         distinct = dict.fromkeys(group["params"])  # a tied parameter may be listed twice
         parameters = [parameter for parameter in distinct if parameter.grad is not None and parameter.numel()]
@@ -53,20 +53,20 @@ class NativeOptimizer(OptaxOptimizer):
         with torch.no_grad(), torch.autocast(_autocast_device(parameters[0]), enabled=False):
             self._update(group, parameters)
 
-    def _state_of(self, group: Group, parameter: Tensor) -> State:
+    def _state_of(self, group: ParamGroup, parameter: Tensor) -> State:
         """Return the state of a parameter, which is created at its first use."""
         if not self.state[parameter]:
             self.state[parameter] = self._initial_state(group, parameter)
         return self.state[parameter]
 
-    def _can_shard(self, group: Group) -> bool:
+    def _can_shard(self, group: ParamGroup) -> bool:
         return True
 
-    def _check_options(self, group: Group) -> None:
+    def _check_options(self, group: ParamGroup) -> None:
         """Let the factory check the options of a group, without running JAX."""
         check_by_tracing(lambda: OptaxOptimizer._check_options(self, group))
 
-    def _load(self, group: Group, stored: list[State]) -> None:
+    def _load(self, group: ParamGroup, stored: list[State]) -> None:
         """Restore the state of each parameter of a group from `stored`, which has a saved dictionary for each.
 
         An empty dictionary belongs to a parameter that has taken no step.
@@ -79,7 +79,7 @@ class NativeOptimizer(OptaxOptimizer):
             try:
                 stored = self._convert_optax_state(group, list(stored[0]["arrays"]), int(stored[0]["step"]))
             except (IndexError, RuntimeError, ValueError) as error:  # too few arrays, or of other shapes
-                raise foreign_state_error() from error
+                raise incompatible_state_error() from error
 
         for parameter, saved in zip(group["params"], stored, strict=True):
             if not saved:
@@ -90,7 +90,7 @@ class NativeOptimizer(OptaxOptimizer):
             if template.keys() != saved.keys():  # this parameter may be the one that keeps the state of the group
                 template |= self._initial_group_state(group, parameter)
             if template.keys() != saved.keys():
-                raise foreign_state_error()
+                raise incompatible_state_error()
             self.state[parameter] = {name: _restore_entry(template[name], saved[name]) for name in template}
 
 
@@ -108,7 +108,7 @@ def _restore_entry(initial: Tensor | int, saved: Tensor) -> Tensor | int:
     if isinstance(initial, int):
         return int(saved)
     if not torch.is_tensor(saved) or saved.shape != initial.shape:
-        raise foreign_state_error()
+        raise incompatible_state_error()
 
     if not is_sharded(saved):
         return initial.copy_(shard_like(saved.to(initial.device), initial))
@@ -132,13 +132,13 @@ def default_options(factory: Factory) -> dict[str, object]:
     return {option.name: option.default for option in options}
 
 
-def optax_order(group: Group) -> list[int]:
+def optax_leaf_order(group: ParamGroup) -> list[int]:
     """Return the indices of a group's parameters in the order of the leaves of an Optax state, which is by name."""
     names = parameter_names(group)
     return sorted(range(len(names)), key=lambda index: names[index])
 
 
-def decay_weights(group: Group, weights: list[Tensor]) -> None:
+def decay_weights(group: ParamGroup, weights: list[Tensor]) -> None:
     """Apply the group's weight decay in place, decoupled from the gradient as in AdamW."""
     if group["weight_decay"]:
         torch._foreach_mul_(weights, 1 - float(group["lr"]) * group["weight_decay"])

@@ -7,23 +7,23 @@ from typing import TYPE_CHECKING
 
 from ..._deprecated import renamed_keywords
 from ...core.errors import InputError
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...descent import psgd_kron, psgd_lie_groups
-from ...descent._whitening import Factors, bounded, dense_sides, fitted, is_fit_due, whiten_matrices
+from ...descent._whitening import Factors, choose_dense_sides, clip_update, is_fit_due, update_factors, whiten_matrices
 from . import psgd_triangular
 from .bridge import OptaxOptimizer
 from .native import NativeOptimizer, check_by_tracing, decay_weights, default_options
 from .tensors import (
-    Group,
     Options,
+    ParamGroup,
     State,
-    batches,
     gather_shards,
     identity_factor,
     local_gradient,
     local_shard,
     matrix_shape,
     shard_like,
+    split_into_batches,
     zero_state,
 )
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim.optimizer import ParamsT  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 _KRON_DEFAULTS = default_options(psgd_kron)
 _LIE_GROUP_DEFAULTS = default_options(psgd_lie_groups)
@@ -69,44 +69,44 @@ class PSGD(NativeOptimizer):
         # The base class calls this Optax factory only for steps that run in JAX, which only the 2019 form can need.
         super().__init__(params, psgd_lie_groups, lr, curvature=curvature, **options)
 
-    def _options(self, group: Group) -> Options:
+    def _options(self, group: ParamGroup) -> Options:
         """Return the learning rate and all options of the group's form of PSGD, with defaults for the missing ones."""
         defaults = _KRON_DEFAULTS if _is_kron(group) else _LIE_GROUP_DEFAULTS
         options = {name: group.get(name, default) for name, default in defaults.items()}
         return options | {"lr": float(group["lr"])}
 
-    def _check_options(self, group: Group) -> None:
+    def _check_options(self, group: ParamGroup) -> None:
         """Let the factory of the group's form of PSGD check its options."""
         options = dict(self._options(group))
         learning_rate = options.pop("lr")
         factory = psgd_kron if _is_kron(group) else psgd_lie_groups
         check_by_tracing(lambda: factory(learning_rate, **options))
 
-    def _can_shard(self, group: Group) -> bool:
+    def _can_shard(self, group: ParamGroup) -> bool:
         return _is_kron(group)
 
     def _shape_in_jax(self, parameter: Tensor) -> tuple[int, ...]:
         """Return the shape of a parameter, or that of a matrix if it has more axes."""
         return matrix_shape(parameter) if parameter.ndim > 2 else tuple(parameter.shape)
 
-    def _step(self, group: Group, loss: Tensor | float | None) -> None:
+    def _step(self, group: ParamGroup, loss: Tensor | float | None) -> None:
         """Update a group in PyTorch, unless its options need JAX."""
         if _needs_jax(group):
             OptaxOptimizer._step(self, group, loss)
         else:
             NativeOptimizer._step(self, group, loss)
 
-    def _load(self, group: Group, stored: list[State]) -> None:
+    def _load(self, group: ParamGroup, stored: list[State]) -> None:
         """Set the state of a group, in the form that its steps use."""
         if _needs_jax(group):
             OptaxOptimizer._load(self, group, stored)
         else:
             NativeOptimizer._load(self, group, stored)
 
-    def _convert_optax_state(self, group: Group, arrays: list[Tensor], step: int) -> list[State]:
+    def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
         return psgd_triangular.convert_optax_state(group, arrays, step)
 
-    def _initial_state(self, group: Group, parameter: Tensor) -> State:
+    def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:
         """Return a parameter's state before its first step, in the form of PSGD that its group uses.
 
         For `psgd_kron` the parameter is a matrix, preconditioned from the left and from the right. The state has a zero
@@ -118,7 +118,7 @@ class PSGD(NativeOptimizer):
             return psgd_triangular.initial_state(parameter, options["scale"])
 
         rows, columns = matrix_shape(parameter)
-        is_left_dense, is_right_dense = dense_sides(rows, columns, options["max_dense"])
+        is_left_dense, is_right_dense = choose_dense_sides(rows, columns, options["max_dense"])
         factors = Factors(
             q_left=identity_factor(rows, is_left_dense, parameter),
             q_right=identity_factor(columns, is_right_dense, parameter),
@@ -127,7 +127,7 @@ class PSGD(NativeOptimizer):
         )
         return {"step": 0, "exp_avg": zero_state(parameter), **factors._asdict()}
 
-    def _update(self, group: Group, parameters: list[Tensor]) -> None:
+    def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
         """Take a step of PSGD in place for `parameters`, which are those of the group that have a gradient.
 
         The function for the group's form of PSGD updates the preconditioners in `states`, and yields batches of
@@ -156,15 +156,15 @@ def _check_option_names(options: Options, defaults: Options, form: str) -> None:
     """Refuse options that one form of PSGD does not have. `form` names it in the message."""
     unknown = sorted(options.keys() - defaults.keys() - {"weight_decay"})
     if unknown:
-        raise InputError("options", ", ".join(unknown), f"those of {form}: {', '.join(defaults)}")
+        raise InputError("options", got=", ".join(unknown), expected=f"those of {form}: {', '.join(defaults)}")
 
 
-def _is_kron(group: Group) -> bool:
+def _is_kron(group: ParamGroup) -> bool:
     """Whether a group uses `psgd_kron`, and not the 2019 form."""
     return group["curvature"] is None
 
 
-def _needs_jax(group: Group) -> bool:
+def _needs_jax(group: ParamGroup) -> bool:
     """Whether a group uses the 2019 form with options that are objects of JAX: a Lie group, or a random key."""
     has_lie_group = group.get("group") is not None
     has_jax_key = not isinstance(group.get("key", 0), int)
@@ -179,7 +179,7 @@ def _whitened_directions(
     def shape_and_step(parameter: Tensor) -> tuple[tuple[int, int], int]:
         return matrix_shape(parameter), states[parameter]["step"]
 
-    for batch in batches(list(states), key=shape_and_step):
+    for batch in split_into_batches(list(states), key=shape_and_step):
         yield batch, _whiten_batch(batch, [states[parameter] for parameter in batch], options)
 
 
@@ -207,10 +207,10 @@ def _whiten_batch(batch: list[Tensor], states: list[State], options: Options) ->
         sample = directions
         if options["whiten"] != "momentum":
             sample = whiten_matrices(torch, factors, _stack_full_matrices(gradients, batch), options["eps"])
-        new_factors = fitted(torch, factors, sample, options["fit_step"], options["fit_damping"])
+        new_factors = update_factors(torch, factors, sample, options["fit_step"], options["fit_damping"])
         for name, stack in new_factors._asdict().items():
             torch._foreach_copy_([state[name] for state in states], _unstack(stack))
-    return _unstack(bounded(torch, directions, options["max_rms"]))
+    return _unstack(clip_update(torch, directions, options["max_rms"]))
 
 
 def _update_momenta(states: list[State], gradients: list[Tensor], options: Options) -> list[Tensor]:

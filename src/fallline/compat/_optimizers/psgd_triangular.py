@@ -11,19 +11,19 @@ import random
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...descent.lie_groups import Kronecker
 from ...descent.psgd_lie_groups import default_group
-from .native import optax_order
+from .native import optax_leaf_order
 from .tensors import (
-    Group,
     Options,
+    ParamGroup,
     State,
-    batches,
     hessian_products,
     identity_factor,
     local_gradient,
     matrix_shape,
+    split_into_batches,
     state_dtype,
     sum_over_parameters,
 )
@@ -31,12 +31,12 @@ from .tensors import (
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 _KEY_STRIDE = 0x9E3779B1  # 2³² over the golden ratio, which keeps the seeds of small keys far apart
 
 
-class _Sample(NamedTuple):
+class _CurvatureSample(NamedTuple):
     """The gradient g of one parameter, a random vector v, and its image h, to which the preconditioner is fitted."""
 
     gradient: Tensor
@@ -64,11 +64,11 @@ def initial_state(parameter: Tensor, scale: float | None) -> State:
     return state
 
 
-def convert_optax_state(group: Group, arrays: list[Tensor], step: int) -> list[State]:
+def convert_optax_state(group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
     """Return the state of each parameter from the leaves of `PSGDState`: the count, the key, and then the factors."""
     parameters = group["params"]
     states: list[State] = [{"step": step} for _ in parameters]
-    destinations = [(index, name) for index in optax_order(group) for name in _factor_names(parameters[index])]
+    destinations = [(index, name) for index in optax_leaf_order(group) for name in _factor_names(parameters[index])]
     for (index, name), factor in zip(destinations, arrays[2:], strict=True):
         states[index][name] = factor[:, None] if factor.ndim == 1 else factor
     return states
@@ -109,14 +109,14 @@ def preconditioned_gradients(states: dict[Tensor, State], options: Options) -> l
         return matrix_shape(parameter), _factor_names(parameter), is_first_step
 
     directions: list[tuple[list[Tensor], Tensor]] = []
-    for batch in batches(parameters, key=kind):
+    for batch in split_into_batches(parameters, key=kind):
         directions.append((batch, _precondition_batch(batch, states, samples, options, is_fit_due)))
     if options["clip"] is not None:
         _clip_directions(directions, options["clip"])
     return directions
 
 
-def _draw_samples(parameters: list[Tensor], seed: int, options: Options) -> dict[Tensor, _Sample]:
+def _draw_samples(parameters: list[Tensor], seed: int, options: Options) -> dict[Tensor, _CurvatureSample]:
     """Draw a random vector v, and form its image: Hv for Newton's curvature, or g + `damping` v for Fisher's."""
     with torch.enable_grad():  # a gradient must keep its graph if it is converted
         gradients = [local_gradient(parameter) for parameter in parameters]
@@ -125,11 +125,15 @@ def _draw_samples(parameters: list[Tensor], seed: int, options: Options) -> dict
         images = hessian_products(parameters, gradients, vectors)
     else:
         images = torch._foreach_add(gradients, vectors, alpha=options["damping"])
-    return dict(zip(parameters, map(_Sample, gradients, vectors, images), strict=True))
+    return dict(zip(parameters, map(_CurvatureSample, gradients, vectors, images), strict=True))
 
 
 def _precondition_batch(
-    batch: list[Tensor], states: dict[Tensor, State], samples: dict[Tensor, _Sample], options: Options, is_fit_due: bool
+    batch: list[Tensor],
+    states: dict[Tensor, State],
+    samples: dict[Tensor, _CurvatureSample],
+    options: Options,
+    is_fit_due: bool,
 ) -> Tensor:
     """Update the factors of Q in `states` for a batch of parameters of one shape, and return the stacked QᵀQ g.
 
@@ -161,7 +165,7 @@ def _precondition_batch(
 
     # A diagonal factor is stored as a column, and is its own transpose.
     transposes = [factor if _is_diagonal(factor) else factor.mT for factor in factors]
-    return _multiply(transposes, _multiply(factors, gradients))
+    return _multiply_by_factors(transposes, _multiply_by_factors(factors, gradients))
 
 
 def _clip_directions(directions: list[tuple[list[Tensor], Tensor]], max_norm: float) -> None:
@@ -186,7 +190,7 @@ def _diagonal_column(factor: Tensor) -> Tensor:
     return factor if _is_diagonal(factor) else factor.diagonal(dim1=-2, dim2=-1)[..., None]
 
 
-def _multiply(factors: list[Tensor], x: Tensor) -> Tensor:
+def _multiply_by_factors(factors: list[Tensor], x: Tensor) -> Tensor:
     """Return Q_left X Q_rightᵀ, or Q_left X if there is only one factor."""
     for factor in factors:
         product = factor * x if _is_diagonal(factor) else factor @ x
@@ -216,7 +220,7 @@ def _scale_to_first_pair(factors: list[Tensor], v: Tensor, h: Tensor) -> list[Te
 
 def _fit_factors(factors: list[Tensor], v: Tensor, h: Tensor, options: Options) -> list[Tensor]:
     """Move the factors of Q one step toward the minimum of ‖Qh‖² + ‖Q⁻ᵀv‖², for a random vector v and its image h."""
-    a = _multiply(factors, h)
+    a = _multiply_by_factors(factors, h)
     b = _solve_transposed(factors, v)
     left = _step_factor(factors[0], a, b, options)
     if len(factors) == 1:

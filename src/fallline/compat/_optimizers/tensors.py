@@ -9,17 +9,17 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
 
 from ...core.errors import InputError
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 
 if TYPE_CHECKING:
     from torch import Tensor, dtype  # pyright: ignore[reportMissingImports]
     from torch.distributed.device_mesh import DeviceMesh  # pyright: ignore[reportMissingImports]
     from torch.distributed.tensor import DTensor, Placement  # pyright: ignore[reportMissingImports]
 
-torch = pytorch()
+torch = import_torch()
 
 # The dictionaries of `torch.optim.Optimizer`, whose values have a different type for each key.
-Group: TypeAlias = Mapping[str, Any]  # an entry of `param_groups`: the parameters and their options
+ParamGroup: TypeAlias = Mapping[str, Any]  # an entry of `param_groups`: the parameters and their options
 Options: TypeAlias = Mapping[str, Any]  # the options alone
 State: TypeAlias = dict[str, Any]  # an entry of `state`: the tensors and counters of one parameter
 
@@ -33,7 +33,7 @@ _MAX_CPU_BATCH_ENTRIES = 2**18
 _MAX_ACCELERATOR_BATCH_ENTRIES = 2**25
 
 
-def parameter_names(group: Group) -> list[str]:
+def parameter_names(group: ParamGroup) -> list[str]:
     """Return the names of a group's parameters. Unnamed ones are numbered, and are all called weights."""
     return group.get("param_names") or [f"{index:06}.weight" for index in range(len(group["params"]))]
 
@@ -61,7 +61,9 @@ def identity_factor(length: int, is_dense: bool, parameter: Tensor) -> Tensor:
     return torch.ones(length, 1, dtype=state_dtype(parameter), device=parameter.device)
 
 
-def batches(parameters: Sequence[Tensor], key: Callable[[Tensor], Hashable] | None = None) -> Iterator[list[Tensor]]:
+def split_into_batches(
+    parameters: Sequence[Tensor], key: Callable[[Tensor], Hashable] | None = None
+) -> Iterator[list[Tensor]]:
     """Divide parameters into batches of bounded size that one call of a PyTorch operation can update together.
 
     The parameters of a batch have the same device, the same dtype, and the same value of `key`.
@@ -106,7 +108,9 @@ def hessian_products(parameters: list[Tensor], gradients: list[Tensor], vectors:
     """
     pairs = [(gradient, vector) for gradient, vector in zip(gradients, vectors, strict=True) if gradient.requires_grad]
     if not pairs:
-        raise InputError("gradients", "those without a graph", "those of `loss.backward(create_graph=True)`")
+        raise InputError(
+            "gradients", got="those without a graph", expected="those of `loss.backward(create_graph=True)`"
+        )
     outputs, cotangents = zip(*pairs, strict=True)
 
     trained = [parameter for parameter in parameters if parameter.requires_grad]
@@ -128,23 +132,23 @@ def local_shard(tensor: Tensor) -> Tensor:
     return tensor.to_local() if is_sharded(tensor) else tensor
 
 
-def gather_shards(shard: Tensor, like: Tensor) -> Tensor:
-    """Assemble a full tensor from the shard of each process. The tensor is sharded as `like` is."""
-    if not is_sharded(like):
+def gather_shards(shard: Tensor, template: Tensor) -> Tensor:
+    """Assemble a full tensor from the shard of each process. The tensor is sharded as `template` is."""
+    if not is_sharded(template):
         return shard
     module = sys.modules[_DTENSOR_MODULE]
     sharded = module.DTensor.from_local(
-        shard, like.device_mesh, like.placements, shape=like.shape, stride=like.stride()
+        shard, template.device_mesh, template.placements, shape=template.shape, stride=template.stride()
     )
     return sharded.full_tensor()
 
 
-def shard_like(full_tensor: Tensor, like: Tensor) -> Tensor:
-    """Shard a tensor as `like` is sharded. Nothing is sent, since every process has the full tensor."""
-    if not is_sharded(like):
+def shard_like(full_tensor: Tensor, template: Tensor) -> Tensor:
+    """Shard a tensor as `template` is sharded. Nothing is sent, since every process has the full tensor."""
+    if not is_sharded(template):
         return full_tensor
     module = sys.modules[_DTENSOR_MODULE]
-    return module.distribute_tensor(full_tensor, like.device_mesh, like.placements, src_data_rank=None)
+    return module.distribute_tensor(full_tensor, template.device_mesh, template.placements, src_data_rank=None)
 
 
 def sum_over_parameters(terms: Sequence[Tensor], parameters: Sequence[Tensor]) -> Tensor:

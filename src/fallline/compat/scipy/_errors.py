@@ -11,13 +11,13 @@ import jax
 from ..._engine.problem.domain_errors import FailureLog, is_domain_error, log_failures
 from ...core.running._interrupts import raising_interrupts
 
-__all__ = ["is_breakdown", "is_from_user", "scipy_call"]
+__all__ = ["is_from_user", "is_numerical_breakdown", "scipy_call_context"]
 
 _LIBRARIES = ("fallline", "numpy", "scipy")
 
 
 @contextmanager
-def scipy_call() -> Generator[FailureLog]:
+def scipy_call_context() -> Generator[FailureLog]:
     """Set up one call of a function of SciPy's. JAX has 64 bits meanwhile, since the user's functions may use it."""
     with jax.enable_x64(True), raising_interrupts(), log_failures() as failures:
         yield failures
@@ -29,6 +29,6 @@ def is_from_user(error: BaseException) -> bool:
     return any(module.partition(".")[0] not in _LIBRARIES for module in modules)
 
 
-def is_breakdown(error: BaseException) -> bool:
+def is_numerical_breakdown(error: BaseException) -> bool:
     """Whether SciPy's own arithmetic has failed, as on a singular matrix or one that is not finite."""
     return is_domain_error(error) and not is_from_user(error)

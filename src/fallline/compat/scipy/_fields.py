@@ -11,15 +11,17 @@ from scipy import sparse
 from scipy.optimize import LbfgsInvHessProduct, OptimizeResult
 from scipy.sparse.linalg import LinearOperator
 
-from ..._engine.problem.active_set import ActiveSet
-from ..._engine.problem.functions import MAX_DENSE, Stacked
+from ..._engine.problem.active_set import ActiveSetModel
+from ..._engine.problem.functions import MAX_DENSE_VARIABLES, Stacked
 from ..._engine.problem.matrices import dense
 from ..._engine.problem.problem import Constraints, HostProblem
 
-__all__ = ["InverseHessian", "Result", "describe_point"]
+__all__ = ["InverseHessian", "Result", "compute_point_fields"]
 
 # The fields that a `Result` computes when one of them is first read.
-_DEFERRED = frozenset({"certificate", "jac", "hess_inv", "optimality", "constr_violation", "maxcv", "v", "constr"})
+_DEFERRED_FIELDS = frozenset(
+    {"certificate", "jac", "hess_inv", "optimality", "constr_violation", "maxcv", "v", "constr"}
+)
 
 
 class Result(OptimizeResult):
@@ -28,7 +30,7 @@ class Result(OptimizeResult):
     A pickle or a copy is a complete `OptimizeResult`, since the functions may not be picklable.
     """
 
-    def defer(self, compute: Callable[[], Mapping[str, object]]) -> None:
+    def defer_fields(self, compute: Callable[[], Mapping[str, object]]) -> None:
         """Set the function that returns the missing fields."""
         vars(self)["compute"] = compute
 
@@ -40,7 +42,7 @@ class Result(OptimizeResult):
 
     def __missing__(self, name: str) -> object:
         """Compute a deferred field at its first use. `dict` calls this for a key that it does not have."""
-        if name not in _DEFERRED or "compute" not in vars(self):
+        if name not in _DEFERRED_FIELDS or "compute" not in vars(self):
             raise KeyError(name)
         self._complete()
         return self[name]
@@ -109,7 +111,7 @@ class InverseHessian(LbfgsInvHessProduct):
 
     def _is_dense_multiple(self, factor: object) -> bool:
         """Return whether `factor` is a number and the operator is small enough to be scaled as a matrix."""
-        return np.isscalar(factor) and self.sk.shape[1] <= MAX_DENSE
+        return np.isscalar(factor) and self.sk.shape[1] <= MAX_DENSE_VARIABLES
 
 
 def _in_order_of_slsqp(constraints: Constraints, multipliers: np.ndarray, blocks: list[slice]) -> np.ndarray:
@@ -126,8 +128,8 @@ def _in_order_of_slsqp(constraints: Constraints, multipliers: np.ndarray, blocks
     return np.concatenate(parts)
 
 
-def describe_point(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, model: ActiveSet | None, method: str
+def compute_point_fields(
+    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, model: ActiveSetModel | None, method: str
 ) -> dict[str, object]:
     """Compute the result's fields for the derivatives and constraints at `x`, as SciPy's `method` names them.
 
@@ -156,7 +158,7 @@ def describe_point(
         violation = float(np.max(np.abs(constraints.excess(x))))
         fields.update(per_constraint, constr_violation=violation, maxcv=violation)
         fields["multipliers"] = _in_order_of_slsqp(constraints, multipliers, row_slices)
-    elif model is not None and model.is_finite and len(x) <= MAX_DENSE:
+    elif model is not None and model.is_finite and len(x) <= MAX_DENSE_VARIABLES:
         fields.update(_inverse_hessian_field(model, method))
 
     # Optimality is the largest entry of the Lagrangian's gradient, except where a bound blocks the descent.
@@ -179,15 +181,15 @@ def describe_point(
 
 def _constraint_blocks(constraints: Constraints) -> list[slice]:
     """Return the rows that each of the user's constraints has in the stacked vector of all of them."""
-    boundaries = constraints.function.ends if isinstance(constraints.function, Stacked) else []
+    boundaries = constraints.function.part_ends if isinstance(constraints.function, Stacked) else []
     return [slice(start, stop) for start, stop in itertools.pairwise([0, *boundaries, len(constraints.least)])]
 
 
-def _inverse_hessian_field(model: ActiveSet, method: str) -> dict[str, object]:
+def _inverse_hessian_field(model: ActiveSetModel, method: str) -> dict[str, object]:
     """Return the field `hess_inv`, which is zero for variables at a bound: an operator for L-BFGS-B, else a matrix."""
     free_inverse = np.linalg.pinv(dense(model.hessian), hermitian=True) * model.scales * model.scales[:, None]
     inverse = np.zeros((len(model.x), len(model.x)))
-    inverse[np.ix_(model.free, model.free)] = free_inverse
+    inverse[np.ix_(model.is_free, model.is_free)] = free_inverse
     if method != "l-bfgs-b":
         return {"hess_inv": inverse}
     if np.isfinite(inverse).all():
@@ -197,4 +199,4 @@ def _inverse_hessian_field(model: ActiveSet, method: str) -> dict[str, object]:
 
 def _identity(size: int) -> object:
     """Return the identity matrix, which is sparse if it is large."""
-    return np.eye(size) if size <= MAX_DENSE else sparse.eye_array(size, format="csr")
+    return np.eye(size) if size <= MAX_DENSE_VARIABLES else sparse.eye_array(size, format="csr")

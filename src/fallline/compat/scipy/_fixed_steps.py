@@ -10,7 +10,7 @@ import numpy as np
 from ..._engine.problem.differences import Numerical
 from ..._engine.problem.functions import Function
 
-__all__ = ["FixedSteps"]
+__all__ = ["FixedStepDifferences"]
 
 _VALUE_STEP = 2e-5  # relative; about ε^(1/3), since the mixed differences are one-sided
 _GRADIENT_STEP = 1e-7  # relative; about √ε
@@ -22,10 +22,10 @@ class _Derivatives(NamedTuple):
     hessian: np.ndarray
 
 
-class FixedSteps(Function):
+class FixedStepDifferences(Function):
     """An objective with finite differences of fixed steps. Their errors are estimated by doubling the steps.
 
-    Where the steps do not suit the function, these errors are large and no minimum is certified. `is_blind` becomes
+    Where the steps do not suit the function, these errors are large and no minimum is certified. `has_unresolved_step` becomes
     true once a step has left the value unchanged, as for a rounded function: then the errors are 0 and mean nothing.
     """
 
@@ -33,7 +33,7 @@ class FixedSteps(Function):
 
     def __init__(self, inner: Numerical):
         self.inner = inner
-        self.is_blind = False
+        self.has_unresolved_step = False
         self._last_doubled: tuple[np.ndarray, np.ndarray] | None = None  # the last point with doubled steps, and these
         self._cache: dict[tuple[bytes, int], _Derivatives] = {}
 
@@ -98,7 +98,7 @@ class FixedSteps(Function):
 
         A parabola through three points on each axis gives the gradient and the Hessian's diagonal, and one further
         value for each pair of axes gives a mixed derivative. A variable with the step 0 is skipped. This sets
-        `is_blind` if a step leaves the value unchanged.
+        `has_unresolved_step` if a step leaves the value unchanged.
         """
         value = self.values(x)[0]
 
@@ -108,7 +108,7 @@ class FixedSteps(Function):
 
         step_vectors = np.diag(steps)
         increases = {i: measure_increase(step_vectors[i]) for i in np.flatnonzero(steps).tolist()}
-        self.is_blind |= 0 in increases.values()
+        self.has_unresolved_step |= 0 in increases.values()
 
         # The third point of a parabola is one step back, or two steps ahead if a bound is in the way. `inside` clips a
         # point to the bounds.

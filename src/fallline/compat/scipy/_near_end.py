@@ -7,16 +7,16 @@ from scipy.optimize import Bounds
 from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
 from ..._engine.certificate.rule import default_tolerance
-from ..._engine.constrained.multipliers import estimate_multipliers, onto_bounds
+from ..._engine.constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds
 from ..._engine.loop import IterationMonitor
-from ..._engine.problem.active_set import ActiveSet, sizes_of
+from ..._engine.problem.active_set import ActiveSetModel, variable_sizes_of
 from ..._engine.problem.problem import HostProblem
 
-__all__ = ["find_escape", "refine_by_newton", "search_by_simplex"]
+__all__ = ["find_saddle_escape", "refine_by_newton", "search_by_nelder_mead"]
 
 _NEWTON_STEPS = 3  # from two correct digits, quadratic convergence needs no more
 _MAX_STEP = 0.05  # relative to each variable's size; a longer step needs a trust region
-_LAST_STEP = 1e-4  # relative; it leaves an error of about its square, which is all that values resolve
+_FINAL_STEP_LENGTH = 1e-4  # relative; it leaves an error of about its square, which is all that values resolve
 _NEGLIGIBLE_STEP = 1e-10  # relative step that is within the errors of differences
 _FLAT_CURVATURE = 1e-6  # relative curvature that second differences cannot tell from 0
 _PRODUCT_STEP = 1e-3  # relative; long enough for gradients in float32 or by forward differences
@@ -37,18 +37,18 @@ def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
     # `problem.rounding` is the relative rounding error of the function. Variables next to a bound are moved onto it.
     tolerance = default_tolerance(problem.rounding)
     has_constraints = problem.constraints is not None
-    x = onto_bounds(problem, x)
+    x = move_onto_nearby_bounds(problem, x)
     multipliers = estimate_multipliers(problem, x, tolerance) if has_constraints else None
 
     has_converged = False
     while True:
         # This is the quadratic model of the Lagrangian, in the variables that no bound holds.
-        model = ActiveSet(problem, x, multipliers)
+        model = ActiveSetModel(problem, x, multipliers)
         may_step = not has_converged and monitor.step + 1 < _NEWTON_STEPS
         next_iterate = _take_step(model, tolerance) if may_step else None
 
         # The monitor records the value, the norm of the gradient, and any violation of the constraints.
-        metrics = [model.value, np.linalg.norm(model.lagrangian_gradient[model.free])]
+        metrics = [model.value, np.linalg.norm(model.lagrangian_gradient[model.is_free])]
         if has_constraints:
             metrics.append(model.infeasibility)
         must_stop = monitor(x, *metrics, done=next_iterate is None)
@@ -57,30 +57,30 @@ def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
 
         # After a step this short, quadratic convergence leaves an error that function values cannot resolve.
         next_x, multipliers = next_iterate
-        has_converged = bool(np.all(np.abs(next_x - x) <= _LAST_STEP * sizes_of(x)))
+        has_converged = bool(np.all(np.abs(next_x - x) <= _FINAL_STEP_LENGTH * variable_sizes_of(x)))
         x = next_x
 
 
-def _take_step(model: ActiveSet, tolerance: float) -> tuple[np.ndarray, np.ndarray | None] | None:
+def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.ndarray | None] | None:
     """Return the point and the Lagrange multipliers after one Newton step on the quadratic `model` at `model.x`.
 
     Return None if the model is not strictly convex, or if the step is negligible, too long, or no improvement. The
     multipliers are None without constraints, and `tolerance` is the violation of the constraints that the new point may
     have.
     """
-    # `model.factor(shift)` factors H + shift · I, or gives None unless that is positive definite along the constraints.
+    # `model.factorize_shifted(shift)` factors H + shift · I, or gives None unless that is positive definite along the constraints.
     # Some curvature is required, since along a flat direction the step would undo SciPy's choice among the minima,
     # which is often that of least norm.
-    is_strictly_convex = model.is_finite and model.num_free and model.factor(-_FLAT_CURVATURE)
-    factorization = model.factor(0) if is_strictly_convex else None
+    is_strictly_convex = model.is_finite and model.num_free and model.factorize_shifted(-_FLAT_CURVATURE)
+    factorization = model.factorize_shifted(0) if is_strictly_convex else None
     if factorization is None:
         return None
 
     # The step is judged in the user's variables, relative to max(|x|, 1).
-    scaled_step, multipliers = model.newton(factorization)
-    step = model.to_variables(scaled_step)
-    is_negligible = np.all(np.abs(step) <= _NEGLIGIBLE_STEP * sizes_of(model.x))
-    is_short = np.all(np.abs(step) <= _MAX_STEP * sizes_of(model.x))
+    scaled_step, multipliers = model.newton_step(factorization)
+    step = model.step_to_user_units(scaled_step)
+    is_negligible = np.all(np.abs(step) <= _NEGLIGIBLE_STEP * variable_sizes_of(model.x))
+    is_short = np.all(np.abs(step) <= _MAX_STEP * variable_sizes_of(model.x))
     if is_negligible or not is_short:
         return None
 
@@ -92,7 +92,7 @@ def _take_step(model: ActiveSet, tolerance: float) -> tuple[np.ndarray, np.ndarr
         return (x, None) if problem.objective.value(x) <= max_accepted_value else None
 
     # As in an exact penalty, removing a violation may raise the value in proportion to its multiplier.
-    max_accepted_value += 2 * np.abs(multipliers[model.active]) @ np.abs(model.residuals)
+    max_accepted_value += 2 * np.abs(multipliers[model.is_active]) @ np.abs(model.constraint_residuals)
 
     # `least` and `most` are the limits of the constraints. An inequality's multiplier must not change its sign.
     is_inequality = problem.constraints.least < problem.constraints.most
@@ -103,14 +103,14 @@ def _take_step(model: ActiveSet, tolerance: float) -> tuple[np.ndarray, np.ndarr
     return (x, multipliers) if is_better else None
 
 
-def find_escape(problem: HostProblem, x: np.ndarray, max_products: int) -> np.ndarray | None:
+def find_saddle_escape(problem: HostProblem, x: np.ndarray, max_products: int) -> np.ndarray | None:
     """Look for a point below a possible saddle `x`, along a direction of negative curvature. Return it, or None.
 
     The direction comes from at most `max_products` Lanczos steps on the Hessian. The mean of the values on both sides
     of `x` must be lower, which cancels the effect of a remaining gradient.
     """
     # Each variable is measured in units of max(|x|, 1). One next to a bound gets the scale 0, and does not move.
-    variable_scales = sizes_of(x)
+    variable_scales = variable_sizes_of(x)
     variable_scales *= np.minimum(x - problem.lower, problem.upper - x) >= _PRODUCT_STEP * variable_scales
 
     value = problem.objective.value(x)
@@ -168,10 +168,10 @@ def _run_lanczos(
     return basis, products
 
 
-def search_by_simplex(problem: HostProblem, x: np.ndarray) -> float:
+def search_by_nelder_mead(problem: HostProblem, x: np.ndarray) -> float:
     """The lowest value that Nelder–Mead finds from a small simplex. It follows kinks on which gradients mislead."""
     inward = np.where(problem.upper - x >= x - problem.lower, 1, -1)
-    simplex = np.vstack([x, x + np.diag(_SIMPLEX_EDGE * sizes_of(x) * inward)])
+    simplex = np.vstack([x, x + np.diag(_SIMPLEX_EDGE * variable_sizes_of(x) * inward)])
     options = {"initial_simplex": simplex, "maxfev": _SIMPLEX_CALLS * len(x), "xatol": 0, "fatol": 0}
     bounds = Bounds(problem.lower, problem.upper)  # pyright: ignore[reportArgumentType]
     return scipy_minimize(problem.objective.value, x, method="Nelder-Mead", bounds=bounds, options=options).fun

@@ -15,15 +15,15 @@ from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
 from ...core.errors import InputError
-from ...core.objectives.constraint_forms import listed
+from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.objectives.host_functions import Flattener, HostFunctions, HostObjective
 from ...core.objectives.oracles import Oracles
-from ...core.objectives.prepared import Prepared
+from ...core.objectives.prepared import PreparedProblem
 from .arguments import Counted, Products, split_bounds
 
-__all__ = ["DIFFERENCES", "UserFunctions", "functions_of", "problem_of"]
+__all__ = ["FINITE_DIFFERENCE_SCHEMES", "UserFunctions", "functions_of", "problem_of"]
 
-DIFFERENCES = ("2-point", "3-point", "cs")
+FINITE_DIFFERENCE_SCHEMES = ("2-point", "3-point", "cs")
 
 
 class UserFunctions(NamedTuple):
@@ -62,19 +62,19 @@ def functions_of(fun: object, args: object, jac: object, hess: object, hessp: ob
     """
     args = args if isinstance(args, tuple) else (args,)
     if not callable(fun):
-        raise InputError("fun", repr(fun), "a function of a NumPy vector")
+        raise InputError("fun", got=repr(fun), expected="a function of a NumPy vector")
 
     # In SciPy, `jac=True` means that `fun` returns the value and the gradient. A name of differences means none.
     objective = Counted(fun, args)
     if jac is True:
         objective = _ValueAndGradient(fun, args)
         jac = objective.gradient
-    elif jac is False or (isinstance(jac, str) and jac in DIFFERENCES):
+    elif jac is False or (isinstance(jac, str) and jac in FINITE_DIFFERENCE_SCHEMES):
         jac = None
 
     for name, function in (("jac", jac), ("hessp", hessp)):
         if function is not None and not callable(function):
-            raise InputError(name, repr(function), "a function of a NumPy vector")
+            raise InputError(name, got=repr(function), expected="a function of a NumPy vector")
 
     # A function `hess` takes precedence over `hessp`, and `Products` multiplies by its matrix. `hess` may also name
     # differences or be a quasi-Newton update, which only SciPy's methods use.
@@ -107,19 +107,19 @@ def problem_of(
 
     def evaluate(x: np.ndarray) -> np.ndarray:
         """Return the objective's value as a vector of one entry, since `Numerical` takes functions to vectors."""
-        value = objective.functions.ask("value", x)
+        value = objective.functions.call_by_name("value", x)
         return np.array([value]) if isinstance(value, float) else objective.as_value(value).reshape(1)
 
     derivatives = _given_derivatives(UserFunctions(*counted), objective)
     function = Numerical(evaluate, lower, upper, is_scalar=True, **derivatives)  # pyright: ignore[reportArgumentType]
     problem = HostProblem(Scalar(function), lower, upper, x)
-    if listed(constraints):
+    if list_named_constraints(constraints):
         return dataclasses.replace(problem, constraints=host_constraints(problem, constraints, (), traces=False))
 
     # Without constraints, also offer the functions in a form that JAX can call. The certificate needs that for Lanczos'
     # method, where the Hessian is too large to be formed.
     oracles = Oracles(objective.functions.value, objective.functions.gradient, objective.functions.hvp)
-    prepared = Prepared(oracles, x, lambda x: x, oracles)
+    prepared = PreparedProblem(oracles, x, lambda x: x, oracles)
     return dataclasses.replace(problem, traced=lambda: prepared)
 
 

@@ -8,21 +8,21 @@ from typing import NamedTuple
 import numpy as np
 from scipy.optimize import least_squares
 
-from ..._engine.problem.functions import MAX_DENSE
+from ..._engine.problem.functions import MAX_DENSE_VARIABLES
 from ..._engine.problem.matrices import dense
 from ..._engine.problem.objectives import Squares
 from ..._engine.problem.problem import HostProblem
-from ..._engine.solver import LOWER, DefaultSolver, Solved
+from ..._engine.solver import MIN_RELATIVE_DECREASE, DefaultSolver, Solved
 from ...core.results.status import Ending
 from ._errors import is_from_user
-from ._stages import with_ending
+from ._stages import with_termination
 
-__all__ = ["Tolerances", "solve_squares"]
+__all__ = ["Tolerances", "solve_least_squares"]
 
 _MAX_CALLS = 100  # for SciPy's method, not counting differences; it has only to reach its basin
-_MIN_TOLERANCE = LOWER**1.5  # for the same reason it need not converge further
-_PATIENCE = 50  # steps after which a run that is still above SciPy's end continues from there
-_LOWER_BASIN = 1e-3  # relative difference of the values; within it both are the same minimum, or as good
+_MIN_TOLERANCE = MIN_RELATIVE_DECREASE**1.5  # for the same reason it need not converge further
+_MAX_STEPS_BEHIND_SCIPY = 50  # steps after which a run that is still above SciPy's end continues from there
+_SAME_MINIMUM_TOLERANCE = 1e-3  # relative difference of the values; within it both are the same minimum, or as good
 
 
 class Tolerances(NamedTuple):
@@ -41,7 +41,9 @@ class _StoppingTest:
         self.scipy_value = scipy_value
 
         # With tighter tolerances the run continues to full precision, so they are switched off.
-        self.tolerances = [tolerance if tolerance and tolerance >= LOWER else 0.0 for tolerance in tolerances]
+        self.tolerances = [
+            tolerance if tolerance and tolerance >= MIN_RELATIVE_DECREASE else 0.0 for tolerance in tolerances
+        ]
 
         self.x = solver.problem.like
         self.value = solver.problem.objective.uncounted_value(self.x)
@@ -51,16 +53,16 @@ class _StoppingTest:
 
     def is_behind_scipy(self, value: float) -> bool:
         """Return whether SciPy's method has ended clearly below this value."""
-        return self.scipy_value < (1 - _LOWER_BASIN) * value
+        return self.scipy_value < (1 - _SAME_MINIMUM_TOLERANCE) * value
 
     def __call__(self, x: np.ndarray, value: float) -> bool:
         """Record the solver's step to `x`, call the user's callback, and return whether the run must end.
 
-        It ends if the callback asks for that, if a step meets one of SciPy's tolerances, or if after `_PATIENCE` steps
+        It ends if the callback asks for that, if a step meets one of SciPy's tolerances, or if after `_MAX_STEPS_BEHIND_SCIPY` steps
         the value is still clearly above the one that SciPy's method has reached.
         """
         self.steps += 1
-        user_callback = self.solver.each_step
+        user_callback = self.solver.step_callback
         self.is_stopped_by_user = bool(user_callback and user_callback(x.copy(), value))
 
         # `self.x` and `self.value` are still the previous iterate's. A tolerance that is switched off is 0.
@@ -74,11 +76,11 @@ class _StoppingTest:
         self.x = x
         self.value = value
 
-        gives_up = self.steps >= _PATIENCE and self.is_behind_scipy(value)
+        gives_up = self.steps >= _MAX_STEPS_BEHIND_SCIPY and self.is_behind_scipy(value)
         return self.is_stopped_by_user or self.meets_tolerance or gives_up
 
 
-def solve_squares(solver: DefaultSolver, method: str, tolerances: Tolerances) -> Solved:
+def solve_least_squares(solver: DefaultSolver, method: str, tolerances: Tolerances) -> Solved:
     """Minimize a sum of squares with the default solver, and end no higher than SciPy's `least_squares` would.
 
     SciPy's `method` runs first, if the limit on the steps is generous enough. The default solver then runs from the
@@ -93,24 +95,26 @@ def solve_squares(solver: DefaultSolver, method: str, tolerances: Tolerances) ->
 
     # The test is called after each step. It ends the run at a loose tolerance, or if the run lags behind SciPy's.
     stopping_test = _StoppingTest(solver, tolerances, scipy_value)
-    solver = dataclasses.replace(solver, each_step=stopping_test)
+    solver = dataclasses.replace(solver, step_callback=stopping_test)
     solved = solver.solve(problem.like)
 
     # A run that the test has ended counts as interrupted too, but only the user's interruption is final.
     is_ended_by_test = not stopping_test.is_stopped_by_user and (
-        stopping_test.meets_tolerance or stopping_test.steps >= _PATIENCE
+        stopping_test.meets_tolerance or stopping_test.steps >= _MAX_STEPS_BEHIND_SCIPY
     )
-    may_continue = is_ended_by_test or solved.ending is not Ending.INTERRUPTED
+    may_continue = is_ended_by_test or solved.termination is not Ending.INTERRUPTED
 
     # If the value has fallen to the level of rounding, a lower value of SciPy's means nothing.
-    is_exact_fit = solved.run.value <= problem.rounding * solved.run.first_value and solved.ending is Ending.CONVERGED
+    is_exact_fit = (
+        solved.run.value <= problem.rounding * solved.run.first_value and solved.termination is Ending.CONVERGED
+    )
     if stopping_test.is_behind_scipy(solved.run.value) and may_continue and not is_exact_fit:
         stopping_test.meets_tolerance = False
-        solved = solver.finish(solver.run(scipy_x, solver.steps - solved.run.steps, solved.run))
+        solved = solver.finish_and_certify(solver.run_algorithm(scipy_x, solver.steps - solved.run.steps, solved.run))
 
     # Meeting the user's tolerance is convergence, although the solver has recorded an interruption.
     if stopping_test.meets_tolerance and not stopping_test.is_stopped_by_user:
-        return solver.certify(with_ending(solved.run, Ending.CONVERGED))
+        return solver.certify(with_termination(solved.run, Ending.CONVERGED))
     return solved
 
 
@@ -122,7 +126,7 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
     assert isinstance(problem.objective, Squares)
     residual_function = problem.objective.function
     loss = problem.objective.loss
-    if len(problem.lower) > MAX_DENSE:
+    if len(problem.lower) > MAX_DENSE_VARIABLES:
         return problem.like, np.inf
     if method == "lm" and (problem.is_bounded or loss):  # MINPACK takes neither
         method = "trf"

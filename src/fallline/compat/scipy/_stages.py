@@ -14,28 +14,28 @@ from scipy import sparse
 from scipy.optimize import Bounds, OptimizeResult, OptimizeWarning
 from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
-from ..._engine.certificate.examine import examine
-from ..._engine.certificate.limits import Limits
+from ..._engine.certificate.examine import certify_point
+from ..._engine.certificate.limits import CertificateLimits
 from ..._engine.constrained.multipliers import estimate_multipliers
 from ..._engine.loop import Run, run_on_host
-from ..._engine.problem.active_set import ActiveSet
+from ..._engine.problem.active_set import ActiveSetModel
 from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
-from ..._engine.solver import DEFAULT_STEPS, LOWER, DefaultSolver, Solved
+from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
 from ...core.errors import InputError, check_count, check_nonnegative
-from ...core.objectives.constraint_forms import listed
+from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import Ending
-from ...solvers._results import solution_of
-from ._errors import is_breakdown, scipy_call
-from ._fields import InverseHessian, Result, describe_point
-from ._fixed_steps import FixedSteps
+from ...solvers._results import build_solution
+from ._errors import is_numerical_breakdown, scipy_call_context
+from ._fields import InverseHessian, Result, compute_point_fields
+from ._fixed_steps import FixedStepDifferences
 from ._near_end import refine_by_newton
 from ._problem import functions_of, problem_of
-from .arguments import Callback, Counted, Exhausted, Products, message, split_bounds, vector
+from .arguments import Callback, CallsExhausted, Counted, Products, message, split_bounds, vector
 
-__all__ = ["METHODS", "Stages", "with_ending"]
+__all__ = ["METHODS", "MinimizeStages", "with_termination"]
 
 _WITHOUT_DERIVATIVES = ("nelder-mead", "powell", "cobyla", "cobyqa")
 _WITH_HESSIAN = ("newton-cg", "trust-constr", "dogleg", "trust-ncg", "trust-exact", "trust-krylov")
@@ -57,13 +57,13 @@ _OTHER_OPTIONS = """accuracy adaptive barrier_tol c1 c2 catol direc disp eps eta
     subproblem_maxiter verbose workers"""
 
 
-def with_ending(run: Run, ending: Ending) -> Run:
+def with_termination(run: Run, ending: Ending) -> Run:
     """Return the run with another reason for its end."""
     return run._replace(status=dataclasses.replace(run.status, code=np.int32(ending)))
 
 
-class Stages:
-    """The arguments of `minimize`, with the `name` of a method in lower case, and the iterations so far.
+class MinimizeStages:
+    """The arguments of `minimize`, with the `method_name` of a method in lower case, and the iterations so far.
 
     Each stage returns an `OptimizeResult` whose field `ending` is an `Ending`.
     """
@@ -87,9 +87,9 @@ class Stages:
 
         `name` is the method in lower case, or "" if none is chosen. The other arguments have SciPy's meanings.
         """
-        self.name = name
+        self.method_name = name
         self.functions = functions_of(fun, args, jac, hess, hessp)
-        self.constraints = constraints if listed(constraints) else ()
+        self.constraints = constraints if list_named_constraints(constraints) else ()
         self._jac = jac
         self._hess = hess
 
@@ -111,9 +111,9 @@ class Stages:
         self._tol = tol
         self._check_options()
 
-        # A call is loose if it asks for less accuracy than a certificate needs, which is `LOWER`, or 1e-6.
+        # A call is loose if it asks for less accuracy than a certificate needs, which is `MIN_RELATIVE_DECREASE`, or 1e-6.
         loosest_tolerance = max(tol or 0, *(self.options.get(key, 0) for key in _TOLERANCES))
-        self.is_loose = loosest_tolerance >= LOWER or "f_target" in self.options
+        self.has_loose_tolerance = loosest_tolerance >= MIN_RELATIVE_DECREASE or "f_target" in self.options
         self.max_steps = self.options.get("maxiter", np.inf)
 
         # The wrapped objective enforces the limit on its calls. TNC keeps its own, which does not count differences.
@@ -122,7 +122,7 @@ class Stages:
 
         self._callback = callback and Callback(callback, self._describe_iterate, takes_both=name == "trust-constr")
         self.steps = 0
-        self.last = OptimizeResult(x=self.start)  # the last iterate, with all fields that SciPy has given
+        self.last_iterate = OptimizeResult(x=self.start)  # the last iterate, with all fields that SciPy has given
         self._is_stopped = False
 
     def _check_options(self) -> None:
@@ -142,7 +142,7 @@ class Stages:
     def choose_method(self, name: str) -> None:
         """Take a method that the caller has not named, with those of the options that it knows."""
         known = ("maxiter", "ftol", "disp") if name == "slsqp" else ("maxiter", "ftol", "gtol")
-        self.name = name
+        self.method_name = name
         self.options = {key: value for key, value in self.options.items() if key in known}
 
     @property
@@ -171,7 +171,7 @@ class Stages:
             has_function_failed = error.__cause__ is not None
             if has_function_failed or not may_replace:
                 raise
-            if self.name not in _WITHOUT_DERIVATIVES:
+            if self.method_name not in _WITHOUT_DERIVATIVES:
                 warnings.warn(f"{error}. Differences take its place", OptimizeWarning, stacklevel=7)
 
             # The Hessian is dropped in any case, and the gradient too if it is the wrong one.
@@ -183,11 +183,11 @@ class Stages:
     # ---- SciPy's method ----------------------------------------------------------------------------
 
     @property
-    def takes_scipys_differences(self) -> bool:
+    def uses_scipy_differences(self) -> bool:
         """Whether SciPy's method needs a gradient and has none."""
-        return not (self.name in _WITHOUT_DERIVATIVES or callable(self._jac) or self.functions.gradient.function)
+        return not (self.method_name in _WITHOUT_DERIVATIVES or callable(self._jac) or self.functions.gradient.function)
 
-    def measure_gradients(self) -> None:
+    def use_adaptive_differences(self) -> None:
         """Give SciPy's method differences whose steps suit the function's precision."""
         self._jac = lambda x: self.problem.objective.gradient(np.array(x, float)).copy()
 
@@ -195,7 +195,7 @@ class Stages:
         """Run SciPy's method from `x`, and return its result with the further field `ending`, the reason for its end.
 
         Return None if the method cannot take the problem, or if its own arithmetic breaks down. The run's iterations
-        are added to `self.steps`, and its result becomes `self.last`.
+        are added to `self.steps`, and its result becomes `self.last_iterate`.
         """
         if not self._suits_method():
             return None
@@ -206,9 +206,9 @@ class Stages:
             # The user's callback ends a run by this exception, which TNC does not catch. Any other is passed on.
             if not self._is_stopped:
                 raise
-            return self.break_off(Ending.INTERRUPTED)
+            return self.result_after_early_stop(Ending.INTERRUPTED)
         except (ArithmeticError, ValueError) as error:
-            if is_breakdown(error):  # the default solver steps back from such a point, or names the cause
+            if is_numerical_breakdown(error):  # the default solver steps back from such a point, or names the cause
                 return None
             raise
 
@@ -216,9 +216,9 @@ class Stages:
         self.steps = steps_before + result.get("nit", result.nfev)
 
         # Rebuild the inverse Hessian from its steps `sk` and gradient changes `yk`, as an operator that can be indexed.
-        if self.name == "l-bfgs-b" and result.get("hess_inv") is not None:
+        if self.method_name == "l-bfgs-b" and result.get("hess_inv") is not None:
             result.hess_inv = InverseHessian(result.hess_inv.sk, result.hess_inv.yk)
-        self.last = OptimizeResult(result)
+        self.last_iterate = OptimizeResult(result)
 
         if self._is_stopped:
             result.update(ending=Ending.INTERRUPTED, certificate=None)
@@ -233,28 +233,28 @@ class Stages:
         objective = self.functions.objective
         if self.steps >= self.max_steps or objective.calls >= objective.limit:
             return True
-        return self.name == "tnc" and "maxfun" in self.options and result.get("status") == _TNC_CALL_LIMIT_STATUS
+        return self.method_name == "tnc" and "maxfun" in self.options and result.get("status") == _TNC_CALL_LIMIT_STATUS
 
     def _suits_method(self) -> bool:
         """Whether SciPy's method accepts the bounds and the constraints, and has the derivatives that it needs."""
         # A wrapped `function` is None if the user has not given it. `_jac` may be our own differences.
         has_gradient = self.functions.gradient.function or callable(self._jac)
         has_hessian_or_products = self._hess is not None or self.functions.hessian_product.function
-        if self.name in _NEED_GRADIENT and not has_gradient:
+        if self.method_name in _NEED_GRADIENT and not has_gradient:
             return False
-        if self.name in ("dogleg", "trust-exact") and not callable(self._hess):
+        if self.method_name in ("dogleg", "trust-exact") and not callable(self._hess):
             return False
-        if self.name in ("trust-ncg", "trust-krylov") and not has_hessian_or_products:
+        if self.method_name in ("trust-ncg", "trust-krylov") and not has_hessian_or_products:
             return False
 
-        takes_constraints = not self.constraints or self.name in _WITH_CONSTRAINTS
-        takes_bounds = self.bounds is None or self.name in _WITH_BOUNDS
+        takes_constraints = not self.constraints or self.method_name in _WITH_CONSTRAINTS
+        takes_bounds = self.bounds is None or self.method_name in _WITH_BOUNDS
         return takes_constraints and takes_bounds
 
     def _call_scipy(self, x: np.ndarray) -> OptimizeResult:
         """Call `scipy.optimize.minimize` from `x`, with the steps and function calls that are left.
 
-        The wrapped objective counts its `calls` over all stages, and raises `Exhausted` at its `limit`.
+        The wrapped objective counts its `calls` over all stages, and raises `CallsExhausted` at its `limit`.
         """
         objective = self.functions.objective
         call_limit = objective.limit
@@ -265,10 +265,10 @@ class Stages:
 
         # A method with its own option for the limit finishes its iteration there, and chooses which point to return. It
         # gets the remaining calls by that option, and the wrapper's limit is lifted while it runs.
-        limit_option = _LIMIT_OPTIONS.get(self.name)
+        limit_option = _LIMIT_OPTIONS.get(self.method_name)
         if limit_option in options and call_limit < np.inf:
             if calls_before >= call_limit:
-                raise Exhausted
+                raise CallsExhausted
             options[limit_option] = call_limit - calls_before
             objective.limit = np.inf
 
@@ -276,13 +276,13 @@ class Stages:
             result = scipy_minimize(
                 objective,
                 x.astype(self._dtype),
-                method=self.name,
+                method=self.method_name,
                 bounds=self.bounds,
                 constraints=self.constraints,
                 tol=self._tol,
                 callback=self._after_scipy_step,
                 options=options,
-                **self._derivatives(),  # pyright: ignore[reportArgumentType]
+                **self._derivative_arguments(),  # pyright: ignore[reportArgumentType]
             )
         finally:
             objective.limit = call_limit
@@ -291,13 +291,13 @@ class Stages:
             objective.calls = max(objective.calls, calls_before + result.nfev)
         return result
 
-    def _derivatives(self) -> dict[str, object]:
+    def _derivative_arguments(self) -> dict[str, object]:
         """Return those of the keyword arguments `jac`, `hess` and `hessp` that SciPy's method uses."""
-        if self.name in _WITHOUT_DERIVATIVES:
+        if self.method_name in _WITHOUT_DERIVATIVES:
             return {}
         _, gradient, hessian_product = self.functions
         arguments: dict[str, object] = {"jac": gradient if gradient.function else self._jac}
-        if self.name not in _WITH_HESSIAN:
+        if self.method_name not in _WITH_HESSIAN:
             return arguments
         if isinstance(hessian_product, Products):
             return arguments | {"hess": lambda x: hessian_product.matrix(x.copy())}
@@ -307,24 +307,24 @@ class Stages:
         """SciPy's callback. Some methods pass only the point."""
         state = intermediate_result
         state = state if isinstance(state, OptimizeResult) else OptimizeResult(x=state)
-        self.last = OptimizeResult(state, x=np.array(state.x))
-        if self._count_step(self.last):
+        self.last_iterate = OptimizeResult(state, x=np.array(state.x))
+        if self._count_step(self.last_iterate):
             raise StopIteration
 
     def _count_step(self, state: OptimizeResult | None) -> bool:
-        """Count a step to the iterate `last`, and call the user's callback. Return whether that ends the run."""
+        """Count a step to the iterate `last_iterate`, and call the user's callback. Return whether that ends the run."""
         self.steps += 1
         if self._iterates is not None:
-            self._iterates.append(self.last.x.copy())
+            self._iterates.append(self.last_iterate.x.copy())
         if self._callback:
-            self._is_stopped = self._callback(self.last.x.copy(), self.last.get("fun", np.nan), state)
+            self._is_stopped = self._callback(self.last_iterate.x.copy(), self.last_iterate.get("fun", np.nan), state)
         return self._is_stopped
 
     # ---- the default solver ------------------------------------------------------------------------
 
     def _after_solver_step(self, x: np.ndarray, value: float) -> bool:
         """Record a step of the default solver, and return whether the user's callback ends the run."""
-        self.last.update(x=x, fun=value)
+        self.last_iterate.update(x=x, fun=value)
         return self._count_step(None)
 
     def _describe_iterate(self, x: np.ndarray, value: float) -> dict[str, object]:
@@ -333,29 +333,29 @@ class Stages:
             value = self.problem.objective.value(x)
         fields: dict[str, object] = {"fun": value, "nfev": self.functions.objective.calls}
 
-        if self.name == "cobyla":
+        if self.method_name == "cobyla":
             constraints = self.problem.constraints
             fields["maxcv"] = 0.0 if constraints is None else float(np.max(np.abs(constraints.excess(x))))
-        elif self.name == "trust-constr":
-            multipliers = self.problem.constraints and estimate_multipliers(self.problem, x, LOWER)
-            fields = {**self.last, **fields, **self._describe_point(self.problem, x, multipliers, None)}
+        elif self.method_name == "trust-constr":
+            multipliers = self.problem.constraints and estimate_multipliers(self.problem, x, MIN_RELATIVE_DECREASE)
+            fields = {**self.last_iterate, **fields, **self._describe_point(self.problem, x, multipliers, None)}
         return fields
 
     def _describe_point(
-        self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, model: ActiveSet | None
+        self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, model: ActiveSetModel | None
     ) -> dict[str, object]:
         """Compute the result's derivatives and constraints at `x`. Jacobians are sparse if SciPy's have been."""
-        fields = describe_point(problem, x, multipliers, model, self.name)
+        fields = compute_point_fields(problem, x, multipliers, model, self.method_name)
 
         # For trust-constr, `jac` is a list with the Jacobian of each constraint.
-        scipy_jacobians = self.last.get("jac")
+        scipy_jacobians = self.last_iterate.get("jac")
         jacobians = fields["jac"]
         were_sparse = isinstance(scipy_jacobians, list) and any(map(sparse.issparse, scipy_jacobians))
         if were_sparse and isinstance(jacobians, list):
             fields["jac"] = [sparse.csr_array(jacobian) for jacobian in jacobians]
         return fields
 
-    def refine(self, x: np.ndarray, steps: int, *, is_quick: bool = False) -> Solved:
+    def refine_and_certify(self, x: np.ndarray, steps: int, *, is_quick: bool = False) -> Solved:
         """Take at most `steps` Newton steps from `x`, near a minimum. Return the run with its certificate.
 
         With `is_quick`, derivatives that the user has not given come from differences with fixed steps. These take
@@ -365,7 +365,7 @@ class Stages:
         function = problem.objective.function
         fixed_steps = None
         if is_quick and isinstance(function, Numerical) and function.is_approximate:
-            fixed_steps = FixedSteps(function)
+            fixed_steps = FixedStepDifferences(function)
             problem = dataclasses.replace(problem, objective=Scalar(fixed_steps))
 
         solver = DefaultSolver(problem)
@@ -375,38 +375,40 @@ class Stages:
         # Whether a flat end is a plateau is judged against the start of the whole minimization, not of this run.
         run = run._replace(start=self.start, first_value=self.functions.objective.first_value)
 
-        # With its limit set to the steps already taken, `finish` only certifies the end.
-        solved = dataclasses.replace(solver, steps=run.steps).finish(run)
+        # With its limit set to the steps already taken, `finish_and_certify` only certifies the end.
+        solved = dataclasses.replace(solver, steps=run.steps).finish_and_certify(run)
 
         # If a fixed step was too short to change the value, the certificate means nothing. Repeat with adapted steps.
-        if fixed_steps is not None and fixed_steps.is_blind and solved.ending is Ending.CONVERGED:
-            return self.refine(solved.run.x, min(steps, self.steps_left))
+        if fixed_steps is not None and fixed_steps.has_unresolved_step and solved.termination is Ending.CONVERGED:
+            return self.refine_and_certify(solved.run.x, min(steps, self.steps_left))
         return solved
 
-    def search_kinks(self, solved: Solved, steps: int) -> Solved:
+    def search_kinks(self, solver_run: Solved, steps: int) -> Solved:
         """Continue a run by at most `steps` steps of the search across kinks, which follows only a converged run."""
-        solver = DefaultSolver(self.problem, solved.run.steps + steps, each_step=self._after_solver_step)
-        return solver.finish(with_ending(solved.run, Ending.CONVERGED))
+        solver = DefaultSolver(self.problem, solver_run.run.steps + steps, step_callback=self._after_solver_step)
+        return solver.finish_and_certify(with_termination(solver_run.run, Ending.CONVERGED))
 
-    def solve(self, x: np.ndarray, steps: int) -> Solved:
+    def run_default_solver(self, x: np.ndarray, steps: int) -> Solved:
         """Run the default solver from `x` for at most `steps` steps, and certify its end."""
-        return DefaultSolver(self.problem, steps, each_step=self._after_solver_step).solve(self.problem.inside(x))
+        return DefaultSolver(self.problem, steps, step_callback=self._after_solver_step).solve(self.problem.inside(x))
 
-    def describe(self, solved: Solved) -> OptimizeResult:
+    def to_scipy_result(self, solver_run: Solved) -> OptimizeResult:
         """Convert a run of the default solver, with its certificate, to a result in SciPy's form.
 
-        The result starts from `self.last`, the last one of SciPy's method, so that the fields which only that method
+        The result starts from `self.last_iterate`, the last one of SciPy's method, so that the fields which only that method
         has are kept. Those that depend on the point are updated. The message is printed if the options ask for that.
         """
-        run = solved.run
+        run = solver_run.run
 
         # The quadratic model at the end, if there is one, knows the problem on which the run was made.
-        problem = self.problem if solved.model is None else solved.model.problem
-        result = OptimizeResult(self.last, x=run.x, fun=run.value, certificate=solved.certificate, ending=solved.ending)
-        result.update(self._describe_point(problem, run.x, run.multipliers, solved.model))
+        problem = self.problem if solver_run.model is None else solver_run.model.problem
+        result = OptimizeResult(
+            self.last_iterate, x=run.x, fun=run.value, certificate=solver_run.certificate, ending=solver_run.termination
+        )
+        result.update(self._describe_point(problem, run.x, run.multipliers, solver_run.model))
 
         # The message states the steps of all stages together.
-        solution = solution_of(DefaultSolver(problem), solved)
+        solution = build_solution(DefaultSolver(problem), solver_run)
         result.message = message(dataclasses.replace(solution, steps=np.int32(self.steps)))
 
         if "hess" in result and isinstance(self.functions.hessian_product, Products):
@@ -422,20 +424,20 @@ class Stages:
 
     # ---- the end -----------------------------------------------------------------------------------
 
-    def break_off(self, ending: Ending) -> OptimizeResult:
-        """Return the last iterate `self.last` as the result, after a stage was ended early. It has no certificate.
+    def result_after_early_stop(self, ending: Ending) -> OptimizeResult:
+        """Return the last iterate `self.last_iterate` as the result, after a stage was ended early. It has no certificate.
 
         `ending` is `INTERRUPTED` if the user's callback has ended it. Otherwise the limit on the function calls has.
         """
         objective = self.functions.objective
         unknown_gradient = np.full(len(self.start), np.nan)
-        result = OptimizeResult({"jac": unknown_gradient, **self.last}, certificate=None, ending=ending)
+        result = OptimizeResult({"jac": unknown_gradient, **self.last_iterate}, certificate=None, ending=ending)
 
         # Some methods report only the point. If no call is left to evaluate it, return the start, whose value is known.
         if "fun" not in result:
             try:
                 result.fun = float(np.squeeze(objective(result.x.copy())))
-            except Exhausted:
+            except CallsExhausted:
                 result.update(x=self.start, fun=objective.first_value)
 
         if ending is Ending.INTERRUPTED:
@@ -454,9 +456,9 @@ class Stages:
         result.update(nfev=objective.calls, njev=gradient.calls, nhev=hessian_product.calls, nit=self.steps)
         result.success = result.pop("ending") is Ending.CONVERGED
 
-        if self.name == "trust-constr":
+        if self.method_name == "trust-constr":
             result.niter = self.steps
-        if self.name == "l-bfgs-b" and "hess_inv" not in result:
+        if self.method_name == "l-bfgs-b" and "hess_inv" not in result:
             # L-BFGS-B always returns an inverse Hessian. Without pairs of steps and gradient changes it is the
             # identity.
             no_pairs = np.zeros((0, len(self.start)))
@@ -467,10 +469,12 @@ class Stages:
             return result
 
         lazy_result = Result(result)
-        lazy_result.defer(functools.partial(self._examine, np.array(result.x, float), float(np.squeeze(result.fun))))
+        lazy_result.defer_fields(
+            functools.partial(self._certify_final_point, np.array(result.x, float), float(np.squeeze(result.fun)))
+        )
         return lazy_result
 
-    def _examine(self, x: np.ndarray, value: float) -> dict[str, object]:
+    def _certify_final_point(self, x: np.ndarray, value: float) -> dict[str, object]:
         """Compute the certificate and the derivative fields at the final point `x`, when the user first reads them.
 
         That may be long after the run, and the user's function may depend on variables that have changed since. So the
@@ -478,21 +482,26 @@ class Stages:
         """
         # The run's limit on the function calls does not apply any more.
         self.functions.objective.limit = np.inf
-        with scipy_call(), np.errstate(all="ignore"):
+        with scipy_call_context(), np.errstate(all="ignore"):
             problem = self.problem
 
-            # Evaluate another point first, so that no cached value answers for `x`. `LOWER` is a certificate's
+            # Evaluate another point first, so that no cached value answers for `x`. `MIN_RELATIVE_DECREASE` is a certificate's
             # tolerance.
             problem.objective.function.probe(self.start)
             current_value = problem.objective.function.probe(x)[0]
-            if not np.isclose(current_value, value, rtol=10 * LOWER, atol=LOWER**2):
+            if not np.isclose(current_value, value, rtol=10 * MIN_RELATIVE_DECREASE, atol=MIN_RELATIVE_DECREASE**2):
                 reason = "the function has changed since the run: read the certificate before its data change"
 
                 # The two NaNs stand for the measurements that were not made.
-                certificate = Certificate(Verdict.INCONCLUSIVE, reason, x, value, np.nan, np.nan, LOWER, len(x))
+                certificate = Certificate(
+                    Verdict.INCONCLUSIVE, reason, x, value, np.nan, np.nan, MIN_RELATIVE_DECREASE, len(x)
+                )
                 return {"certificate": certificate}
 
             x = problem.inside(x)
-            certificate, model = examine(problem, x, None, Limits(key=0), time.perf_counter())
+            certificate, model = certify_point(problem, x, None, CertificateLimits(key=0), time.perf_counter())
             multipliers = None if model is None else model.multipliers
-            return {**describe_point(problem, x, multipliers, model, self.name), "certificate": certificate}
+            return {
+                **compute_point_fields(problem, x, multipliers, model, self.method_name),
+                "certificate": certificate,
+            }

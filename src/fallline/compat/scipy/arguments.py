@@ -10,12 +10,13 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.optimize import Bounds, OptimizeResult
 
-from ..._global.meter import Exhausted
+from ..._deprecated import serve_old_names
+from ..._global.meter import CallsExhausted
 from ...core.arrays import inputs
 from ...core.errors import InputError
 from ...core.results.solution import Solution
 
-__all__ = ["Callback", "Counted", "Exhausted", "Products", "message", "split_bounds", "vector"]
+__all__ = ["Callback", "CallsExhausted", "Counted", "Products", "message", "split_bounds", "vector"]
 
 
 def vector(argument: str, x: ArrayLike) -> np.ndarray:
@@ -32,7 +33,9 @@ def split_bounds(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
     try:
         limits = _bounds_as_rows(bounds, n)
     except (TypeError, ValueError):
-        raise InputError("bounds", repr(bounds), f"Bounds, or {n} pairs (min, max), one for each variable") from None
+        raise InputError(
+            "bounds", got=repr(bounds), expected=f"Bounds, or {n} pairs (min, max), one for each variable"
+        ) from None
 
     # `limits` has the lower bounds in its first row and the upper ones in its second, with NaN for a missing one.
     lower, upper = np.where(np.isnan(limits), [[-np.inf], [np.inf]], limits)
@@ -42,7 +45,7 @@ def split_bounds(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
         i = int(np.argmax(is_empty))
         scipy_message = "An upper bound is less than the corresponding lower bound."  # programs match this text
         expected = f"a lower bound that is at most the upper bound. {scipy_message}"
-        raise InputError("bounds", f"{lower[i]:g}, {upper[i]:g} at variable {i}", expected)
+        raise InputError("bounds", got=f"{lower[i]:g}, {upper[i]:g} at variable {i}", expected=expected)
     return lower, upper
 
 
@@ -101,9 +104,9 @@ class Counted:
         return float(np.squeeze(value))
 
     def count(self) -> None:
-        """Count a call that is about to be made, or raise `Exhausted` at the limit."""
+        """Count a call that is about to be made, or raise `CallsExhausted` at the limit."""
         if self.calls >= self.limit:
-            raise Exhausted
+            raise CallsExhausted
         self.calls += 1
 
     @property
@@ -145,7 +148,7 @@ class Callback:
         self, callback: Callable[..., Any], fields: Callable[[np.ndarray, float], dict[str, Any]], *, takes_both: bool
     ):
         if not callable(callback):
-            raise InputError("callback", repr(callback), "a function, or None")
+            raise InputError("callback", got=repr(callback), expected="a function, or None")
         try:
             parameter_names = set(inspect.signature(callback).parameters)
         except (TypeError, ValueError):  # a built-in function
@@ -178,3 +181,6 @@ class Callback:
 
         # Only for trust-constr does an answer of True end the run.
         return self.takes_both and isinstance(answer, bool | np.bool_) and bool(answer)
+
+
+serve_old_names(__name__)

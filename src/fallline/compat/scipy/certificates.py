@@ -9,12 +9,12 @@ from typing import Any
 from numpy.typing import ArrayLike
 from scipy.optimize import Bounds, OptimizeResult
 
-from ..._engine.certificate.examine import examine
-from ..._engine.certificate.limits import Limits
-from ..._engine.problem.bounds import check_inside
-from ...core.objectives.host_calls import host_errors
+from ..._engine.certificate.examine import certify_point
+from ..._engine.certificate.limits import CertificateLimits
+from ..._engine.problem.bounds import check_within_bounds
+from ...core.objectives.host_calls import reraising_callback_errors
 from ...core.results.certificate import Certificate
-from ._errors import scipy_call
+from ._errors import scipy_call_context
 from .arguments import split_bounds, vector
 from .minimization import functions_of, problem_of
 
@@ -42,7 +42,7 @@ def certify(
     """
     functions = functions_of(fun, args, jac, hess, hessp)
     x = vector("result", result.x if isinstance(result, OptimizeResult) else result)
-    check_inside(x, *split_bounds(bounds, len(x)))
-    with scipy_call(), host_errors():
+    check_within_bounds(x, *split_bounds(bounds, len(x)))
+    with scipy_call_context(), reraising_callback_errors():
         problem = problem_of(functions, x, bounds, ())
-        return examine(problem, x, None, Limits(key=0), time.perf_counter()).certificate
+        return certify_point(problem, x, None, CertificateLimits(key=0), time.perf_counter()).certificate

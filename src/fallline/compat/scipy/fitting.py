@@ -13,27 +13,27 @@ from numpy.typing import ArrayLike
 from scipy import sparse
 from scipy.optimize import Bounds, OptimizeResult, OptimizeWarning
 
-from ..._engine.problem.active_set import ActiveSet
+from ..._engine.problem.active_set import ActiveSetModel
 from ..._engine.problem.constraints import as_matrix
 from ..._engine.problem.conversion import real_vector, robust_loss
 from ..._engine.problem.differences import Numerical
-from ..._engine.problem.functions import MAX_DENSE
+from ..._engine.problem.functions import MAX_DENSE_VARIABLES
 from ..._engine.problem.matrices import dense, scaled
 from ..._engine.problem.objectives import Loss, Squares
 from ..._engine.problem.problem import HostProblem
 from ..._engine.solver import DEFAULT_STEPS, DefaultSolver, Solved
 from ...core.errors import InputError, check_choice, check_count, check_positive
-from ...core.objectives.fit_data import whitener
+from ...core.objectives.fit_data import whitening_matrix
 from ...core.objectives.losses import LOSSES
 from ...core.objectives.residuals import Residuals
 from ...core.results.status import Ending
-from ...fitting._residual_checks import judge
-from ...solvers._results import solution_of
-from ...solvers.covariance import inverse_curvature
-from ._errors import scipy_call
-from ._squares import Tolerances, solve_squares
+from ...fitting._residual_checks import judge_fit_residuals
+from ...solvers._results import build_solution
+from ...solvers.covariance import invert_curvature
+from ._errors import scipy_call_context
+from ._squares import Tolerances, solve_least_squares
 from .arguments import Callback, Counted, message, vector
-from .minimization import DIFFERENCES
+from .minimization import FINITE_DIFFERENCE_SCHEMES
 
 __all__ = ["curve_fit", "least_squares"]
 
@@ -43,10 +43,10 @@ _MIN_SIGMA = np.finfo(float).tiny  # the reciprocal of a smaller number overflow
 
 
 # The `status` of `least_squares` for each ending. Any other ending is no minimum, and gets −1.
-_STATUS = {Ending.CONVERGED: 1, Ending.STEP_LIMIT: 0, Ending.INTERRUPTED: -2}
+_STATUS_BY_TERMINATION = {Ending.CONVERGED: 1, Ending.STEP_LIMIT: 0, Ending.INTERRUPTED: -2}
 
 
-class _Data(NamedTuple):
+class _CurveFitData(NamedTuple):
     """The data of `curve_fit`. `sigma` is None, one standard error, one for each point, or a covariance matrix."""
 
     x: Any  # an array, or any object that the model takes
@@ -90,7 +90,7 @@ def least_squares(
     """
     check_choice("method", method, _METHODS)
     if verbose not in (0, 1, 2):
-        raise InputError("verbose", verbose, "0, 1 or 2")
+        raise InputError("verbose", got=verbose, expected="0, 1 or 2")
     if tr_solver is not None:
         check_choice("tr_solver", tr_solver, ("exact", "lsmr"))
     x = vector("x0", x0)
@@ -103,7 +103,7 @@ def least_squares(
 
     # A `jac` that is no function names a kind of differences.
     jacobian = bind(jac) if callable(jac) else jac
-    with scipy_call() as failures:
+    with scipy_call_context() as failures:
         problem = _build_problem(bind(fun), x, jacobian, bounds, _as_loss(loss, f_scale), jac_sparsity)
         result, _ = _solve(problem, max_nfev, callback, method, Tolerances(ftol, xtol, gtol))
 
@@ -124,7 +124,7 @@ def _check_x_scale(x_scale: ArrayLike | str | None, n: int) -> None:
         return
     scales = vector("x_scale", x_scale)
     if len(scales) not in (1, n) or scales.min() <= 0:
-        raise InputError("x_scale", x_scale, f"'jac', a positive number, or {n} of them")
+        raise InputError("x_scale", got=x_scale, expected=f"'jac', a positive number, or {n} of them")
 
 
 def _as_loss(loss: Callable[..., Any] | str, scale: float) -> Loss | None:
@@ -141,7 +141,7 @@ def _as_loss(loss: Callable[..., Any] | str, scale: float) -> Loss | None:
     def scaled_loss(z: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         rho = np.asarray(loss(z / scale**2), float)
         if rho.shape != (3, len(z)):
-            raise InputError("loss", f"a function returning shape {rho.shape}", f"shape (3, {len(z)})")
+            raise InputError("loss", got=f"a function returning shape {rho.shape}", expected=f"shape (3, {len(z)})")
         return rho[0] * scale**2, rho[1], rho[2] / scale**2
 
     return scaled_loss
@@ -157,9 +157,11 @@ def _bound_vectors(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
         sides = (np.squeeze(bounds.lb), np.squeeze(bounds.ub)) if isinstance(bounds, Bounds) else bounds
         lower, upper = (as_vector(side) for side in sides)
     except (TypeError, ValueError):
-        raise InputError("bounds", repr(bounds), f"Bounds, or (lower, upper), each a number or {n} of them") from None
+        raise InputError(
+            "bounds", got=repr(bounds), expected=f"Bounds, or (lower, upper), each a number or {n} of them"
+        ) from None
     if not np.all(lower <= upper):
-        raise InputError("bounds", repr(bounds), "lower bounds that are at most the upper bounds")
+        raise InputError("bounds", got=repr(bounds), expected="lower bounds that are at most the upper bounds")
     return lower, upper
 
 
@@ -180,7 +182,7 @@ def _build_problem(
     `start_name` is what error messages call the initial point, which is clipped to the bounds.
     """
     if not callable(jac):
-        check_choice("jac", jac, DIFFERENCES)
+        check_choice("jac", jac, FINITE_DIFFERENCE_SCHEMES)
     lower, upper = _bound_vectors(bounds, len(x0))
     x0 = np.clip(x0, lower, upper)
 
@@ -203,9 +205,9 @@ def _check_initial_residuals(residuals: np.ndarray, start_name: str) -> None:
     """Raise an `InputError` unless the residuals at the initial point are a vector of finite real numbers."""
     if residuals.ndim > 1 or not residuals.size or residuals.dtype.kind not in "biuf":
         got = f"a function returning {residuals.dtype}{list(residuals.shape)}"
-        raise InputError("fun", got, "a vector of real residuals")
+        raise InputError("fun", got, expected="a vector of real residuals")
     if not np.isfinite(residuals).all():
-        raise InputError(start_name, "a point where the residuals are not finite", "one where they are")
+        raise InputError(start_name, got="a point where the residuals are not finite", expected="one where they are")
 
 
 def _as_sparsity_pattern(sparsity: Any, shape: tuple[int, int]) -> Any:
@@ -213,8 +215,8 @@ def _as_sparsity_pattern(sparsity: Any, shape: tuple[int, int]) -> Any:
     if sparsity is None:
         return None
     if np.shape(sparsity) != shape:
-        raise InputError("jac_sparsity", f"shape {np.shape(sparsity)}", f"shape {shape}")
-    return 1.0 * (sparse.csr_array(sparsity) != 0) if shape[1] > MAX_DENSE else None
+        raise InputError("jac_sparsity", got=f"shape {np.shape(sparsity)}", expected=f"shape {shape}")
+    return 1.0 * (sparse.csr_array(sparsity) != 0) if shape[1] > MAX_DENSE_VARIABLES else None
 
 
 def _evaluate_jacobian(jac: Callable[..., Any], shape: tuple[int, int], x: np.ndarray) -> Any:
@@ -223,7 +225,7 @@ def _evaluate_jacobian(jac: Callable[..., Any], shape: tuple[int, int], x: np.nd
     has_two_axes = len(getattr(jacobian, "shape", ())) == 2
     actual_shape = jacobian.shape if has_two_axes else np.atleast_2d(jacobian).shape
     if actual_shape != shape:
-        raise InputError("jac", f"a function returning shape {actual_shape}", f"shape {shape}")
+        raise InputError("jac", got=f"a function returning shape {actual_shape}", expected=f"shape {shape}")
     return as_matrix(jacobian, shape[1])
 
 
@@ -245,17 +247,17 @@ def _solve(
 
     each_step = callback and Callback(callback, describe_iterate, takes_both=False)
     max_steps = DEFAULT_STEPS if max_nfev is None else int(max_nfev) - 1  # the first evaluation is no step
-    solver = DefaultSolver(problem, max_steps, each_step=each_step)
-    solved = solve_squares(solver, method, tolerances)
+    solver = DefaultSolver(problem, max_steps, step_callback=each_step)
+    solved = solve_least_squares(solver, method, tolerances)
     return _build_result(solver, solved), solved
 
 
-def _build_result(solver: DefaultSolver, solved: Solved) -> OptimizeResult:
+def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
     """Convert a run of the default solver to the result of SciPy's `least_squares`."""
     problem = solver.problem
     objective = problem.objective
     assert isinstance(objective, Squares)
-    x = solved.run.x
+    x = solver_run.run.x
     with np.errstate(all="ignore"):
         gradient = objective.gradient(x)
         jacobian = objective.function.jacobian(x)
@@ -273,21 +275,21 @@ def _build_result(solver: DefaultSolver, solved: Solved) -> OptimizeResult:
 
     # A rejected step leaves the value unchanged. SciPy counts one evaluation for each step and one Jacobian for each
     # accepted step, and one of each at the start.
-    accepted_steps = int(np.count_nonzero(np.diff(solved.run.history["value"])))
+    accepted_steps = int(np.count_nonzero(np.diff(solver_run.run.history["value"])))
     return OptimizeResult(
         x=x,
-        cost=solved.run.value,
+        cost=solver_run.run.value,
         fun=objective.function.values(x),
         jac=jacobian,
         grad=gradient,
         optimality=float(np.max(np.abs(gradient[is_unblocked]), initial=0)),
         active_mask=active_mask,
-        nfev=solved.run.steps + 1,
+        nfev=solver_run.run.steps + 1,
         njev=accepted_steps + 1,
-        status=_STATUS.get(solved.ending, -1),
-        success=solved.ending is Ending.CONVERGED,
-        message=message(solution_of(solver, solved)),
-        certificate=solved.certificate,
+        status=_STATUS_BY_TERMINATION.get(solver_run.termination, -1),
+        success=solver_run.termination is Ending.CONVERGED,
+        message=message(build_solution(solver, solver_run)),
+        certificate=solver_run.certificate,
     )
 
 
@@ -329,7 +331,9 @@ def curve_fit(
     ```
     """
     if "args" in kwargs:
-        raise InputError("args", kwargs["args"], "none: give them to the function by a closure or functools.partial")
+        raise InputError(
+            "args", got=kwargs["args"], expected="none: give them to the function by a closure or functools.partial"
+        )
     check_choice("method", method or "lm", _METHODS)
 
     # `maxfev` and `Dfun` are MINPACK's names for the limit and the Jacobian.
@@ -339,7 +343,7 @@ def curve_fit(
     data = _prepare_data(xdata, ydata, sigma, check_finite, nan_policy)
     model = _WeightedModel(f, jac or kwargs.get("Dfun"), data, is_transposed=bool(kwargs.get("col_deriv")))
 
-    with scipy_call() as failures:
+    with scipy_call_context() as failures:
         # The problem's residuals are weighted by `sigma`, and `problem.like` is its initial point.
         loss = _as_loss(options["loss"], options["f_scale"])
         problem = model.build_problem(start, bounds, loss, options["jac_sparsity"])
@@ -357,7 +361,7 @@ def curve_fit(
 
         # An exception of the model at a trial point is raised now, unless the run got around it.
         failures.raise_unless_avoided(has_succeeded=result.success)
-        if result.status == _STATUS[Ending.STEP_LIMIT]:
+        if result.status == _STATUS_BY_TERMINATION[Ending.STEP_LIMIT]:
             raise RuntimeError(f"Optimal parameters not found: {result.message}")
 
         covariance = _covariance(problem, solved, point_count, absolute_sigma)
@@ -390,21 +394,21 @@ class _WeightedModel:
     `jac` is the user's Jacobian, a name of differences, or None. With `is_transposed` it has a row for each parameter.
     """
 
-    def __init__(self, f: Callable[..., Any], jac: Any, data: _Data, *, is_transposed: bool):
+    def __init__(self, f: Callable[..., Any], jac: Any, data: _CurveFitData, *, is_transposed: bool):
         self._f = f
         self._jac = jac
         self._data = data
         self._is_transposed = is_transposed
-        self._whitener = whitener(data.sigma) if data.sigma is not None and data.sigma.ndim == 2 else None
+        self._whitener = whitening_matrix(data.sigma) if data.sigma is not None and data.sigma.ndim == 2 else None
 
     def build_problem(self, start: np.ndarray, bounds: object, loss: Loss | None, sparsity: object) -> HostProblem:
         """Build the default solver's problem with these initial parameters."""
         y = self._data.y
-        data_norm = float(np.linalg.norm(self._weight(np.ravel(y)))) if np.isfinite(y).all() else 0.0
+        data_norm = float(np.linalg.norm(self._weight_rows(np.ravel(y)))) if np.isfinite(y).all() else 0.0
         jacobian = self._jacobian if callable(self._jac) else self._jac or "2-point"
         return _build_problem(self._residuals, start, jacobian, bounds, loss, sparsity, data_norm, start_name="p0")
 
-    def _weight(self, rows: np.ndarray) -> np.ndarray:
+    def _weight_rows(self, rows: np.ndarray) -> np.ndarray:
         """Divide each row by the standard error of its point, or whiten the rows by the covariance of the data."""
         if self._whitener is not None:
             return self._whitener @ rows
@@ -413,11 +417,11 @@ class _WeightedModel:
         return (rows.T / self._data.sigma).T
 
     def _residuals(self, parameters: np.ndarray) -> np.ndarray:
-        return self._weight(np.ravel(np.asarray(self._f(self._data.x, *parameters) - self._data.y)))
+        return self._weight_rows(np.ravel(np.asarray(self._f(self._data.x, *parameters) - self._data.y)))
 
     def _jacobian(self, parameters: np.ndarray) -> np.ndarray:
         jacobian = np.asarray(self._jac(self._data.x, *parameters), float)
-        return self._weight(np.atleast_2d(jacobian.T if self._is_transposed else jacobian))
+        return self._weight_rows(np.atleast_2d(jacobian.T if self._is_transposed else jacobian))
 
 
 def _minpack_fields(problem: HostProblem, x: np.ndarray, point_count: int) -> dict[str, np.ndarray]:
@@ -429,7 +433,7 @@ def _minpack_fields(problem: HostProblem, x: np.ndarray, point_count: int) -> di
 
 
 def _fit_warnings(
-    f: Callable[..., Any], data: _Data, result: OptimizeResult, absolute_sigma: bool, options: dict[str, Any]
+    f: Callable[..., Any], data: _CurveFitData, result: OptimizeResult, absolute_sigma: bool, options: dict[str, Any]
 ) -> list[str]:
     """Return the warnings about a `curve_fit`: that its result is no minimum, or else any signs of a poor fit.
 
@@ -449,7 +453,7 @@ def _fit_warnings(
         fit_problem = Residuals(
             f, x, data.y.ravel(), data.sigma, absolute_sigma=is_absolute, loss=loss, loss_scale=options["f_scale"]
         )
-        findings = judge(fit_problem, len(result.x), None, result.fun).warnings
+        findings = judge_fit_residuals(fit_problem, len(result.x), None, result.fun).warnings
     except ValueError:  # SciPy also takes data that `Residuals` refuses, such as a negative sigma
         return []
     return [f"Poor fit: {finding}. fallline.fit searches for a better start" for finding in findings]
@@ -461,7 +465,7 @@ def _default_start(f: Callable[..., Any], bounds: object) -> np.ndarray:
     argument_count = sum(parameter.kind in positional_kinds for parameter in inspect.signature(f).parameters.values())
     parameter_count = argument_count - 1  # the first argument is x
     if parameter_count < 1:
-        raise InputError("p0", None, "a start. Unable to determine number of fit parameters.")
+        raise InputError("p0", got=None, expected="a start. Unable to determine number of fit parameters.")
 
     # Each parameter takes the first of these candidates that is finite.
     lower, upper = _bound_vectors(bounds, parameter_count)
@@ -470,7 +474,9 @@ def _default_start(f: Callable[..., Any], bounds: object) -> np.ndarray:
     return candidates[np.argmax(np.isfinite(candidates), axis=0), np.arange(parameter_count)]
 
 
-def _prepare_data(xdata: Any, ydata: Any, sigma: Any, check_finite: bool | None, nan_policy: str | None) -> _Data:
+def _prepare_data(
+    xdata: Any, ydata: Any, sigma: Any, check_finite: bool | None, nan_policy: str | None
+) -> _CurveFitData:
     """Convert the data of `curve_fit` to arrays, and drop the missing points from x, y and `sigma`.
 
     Points run along the last axis. One is missing if it is masked in any of the three, or has a NaN in x or y and
@@ -482,7 +488,7 @@ def _prepare_data(xdata: Any, ydata: Any, sigma: Any, check_finite: bool | None,
     x: Any = np.asarray(xdata, float) if x_is_array else xdata
     y = np.asarray(ydata, complex if np.iscomplexobj(ydata) else float)
     if not y.size:
-        raise InputError("ydata", "no numbers", "some: `ydata` must not be empty!")
+        raise InputError("ydata", got="no numbers", expected="some: `ydata` must not be empty!")
     sigma_array = _as_sigma(sigma, y.size)
 
     # As in SciPy, finiteness is checked by default only if there is no policy for NaN.
@@ -506,7 +512,7 @@ def _prepare_data(xdata: Any, ydata: Any, sigma: Any, check_finite: bool | None,
             )
     if sigma_array is not None and sigma_array.ndim < 2:
         _check_standard_errors(sigma_array, is_missing)
-    return _Data(x, y, sigma_array)
+    return _CurveFitData(x, y, sigma_array)
 
 
 def _check_nan_policy(nan_policy: str | None) -> None:
@@ -516,7 +522,7 @@ def _check_nan_policy(nan_policy: str | None) -> None:
     expected = "another: nan_policy must be one of {None, 'raise', 'omit'}. "
     if nan_policy == "propagate":
         expected += "`nan_policy='propagate'` is not supported by this function."
-    raise InputError("nan_policy", repr(nan_policy), expected)
+    raise InputError("nan_policy", got=repr(nan_policy), expected=expected)
 
 
 def _as_sigma(sigma: ArrayLike | None, point_count: int) -> np.ndarray | None:
@@ -528,7 +534,7 @@ def _as_sigma(sigma: ArrayLike | None, point_count: int) -> np.ndarray | None:
         return errors.reshape(())
     if errors.shape not in ((point_count,), (point_count, point_count)):
         expected = f"one number, {point_count} of them, or their covariance matrix"
-        raise InputError("sigma", f"shape {errors.shape}", expected)
+        raise InputError("sigma", got=f"shape {errors.shape}", expected=expected)
     return errors
 
 
@@ -544,9 +550,9 @@ def _find_missing(
     if nan_policy == "omit":
         is_missing = is_missing | np.isnan(array)
     elif nan_policy == "raise" and np.isnan(array[~is_missing]).any():
-        raise InputError(argument, "NaN", "numbers, or nan_policy='omit'. The input contains nan values")
+        raise InputError(argument, got="NaN", expected="numbers, or nan_policy='omit'. The input contains nan values")
     if check_finite and not np.isfinite(array[~is_missing]).all():
-        raise InputError(argument, "NaN or infinity", "finite numbers, or nan_policy='omit'")
+        raise InputError(argument, got="NaN or infinity", expected="finite numbers, or nan_policy='omit'")
 
     if not is_missing.any():
         return np.array(False)
@@ -563,35 +569,35 @@ def _check_standard_errors(errors: np.ndarray, is_missing: np.ndarray) -> None:
     if errors.ndim == 1:
         original_index = np.flatnonzero(~is_missing)[index] if is_missing.any() else index
         got += f" at point {original_index}"
-    raise InputError("sigma", got, "standard errors above 0")
+    raise InputError("sigma", got, expected="standard errors above 0")
 
 
-def _covariance(problem: HostProblem, solved: Solved, point_count: int, absolute_sigma: bool) -> np.ndarray:
+def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, absolute_sigma: bool) -> np.ndarray:
     """Return the covariance of the fitted parameters: (JᵀJ)⁻¹, times the residuals' variance unless `absolute_sigma`.
 
-    J is the Jacobian of the `point_count` residuals at the end of the run `solved`. Entries that the data do not
+    J is the Jacobian of the `point_count` residuals at the end of the run `solver_run`. Entries that the data do not
     determine are infinite. As in SciPy, a parameter at a bound counts like any other.
     """
     parameter_count = len(problem.lower)
     with np.errstate(all="ignore"):
         # The run's quadratic model leaves out the parameters that a bound holds. `holds=False` builds one with them,
         # and `is_linear` asks for the Gauss–Newton matrix JᵀJ in the place of the Hessian.
-        model = solved.model
-        if model is None or not model.free.all():
-            model = ActiveSet(problem, solved.run.x, holds=False)
-        inverse = inverse_curvature(model, is_linear=True) if model.is_finite and model.num_free else None
+        model = solver_run.model
+        if model is None or not model.is_free.all():
+            model = ActiveSetModel(problem, solver_run.run.x, may_be_held=False)
+        inverse = invert_curvature(model, uses_gauss_newton=True) if model.is_finite and model.num_free else None
 
     degrees_of_freedom = point_count - model.num_free
     if inverse is None or (degrees_of_freedom <= 0 and not absolute_sigma):
         return np.full((parameter_count, parameter_count), np.inf)
 
-    # The run's value is half the sum of squares. The rows of `inverse.flat` are the directions without curvature, and a
+    # The run's value is half the sum of squares. The rows of `inverse.flat_directions` are the directions without curvature, and a
     # parameter with a component in one of them is undetermined.
-    variance = 1 if absolute_sigma else 2 * solved.run.value / degrees_of_freedom
-    is_undetermined = np.any(inverse.flat, axis=0)
+    variance = 1 if absolute_sigma else 2 * solver_run.run.value / degrees_of_freedom
+    is_undetermined = np.any(inverse.flat_directions, axis=0)
     involves_undetermined = np.logical_or.outer(is_undetermined, is_undetermined)
     free_covariance = np.where(involves_undetermined, np.inf, dense(inverse.matrix) * variance)
 
     covariance = np.zeros((parameter_count, parameter_count))
-    covariance[np.ix_(model.free, model.free)] = free_covariance
+    covariance[np.ix_(model.is_free, model.is_free)] = free_covariance
     return covariance

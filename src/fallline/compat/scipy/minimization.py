@@ -10,16 +10,17 @@ from numpy.typing import ArrayLike
 from scipy.optimize import Bounds, OptimizeResult
 from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
+from ..._deprecated import serve_old_names
 from ..._engine.solver import DEFAULT_STEPS
 from ...core.errors import InputError, check_choice
-from ...core.objectives.constraint_forms import listed
+from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.status import Ending
-from ._errors import scipy_call
+from ._errors import scipy_call_context
 from ._policy import run_stages
-from ._problem import DIFFERENCES, functions_of, problem_of
-from ._stages import METHODS, Stages
+from ._problem import FINITE_DIFFERENCE_SCHEMES, functions_of, problem_of
+from ._stages import METHODS, MinimizeStages
 
-__all__ = ["DIFFERENCES", "functions_of", "method", "minimize", "problem_of"]
+__all__ = ["FINITE_DIFFERENCE_SCHEMES", "functions_of", "method", "minimize", "problem_of"]
 
 _STOPPED_BY_CALLBACK = 99
 
@@ -83,9 +84,9 @@ def minimize(
     check_choice("method", name, METHODS)
 
     # SciPy's method runs first if the user has named one, or has asked for a loose tolerance of 1e-6 or more.
-    stages = Stages(name, fun, x0, args, jac, hess, hessp, bounds, constraints, tol, callback, options or {})
+    stages = MinimizeStages(name, fun, x0, args, jac, hess, hessp, bounds, constraints, tol, callback, options or {})
     try:
-        result = _run(stages, uses_scipy=bool(method) or stages.is_loose)
+        result = _run(stages, uses_scipy=bool(method) or stages.has_loose_tolerance)
     except InputError as error:
         if error.__cause__ is not None:  # a function of the user's has raised it, and SciPy would pass it on
             raise error.__cause__ from None
@@ -96,7 +97,7 @@ def minimize(
 
 def _default_method(bounds: object, constraints: object) -> str:
     """Return the method that SciPy chooses if none is named."""
-    if listed(constraints):
+    if list_named_constraints(constraints):
         return "slsqp"
     return "bfgs" if bounds is None else "l-bfgs-b"
 
@@ -112,9 +113,9 @@ def _set_status(result: OptimizeResult, method_name: str) -> None:
         result.message = f"`callback` raised `StopIteration`. {result.message}"
 
 
-def _run(stages: Stages, *, uses_scipy: bool) -> OptimizeResult:
+def _run(stages: MinimizeStages, *, uses_scipy: bool) -> OptimizeResult:
     """Run the stages. If they fail after a function has raised an exception at a trial point, raise that exception."""
-    with scipy_call() as failures, np.errstate(all="ignore"):
+    with scipy_call_context() as failures, np.errstate(all="ignore"):
         result = run_stages(stages, uses_scipy=uses_scipy)
     failures.raise_unless_avoided(has_succeeded=result.ending in (Ending.CONVERGED, Ending.INTERRUPTED))
     return result
@@ -153,9 +154,12 @@ def method(
     **Raises:** `InputError` where a derivative is wrong or a function fails.
     """
     options |= {"maxiter": maxiter, "disp": disp or None}
-    stages = Stages("", fun, x0, args, jac, hess, hessp, bounds, constraints, tol, callback, options)
-    if stages.is_loose:
+    stages = MinimizeStages("", fun, x0, args, jac, hess, hessp, bounds, constraints, tol, callback, options)
+    if stages.has_loose_tolerance:
         stages.choose_method("slsqp" if stages.constraints else "l-bfgs-b")
-    result = _run(stages, uses_scipy=stages.is_loose)
+    result = _run(stages, uses_scipy=stages.has_loose_tolerance)
     result.status = 0 if result.ending is Ending.CONVERGED else int(result.ending)
     return stages.finalize(result)
+
+
+serve_old_names(__name__)

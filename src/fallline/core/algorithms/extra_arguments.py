@@ -22,7 +22,7 @@ from .._closures import closure_variables
 from ..arrays import trees
 from ..errors import InputError
 
-__all__ = ["EXTRA_ARGUMENTS", "declared", "require"]
+__all__ = ["EXTRA_ARGUMENTS", "check_extra_arguments", "find_extra_arguments"]
 
 EXTRA_ARGUMENTS: Mapping[str, str] = {
     "value": "the loss at the parameters, a real scalar",
@@ -34,23 +34,25 @@ EXTRA_ARGUMENTS: Mapping[str, str] = {
 """The extra arguments that an update may declare, and what each one is."""
 
 
-def require(updates: PyTree, **given: PyTree) -> None:
+def check_extra_arguments(updates: PyTree, **arguments: PyTree) -> None:
     """Check that every extra argument is given and has the shape that the gradient `updates` implies.
 
     **Raises:** `InputError` naming the first argument that is missing or has another shape.
     """
-    for name, value in given.items():
+    for name, value in arguments.items():
         expected = EXTRA_ARGUMENTS[name]
         if value is None:
-            raise InputError(name, None, f"{expected}; pass it as update(gradient, state, params, {name}=...)")
+            raise InputError(
+                name, got=None, expected=f"{expected}; pass it as update(gradient, state, params, {name}=...)"
+            )
 
         if name == "value":
             if jnp.shape(value) != () or jnp.iscomplexobj(value):
-                raise InputError(name, trees.describe(value), expected)
+                raise InputError(name, got=trees.describe_array(value), expected=expected)
         elif name == "key":
             is_raw_key = jnp.shape(value) == (2,)
-            if not (trees.is_key(value) or is_raw_key):
-                raise InputError(name, trees.describe(value), expected)
+            if not (trees.is_random_key(value) or is_raw_key):
+                raise InputError(name, got=trees.describe_array(value), expected=expected)
         else:
             _check_like_gradient(name, value, updates, has_example_axis=name == "per_example_gradients")
 
@@ -63,7 +65,7 @@ def _check_like_gradient(name: str, value: PyTree, gradient: PyTree, *, has_exam
     expected = EXTRA_ARGUMENTS[name]
     if jax.tree.structure(value) != jax.tree.structure(gradient):
         expected = f"{expected} (under optax.masked and multi_transform: mask_compatible_extra_args=True)"
-        raise InputError(name, f"a pytree of another structure, {jax.tree.structure(value)}", expected)
+        raise InputError(name, got=f"a pytree of another structure, {jax.tree.structure(value)}", expected=expected)
 
     batch_sizes: set[int] = set()
     for leaf, gradient_leaf in zip(jax.tree.leaves(value), jax.tree.leaves(gradient), strict=True):
@@ -73,15 +75,15 @@ def _check_like_gradient(name: str, value: PyTree, gradient: PyTree, *, has_exam
             batch_sizes.add(shape[0])
             shape = shape[1:]
         if lacks_example_axis or shape != jnp.shape(gradient_leaf):
-            got = f"{trees.describe(leaf)} where the gradient is {trees.describe(gradient_leaf)}"
+            got = f"{trees.describe_array(leaf)} where the gradient is {trees.describe_array(gradient_leaf)}"
             raise InputError(name, got, expected)
 
     if len(batch_sizes) > 1 or 0 in batch_sizes:
         expected = f"{expected}, the same number of at least 1 for all leaves"
-        raise InputError(name, f"{sorted(batch_sizes)} examples", expected)
+        raise InputError(name, got=f"{sorted(batch_sizes)} examples", expected=expected)
 
 
-def declared(transformation: object) -> frozenset[str]:
+def find_extra_arguments(transformation: object) -> frozenset[str]:
     """Return the names in `EXTRA_ARGUMENTS` that a transformation, or any transformation inside of it, declares.
 
     `optax.chain` and similar functions accept any keyword and pass it on, so their own signature does not tell.

@@ -17,59 +17,61 @@ from ..arrays import trees
 from ..errors import InputError
 from ..results.calls import Calls
 
-__all__ = ["Callbacks", "check_supported", "first_iterate", "query", "states"]
+__all__ = ["ObjectiveCallbacks", "check_supported", "find_states", "gradient_point", "initial_lookahead_params"]
 
 
-def states(inner: PyTree, kind: type | tuple[type, ...]) -> list[PyTree]:
-    """Return the parts of the Optax state `inner` that are instances of `kind`."""
-    nodes = jax.tree.leaves(inner, is_leaf=lambda node: isinstance(node, kind))
-    return [node for node in nodes if isinstance(node, kind)]
+def find_states(optax_state: PyTree, state_type: type | tuple[type, ...]) -> list[PyTree]:
+    """Return the parts of the Optax state `optax_state` that are instances of `state_type`."""
+    nodes = jax.tree.leaves(optax_state, is_leaf=lambda node: isinstance(node, state_type))
+    return [node for node in nodes if isinstance(node, state_type)]
 
 
-def check_supported(label: str, inner: PyTree) -> None:
-    """Refuse Optax's `dpsgd`, recognized by its state `inner`: it would mistake the mean gradient for a batch."""
-    if states(inner, optax.contrib.DifferentiallyPrivateAggregateState):
+def check_supported(label: str, optax_state: PyTree) -> None:
+    """Refuse Optax's `dpsgd`, recognized by its state `optax_state`: it would mistake the mean gradient for a batch."""
+    if find_states(optax_state, optax.contrib.DifferentiallyPrivateAggregateState):
         got = f"{label} with dpsgd (differentially_private_aggregate), which needs the gradient of each example"
-        raise InputError("solver", got, "one that takes the mean gradient; distributed.diff2 trains with privacy")
+        raise InputError(
+            "solver", got, expected="one that takes the mean gradient; distributed.diff2 trains with privacy"
+        )
 
 
-def first_iterate(inner: PyTree, x: PyTree) -> PyTree | None:
-    """Return the pair of fast and slow weights at `x` if `inner` is the state of `optax.lookahead`, and else None."""
-    if isinstance(inner, optax.LookaheadState):
+def initial_lookahead_params(optax_state: PyTree, x: PyTree) -> PyTree | None:
+    """Return the pair of fast and slow weights at `x` if `optax_state` is the state of `optax.lookahead`, and else None."""
+    if isinstance(optax_state, optax.LookaheadState):
         return optax.LookaheadParams(trees.copy_tree(x), trees.copy_tree(x))
     return None
 
 
-def query(iterate: PyTree, inner: PyTree) -> PyTree:
+def gradient_point(iterate: PyTree, optax_state: PyTree) -> PyTree:
     """Return the point at which the next gradient is taken: the iterate, or the fast weights of `optax.lookahead`."""
-    return iterate.fast if isinstance(inner, optax.LookaheadState) else iterate
+    return iterate.fast if isinstance(optax_state, optax.LookaheadState) else iterate
 
 
-class Callbacks:
+class ObjectiveCallbacks:
     """The keyword `arguments` through which one Optax update calls the objective, and a count of these calls.
 
     `inner` is Optax's state before the update. Only Sophia and SAM take such arguments.
     """
 
-    def __init__(self, objective: Callable[[PyTree], Array], inner: PyTree):
+    def __init__(self, objective: Callable[[PyTree], Array], optax_state: PyTree):
         self._objective = objective
-        self._state_before = inner
+        self._state_before = optax_state
         self._num_gradients = 0
 
         self.arguments: dict[str, Callable[..., PyTree]] = {}
-        if states(inner, optax.contrib.SophiaState):
+        if find_states(optax_state, optax.contrib.SophiaState):
             self.arguments["obj_fn"] = objective
-        if states(inner, optax.contrib.SAMState):
+        if find_states(optax_state, optax.contrib.SAMState):
             self.arguments["grad_fn"] = self._gradient
 
     def _gradient(self, x: PyTree, _: int) -> PyTree:
         self._num_gradients += 1
         return jax.tree.map(jnp.conj, jax.grad(self._objective)(x))
 
-    def calls(self, after: PyTree) -> Calls:
-        """Count the oracle calls of the update that has led to the Optax state `after`."""
-        old_states = states(self._state_before, optax.contrib.SophiaState)
-        new_states = states(after, optax.contrib.SophiaState)
+    def count_calls(self, new_state: PyTree) -> Calls:
+        """Count the oracle calls of the update that has led to the Optax state `new_state`."""
+        old_states = find_states(self._state_before, optax.contrib.SophiaState)
+        new_states = find_states(new_state, optax.contrib.SophiaState)
 
         # Sophia does not count its Hessian-vector products, but each changes its estimate `nu` of the diagonal.
         num_products = 0

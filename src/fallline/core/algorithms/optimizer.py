@@ -22,18 +22,18 @@ from ..errors import (
     check_fraction,
     check_nonnegative,
     check_positive,
-    in_one_line,
     is_traced,
+    summarize_error,
 )
 from ..objectives.problem import EmpiricalRisk, Problem
-from ..results.calls import COST, Calls
+from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
 from . import optax_protocols
-from .extra_arguments import declared
-from .solver import GRADIENT, MINIBATCH, Solver, State, evaluate
+from .extra_arguments import find_extra_arguments
+from .solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State, evaluate
 
 __all__ = ["optimizer"]
 
-_HVP_COST = int(COST["hvp"])  # of a Hessian-vector product on a minibatch, in minibatch gradients
+_HVP_COST = int(DEFAULT_ORACLE_COSTS["hvp"])  # of a Hessian-vector product on a minibatch, in minibatch gradients
 # Folded into a step's key, so that the extra arguments do not depend on the draw of the minibatch.
 _EXTRA_ARGUMENTS_SALT = 0x6F776E
 
@@ -95,38 +95,38 @@ class Optimizer(Solver):
         tune = getattr(self.transformation(), "tuned", None)
         return self if tune is None else tune(self, problem, x)
 
-    def begin(self, x: PyTree) -> PyTree:
+    def init_optax_state(self, x: PyTree) -> PyTree:
         """Return Optax's initial state at `x`."""
         transformation = self.transformation()
         inner = transformation.init(x)
         optax_protocols.check_supported(self.label, inner)
 
-        view = _view_for(transformation, inner, x)
+        view = _make_point_converter(transformation, inner, x)
         if view.splits_complex:
             return transformation.init(view.to_optax(x))
         return inner
 
-    def move(
+    def apply_update(
         self,
         objective: Callable,
         x: PyTree,
         value: Array,
         gradient: PyTree,
-        inner: PyTree,
-        extra: Mapping[str, PyTree] | None = None,
+        optax_state: PyTree,
+        extra_arguments: Mapping[str, PyTree] | None = None,
     ) -> tuple[PyTree, PyTree, Calls]:
-        """Apply one update to `x`, given Optax's state `inner` and the `extra` arguments of its update.
+        """Apply one update to `x`, given Optax's state `optax_state` and the `extra_arguments` arguments of its update.
 
         Return the new point, Optax's new state, and the calls of `objective` that the update made, as in a line search.
         """
         transformation = self.transformation()
-        view = _view_for(transformation, inner, x)
-        params, updates, inner, calls = _compute_updates(
-            transformation, objective, x, value, gradient, inner, extra or {}
+        view = _make_point_converter(transformation, optax_state, x)
+        params, updates, optax_state, calls = _compute_updates(
+            transformation, objective, x, value, gradient, optax_state, extra_arguments or {}
         )
-        for search in _line_searches(inner):
+        for search in _line_search_states(optax_state):
             calls += _line_search_calls(search)
-        return view.from_optax(optax.apply_updates(params, updates)), inner, calls
+        return view.from_optax(optax.apply_updates(params, updates)), optax_state, calls
 
     def _compute_extra_arguments(
         self, problem: Problem, x: PyTree, key: Array | None
@@ -140,7 +140,7 @@ class Optimizer(Solver):
         if "per_example_gradients" in self.extra_arguments:
             assert isinstance(problem, EmpiricalRisk)
             extra["per_example_gradients"] = problem.per_example_gradients(x, problem.data)
-            calls += GRADIENT
+            calls += ONE_GRADIENT_CALL
         return extra, calls
 
     def _evaluate_minibatch(
@@ -157,7 +157,7 @@ class Optimizer(Solver):
             return gradient, value
 
         extra = self._draw_extra_arguments(x, key)
-        calls = MINIBATCH
+        calls = ONE_MINIBATCH_CALL
         if "hvp" in self.extra_arguments:
             # Differentiating the gradient along the vector gives all three in one pass. Its extra cost is counted in
             # minibatch gradients.
@@ -169,7 +169,7 @@ class Optimizer(Solver):
         if "per_example_gradients" in self.extra_arguments:
             assert isinstance(problem, EmpiricalRisk)
             extra["per_example_gradients"] = problem.per_example_gradients(x, problem.sample(key))
-            calls += MINIBATCH
+            calls += ONE_MINIBATCH_CALL
         return value, gradient, extra, calls
 
     def _draw_extra_arguments(self, x: PyTree, key: Array | None) -> dict[str, PyTree]:
@@ -187,17 +187,17 @@ class Optimizer(Solver):
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> OptimizerState:
         """Initialize Optax's state, and evaluate `x` if the steps will keep the value and gradient up to date."""
-        inner = self.begin(x)
-        iterate = optax_protocols.first_iterate(inner, x)
+        inner = self.init_optax_state(x)
+        iterate = optax_protocols.initial_lookahead_params(inner, x)
         if problem.random or iterate is not None:
             return OptimizerState(x, Calls(), inner, iterate, batch_value=jnp.zeros((), trees.real_dtype(x)))
-        return OptimizerState(**evaluate(problem, x), calls=GRADIENT, inner=inner)
+        return OptimizerState(**evaluate(problem, x), calls=ONE_GRADIENT_CALL, inner=inner)
 
     def may_pause(self, state: OptimizerState) -> bool:
         # A transformation that keeps the point for a while (burn-in, accumulated gradients, a learning rate of 0 at
         # first) has a step counter in its state. A line search that keeps the point has found nothing better.
         has_counter = any(jnp.issubdtype(leaf.dtype, jnp.integer) for leaf in jax.tree.leaves(state.inner))
-        return has_counter and not _line_searches(state.inner)
+        return has_counter and not _line_search_states(state.inner)
 
     def is_paused(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> Array:
         """Tell whether the optimizer only pauses, as in a burn-in: its next update is 0 although the gradient is not.
@@ -236,27 +236,31 @@ class Optimizer(Solver):
             return problem.minibatch(x, key)[0]
 
         params = state.x if state.iterate is None else state.iterate
-        query_point = optax_protocols.query(params, state.inner)
+        query_point = optax_protocols.gradient_point(params, state.inner)
         value, gradient, extra, calls = self._evaluate_minibatch(problem, query_point, key)
 
-        params, inner, update_calls = self.move(minibatch_value, params, value, gradient, state.inner, extra)
+        params, inner, update_calls = self.apply_update(minibatch_value, params, value, gradient, state.inner, extra)
         calls += Calls(minibatch=update_calls.gradient + update_calls.value + _HVP_COST * update_calls.hvp)
         return _unevaluated_state(state, params, inner, calls, value)
 
     def _lookahead_step(self, problem: Problem, state: OptimizerState, key: Array | None) -> OptimizerState:
         """Take a step of `optax.lookahead` on the full objective, with the gradient at its fast weights."""
-        fast_weights = optax_protocols.query(state.iterate, state.inner)
+        fast_weights = optax_protocols.gradient_point(state.iterate, state.inner)
         value, gradient = problem.value_and_gradient(fast_weights)
         extra, extra_calls = self._compute_extra_arguments(problem, fast_weights, key)
 
-        params, inner, update_calls = self.move(problem.value, state.iterate, value, gradient, state.inner, extra)
-        return _unevaluated_state(state, params, inner, GRADIENT + extra_calls + update_calls, value)
+        params, inner, update_calls = self.apply_update(
+            problem.value, state.iterate, value, gradient, state.inner, extra
+        )
+        return _unevaluated_state(state, params, inner, ONE_GRADIENT_CALL + extra_calls + update_calls, value)
 
     def _full_gradient_step(self, problem: Problem, state: OptimizerState, key: Array | None) -> OptimizerState:
         """Take a step with the gradient in the state, and evaluate the full objective at the new point."""
         assert state.value is not None
         extra, extra_calls = self._compute_extra_arguments(problem, state.x, key)
-        x, inner, update_calls = self.move(problem.value, state.x, state.value, state.gradient, state.inner, extra)
+        x, inner, update_calls = self.apply_update(
+            problem.value, state.x, state.value, state.gradient, state.inner, extra
+        )
 
         value, gradient, evaluation_calls = _evaluate_new_point(self.transformation(), problem, x, inner, state)
         calls = state.calls + extra_calls + update_calls + evaluation_calls
@@ -264,12 +268,12 @@ class Optimizer(Solver):
 
 
 def _unevaluated_state(
-    state: OptimizerState, params: PyTree, inner: PyTree, calls: Calls, value: Array
+    state: OptimizerState, params: PyTree, optax_state: PyTree, calls: Calls, value: Array
 ) -> OptimizerState:
     """Return the state after a step that does not evaluate its new point. `value` is that of the point before."""
     if state.iterate is None:
-        return OptimizerState(params, state.calls + calls, inner, batch_value=value)
-    return OptimizerState(params.slow, state.calls + calls, inner, iterate=params, batch_value=value)
+        return OptimizerState(params, state.calls + calls, optax_state, batch_value=value)
+    return OptimizerState(params.slow, state.calls + calls, optax_state, iterate=params, batch_value=value)
 
 
 def _is_nonzero(tree: PyTree) -> Array:
@@ -283,17 +287,17 @@ def _compute_updates(
     x: PyTree,
     value: Array,
     gradient: PyTree,
-    inner: PyTree,
-    extra: Mapping[str, PyTree],
+    optax_state: PyTree,
+    extra_arguments: Mapping[str, PyTree],
 ) -> tuple[PyTree, PyTree, PyTree, Calls]:
-    """Call the update of an Optax transformation from its state `inner`, with all the keyword arguments that it takes.
+    """Call the update of an Optax transformation from its state `optax_state`, with all the keyword arguments that it takes.
 
-    `value` and `gradient` are those of `objective` at `x`, and `extra` has further arguments that the update declares.
+    `value` and `gradient` are those of `objective` at `x`, and `extra_arguments` has further arguments that the update declares.
     Return `x` in the form that Optax gets, the updates in that form, Optax's new state, and the calls of the objective
     that the update made outside of a line search.
     """
     # For a line search, the view splits complex leaves into pairs of real arrays; otherwise it changes nothing.
-    view = _view_for(transformation, inner, x)
+    view = _make_point_converter(transformation, optax_state, x)
     params = view.to_optax(x)
     grad = view.to_optax(gradient)
 
@@ -304,43 +308,51 @@ def _compute_updates(
 
     # A line search takes these three keywords. Sophia and SAM call the objective through `callbacks`, which counts.
     search_arguments = _line_search_arguments(transformation, value=value, grad=grad, value_fn=value_fn)
-    callbacks = optax_protocols.Callbacks(value_fn, inner)
+    callbacks = optax_protocols.ObjectiveCallbacks(value_fn, optax_state)
     try:
-        updates, inner = transformation.update(grad, inner, params, **search_arguments, **callbacks.arguments, **extra)
+        updates, optax_state = transformation.update(
+            grad, optax_state, params, **search_arguments, **callbacks.arguments, **extra_arguments
+        )
     except (TypeError, ValueError, AttributeError, LookupError, AssertionError) as error:
         is_reported_elsewhere = isinstance(error, FalllineError) or "Reverse-mode differentiation" in str(error)
         if is_reported_elsewhere:
             raise
         expected = "one that takes this point, and no arguments but those of a line search and of `EXTRA_ARGUMENTS`"
-        raise InputError("solver", f"an optimizer whose update fails with {in_one_line(error)}", expected) from error
+        raise InputError(
+            "solver", got=f"an optimizer whose update fails with {summarize_error(error)}", expected=expected
+        ) from error
 
     update_shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(updates)]
     if update_shapes != [jnp.shape(leaf) for leaf in jax.tree.leaves(params)]:
-        got = f"an optimizer whose updates are {trees.describe(updates)}"
-        raise InputError("solver", got, "updates like the point")
-    return params, updates, inner, callbacks.calls(inner)
+        got = f"an optimizer whose updates are {trees.describe_array(updates)}"
+        raise InputError("solver", got, expected="updates like the point")
+    return params, updates, optax_state, callbacks.count_calls(optax_state)
 
 
 def _evaluate_new_point(
-    transformation: optax.GradientTransformation, problem: Problem, x: PyTree, inner: PyTree, previous: OptimizerState
+    transformation: optax.GradientTransformation,
+    problem: Problem,
+    x: PyTree,
+    optax_state: PyTree,
+    previous: OptimizerState,
 ) -> tuple[Array, PyTree, Calls]:
     """Return the value and the gradient at the new point `x`, and the oracle calls that they cost.
 
     If the transformation ends with a line search that stores its gradient, that search has evaluated `x` already, and
-    its results are taken from Optax's state `inner` for free.
+    its results are taken from Optax's state `optax_state` for free.
     """
 
     def shapes_and_dtypes(tree: PyTree) -> PyTree:
         return jax.tree.map(lambda leaf: (leaf.shape, leaf.dtype), tree)
 
-    search = _final_line_search(transformation, inner)
+    search = _final_line_search(transformation, optax_state)
     if search is None:
-        return *problem.value_and_gradient(x), GRADIENT
+        return *problem.value_and_gradient(x), ONE_GRADIENT_CALL
 
     # The stored results are usable only if they have the types of those in the `previous` state.
-    stored = search.value, _view_for(transformation, inner, x).from_optax(search.grad)
+    stored = search.value, _make_point_converter(transformation, optax_state, x).from_optax(search.grad)
     if shapes_and_dtypes(stored) != shapes_and_dtypes((previous.value, previous.gradient)):
-        return *problem.value_and_gradient(x), GRADIENT
+        return *problem.value_and_gradient(x), ONE_GRADIENT_CALL
 
     # After an infinite value, a line search returns to its start, but keeps the value of its last trial. Then `x` must
     # be evaluated after all.
@@ -349,9 +361,9 @@ def _evaluate_new_point(
     return value, gradient, Calls(gradient=jnp.where(is_finite, 0, 1))
 
 
-def _line_searches(inner: PyTree) -> list[PyTree]:
+def _line_search_states(optax_state: PyTree) -> list[PyTree]:
     """Return the states of the line searches in an Optax state."""
-    return optax_protocols.states(inner, _LINE_SEARCH_STATES)
+    return optax_protocols.find_states(optax_state, _LINE_SEARCH_STATES)
 
 
 def _line_search_calls(search: PyTree) -> Calls:
@@ -364,12 +376,12 @@ def _line_search_calls(search: PyTree) -> Calls:
     return Calls(value=num_trials - 1, gradient=1)
 
 
-def _final_line_search(transformation: optax.GradientTransformation, inner: PyTree) -> PyTree | None:
+def _final_line_search(transformation: optax.GradientTransformation, optax_state: PyTree) -> PyTree | None:
     """Return the state of a line search that is last in an `optax.chain` and stores its gradient, or else None."""
     is_chain = getattr(transformation.update, "__qualname__", "") == _CHAIN_UPDATE_NAME
-    if not is_chain or type(inner) is not tuple or not inner:
+    if not is_chain or type(optax_state) is not tuple or not optax_state:
         return None
-    last = inner[-1]
+    last = optax_state[-1]
     if isinstance(last, _LINE_SEARCH_STATES) and last.grad is not None:
         return last
     return None
@@ -387,11 +399,11 @@ def _takes_any_keyword(parameters: Mapping[str, inspect.Parameter]) -> bool:
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
 
 
-class _View:
-    """Converts points like `like` to the form that Optax gets: with `splits_complex`, complex leaves become pairs."""
+class _PointConverter:
+    """Converts points like `template` to the form that Optax gets: with `splits_complex`, complex leaves become pairs."""
 
-    def __init__(self, like: PyTree, splits_complex: bool):
-        self.like = like
+    def __init__(self, template: PyTree, splits_complex: bool):
+        self.template = template
         self.splits_complex = splits_complex
 
     def to_optax(self, tree: PyTree) -> PyTree:
@@ -403,15 +415,19 @@ class _View:
         if not self.splits_complex:
             return tree
         return jax.tree.map(
-            lambda leaf, parts: jax.lax.complex(*parts) if jnp.iscomplexobj(leaf) else parts, self.like, tree
+            lambda leaf, parts: jax.lax.is_complex(*parts) if jnp.iscomplexobj(leaf) else parts, self.template, tree
         )
 
 
-def _view_for(transformation: optax.GradientTransformation, inner: PyTree, x: PyTree) -> _View:
+def _make_point_converter(
+    transformation: optax.GradientTransformation, optax_state: PyTree, x: PyTree
+) -> _PointConverter:
     """Give line searches complex points as real ones, since Optax's two use different conventions for gradients."""
-    has_line_search = bool(_line_searches(inner)) or "value_fn" in inspect.signature(transformation.update).parameters
+    has_line_search = (
+        bool(_line_search_states(optax_state)) or "value_fn" in inspect.signature(transformation.update).parameters
+    )
     is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(x))
-    return _View(x, splits_complex=has_line_search and is_complex)
+    return _PointConverter(x, splits_complex=has_line_search and is_complex)
 
 
 def optimizer(factory: Callable | optax.GradientTransformation, /, **options: Any) -> Optimizer:
@@ -446,10 +462,14 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     has_methods = all(callable(getattr(factory, name, None)) for name in ("init", "update"))
     if has_methods and not isinstance(factory, type):  # `optax.MultiSteps` is a class with both methods, but a factory
         if options:
-            raise InputError("options", ", ".join(options), "none: a ready-made transformation has fixed options")
-        return Optimizer({}, _Options(), _Fixed(factory), "optimizer", declared(factory))
+            raise InputError(
+                "options", got=", ".join(options), expected="none: a ready-made transformation has fixed options"
+            )
+        return Optimizer({}, _HashableOptions(), _ConstantFactory(factory), "optimizer", find_extra_arguments(factory))
     if not callable(factory):
-        raise InputError("factory", type(factory).__name__, "an Optax factory such as optax.adam, or a transformation")
+        raise InputError(
+            "factory", got=type(factory).__name__, expected="an Optax factory such as optax.adam, or a transformation"
+        )
 
     label = getattr(factory, "__name__", type(factory).__name__)
     options = with_current_keywords(factory, options)
@@ -459,7 +479,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     # Calling the factory runs its own checks of the options, which it cannot do later, when numbers are traced. NumPy's
     # numbers keep JAX from compiling anything for it.
     trial_options = options if is_traced(options) else _with_numpy_scalars(options)
-    extra_arguments = declared(factory(**trial_options))
+    extra_arguments = find_extra_arguments(factory(**trial_options))
 
     # Numeric options become traced arguments, so that changing them needs no recompiling. Those that the factory reads
     # in Python must stay static.
@@ -467,11 +487,11 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     for name in static_names:
         if isinstance(options[name], jax.Array):
             expected = f"a Python number: {label} uses its value in Python, so it cannot be an array"
-            raise InputError(name, trees.describe(options[name]), expected)
+            raise InputError(name, got=trees.describe_array(options[name]), expected=expected)
 
     numbers = {name: value for name, value in options.items() if _is_number(value) and name not in static_names}
     static_options = {name: value for name, value in options.items() if name not in numbers}
-    return Optimizer(numbers, _Options(static_options), factory, label, extra_arguments)
+    return Optimizer(numbers, _HashableOptions(static_options), factory, label, extra_arguments)
 
 
 def _check_option_names(factory: Callable, label: str, options: Mapping[str, object]) -> None:
@@ -484,7 +504,7 @@ def _check_option_names(factory: Callable, label: str, options: Mapping[str, obj
     required = [name for name, p in parameters.items() if p.default is p.empty and p.kind in _KEYWORD_KINDS]
     missing = [name for name in required if name not in options]
     if missing:
-        raise InputError(f"options of {label}", ", ".join(options) or "none", f"also {', '.join(missing)}")
+        raise InputError(f"options of {label}", got=", ".join(options) or "none", expected=f"also {', '.join(missing)}")
 
 
 def _check_option_values(factory: Callable, options: Mapping[str, object]) -> None:
@@ -494,7 +514,7 @@ def _check_option_values(factory: Callable, options: Mapping[str, object]) -> No
 
         # None is allowed only where it is the factory's own default.
         if rate is None and inspect.signature(factory).parameters["learning_rate"].default is not None:
-            raise InputError("learning_rate", None, "a number or a schedule")
+            raise InputError("learning_rate", got=None, expected="a number or a schedule")
         if rate is not None and not callable(rate):
             check_positive("learning_rate", rate)
 
@@ -508,7 +528,7 @@ def _check_option_values(factory: Callable, options: Mapping[str, object]) -> No
             check_nonnegative(name, value)
 
 
-class _Fixed:
+class _ConstantFactory:
     """A factory that returns a ready-made transformation."""
 
     def __init__(self, transformation: Any):
@@ -518,7 +538,7 @@ class _Fixed:
         return self.transformation
 
 
-class _Options(dict):
+class _HashableOptions(dict):
     """Static options as a hashable dictionary. Values that cannot be compared are equal if they are the same object."""
 
     def __hash__(self) -> int:  # type: ignore[override]
@@ -594,7 +614,7 @@ def _fails_when_traced(factory: Callable, options: dict[str, Any], names: list[s
             "per_example_gradients": jax.tree.map(lambda leaf: leaf[None], params),
             "key": jax.random.key(0),
         }
-        extra = {name: available[name] for name in declared(transformation) & available.keys()}
+        extra = {name: available[name] for name in find_extra_arguments(transformation) & available.keys()}
         return transformation.update(params, state, params, **search_arguments, **extra)[0]
 
     test_params = {"w": jax.ShapeDtypeStruct((2, 2), jnp.float32)}

@@ -18,9 +18,9 @@ from ..arrays import trees
 from ..errors import InputError, check_count
 from ..objectives.problem import Problem
 from ..results.calls import Calls
-from ..running.chunk import measure, rule_memory
-from ..running.stopping import Seen, StoppingRule
-from .solver import Solver, State, begin
+from ..running.chunk import evaluate_metrics, init_rule_state
+from ..running.stopping import RunObservation, StoppingRule
+from .solver import Solver, State, init_solver_state
 
 __all__ = ["sequence"]
 
@@ -35,7 +35,7 @@ class _Steps(StoppingRule):
     def init(self) -> PyTree:
         return np.int32(0)
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         return memory + 1 >= self.steps, memory + 1
 
 
@@ -101,10 +101,10 @@ class Sequence(Solver):
         """
 
         def placeholder_state(solver: Solver) -> PyTree:
-            shapes = jax.eval_shape(lambda x: begin(solver, problem, x, key), x)
+            shapes = jax.eval_shape(lambda x: init_solver_state(solver, problem, x, key), x)
             return jax.tree.map(_zeros_like, shapes)
 
-        first_state = begin(self.stages[0], problem, x, key)
+        first_state = init_solver_state(self.stages[0], problem, x, key)
         later_states = [placeholder_state(solver) for solver in self.stages[1:]]
 
         # The counts must name every oracle from the start, also those that only later stages call.
@@ -115,9 +115,9 @@ class Sequence(Solver):
             calls=first_state.calls + Calls(**later_oracles),
             stage=jnp.int32(0),
             inner=tuple(dataclasses.replace(state, x=None, calls=None) for state in (first_state, *later_states)),
-            memory=tuple(() if rule is None else rule_memory(rule, trees.real_dtype(x)) for rule in self.until),
+            memory=tuple(() if rule is None else init_rule_state(rule, trees.real_dtype(x)) for rule in self.until),
         )
-        return self._with_metrics(state, first_state, is_done=False)
+        return self._copy_stage_metrics(state, first_state, is_done=False)
 
     def step(self, problem: Problem, state: SequenceState, *, key: Array | None) -> SequenceState:
         def branch_for(i: int) -> Callable[[SequenceState], SequenceState]:
@@ -128,59 +128,59 @@ class Sequence(Solver):
     def _step_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
         """Take one step of stage `i`. If the step ends that stage, start the next one at the point reached.
 
-        `state.memory` has the state of each stage's stopping rule. `_with_metrics` copies a stage's value and gradient
+        `state.memory` has the state of each stage's stopping rule. `_copy_stage_metrics` copies a stage's value and gradient
         norm to the state of the sequence, and sets its flag `done`, which only the end of the last stage makes true.
         """
         stage_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
         has_ended, memory, rule_calls = self._test_stage(problem, stage_state, i, state.memory[i])
 
-        state = dataclasses.replace(state, memory=_with_item(state.memory, i, memory))
+        state = dataclasses.replace(state, memory=_replace_item(state.memory, i, memory))
         state = _with_stage_state(state, i, dataclasses.replace(stage_state, calls=stage_state.calls + rule_calls))
         if i == len(self.stages) - 1:
-            return self._with_metrics(state, stage_state, is_done=has_ended)
-        state = self._with_metrics(state, stage_state, is_done=False)
+            return self._copy_stage_metrics(state, stage_state, is_done=has_ended)
+        state = self._copy_stage_metrics(state, stage_state, is_done=False)
 
         next_key = None if key is None else jax.random.fold_in(key, _NEXT_STAGE_SALT)
 
         def start_next_stage(state: SequenceState) -> SequenceState:
             """Initialize the solver of stage i + 1 at the current point, and add its calls to those so far."""
-            initial = begin(self.stages[i + 1], problem, state.x, next_key)
+            initial = init_solver_state(self.stages[i + 1], problem, state.x, next_key)
             started = _with_stage_state(state, i + 1, dataclasses.replace(initial, calls=state.calls + initial.calls))
             started = dataclasses.replace(started, stage=jnp.int32(i + 1))
-            return trees.cast_like(self._with_metrics(started, initial, is_done=False), state)
+            return trees.cast_like(self._copy_stage_metrics(started, initial, is_done=False), state)
 
         # The cast removes weak types, so that both branches return the same types.
         return jax.lax.cond(has_ended, start_next_stage, lambda state: state, trees.cast_like(state, state))
 
-    def _test_stage(self, problem: Problem, state: State, i: int, memory: PyTree) -> tuple[Array, PyTree, Calls]:
+    def _test_stage(self, problem: Problem, state: State, i: int, rule_state: PyTree) -> tuple[Array, PyTree, Calls]:
         """Test whether stage `i` has ended, by its solver's flag `done` or by its stopping rule.
 
-        Return the answer, the rule's new state (`memory`), and the oracle calls that the rule needed.
+        Return the answer, the rule's new state (`rule_state`), and the oracle calls that the rule needed.
         """
         is_done = jnp.bool_(False) if state.done is None else state.done
         rule = self.until[i]
         if rule is None:
-            return is_done, memory, Calls()
+            return is_done, rule_state, Calls()
 
         # Measure the point only if the rule reads metrics, since that may cost oracle calls.
         metrics: dict[str, Array] = {}
         calls = Calls()
         if rule.needs:
-            metrics, calls = measure(problem, state, trees.real_dtype(state.x))
+            metrics, calls = evaluate_metrics(problem, state, trees.real_dtype(state.x))
 
-        # `Seen` is all that a rule may look at. The rule of a stage cannot use the clock, so the time is a dummy.
-        observation = Seen(
+        # `RunObservation` is all that a rule may look at. The rule of a stage cannot use the clock, so the time is a dummy.
+        observation = RunObservation(
             measures=metrics,
             lower_bound=problem.lower_bound,
             calls=state.calls,
-            own=state.calls,
+            solver_calls=state.calls,
             prices=problem.prices,
             seconds=jnp.float32(0),
         )
-        is_met, new_memory = rule(observation, memory)
-        return is_done | is_met, trees.cast_like(new_memory, memory), calls
+        is_met, new_memory = rule(observation, rule_state)
+        return is_done | is_met, trees.cast_like(new_memory, rule_state), calls
 
-    def _with_metrics(self, state: SequenceState, stage_state: State, is_done: Array | bool) -> SequenceState:
+    def _copy_stage_metrics(self, state: SequenceState, stage_state: State, is_done: Array | bool) -> SequenceState:
         """Copy the current stage's value, gradient norm and minibatch value to the state of the sequence.
 
         A field that any stage lacks is None, since the structure of the state must not change between stages.
@@ -202,16 +202,16 @@ def _stage_state(state: SequenceState, i: int) -> State:
 
 def _with_stage_state(state: SequenceState, i: int, stage_state: State) -> SequenceState:
     """Store the state that stage `i` has returned. Its point and its calls become those of the sequence."""
-    inner = _with_item(state.inner, i, dataclasses.replace(stage_state, x=None, calls=None))
+    inner = _replace_item(state.inner, i, dataclasses.replace(stage_state, x=None, calls=None))
     return dataclasses.replace(state, x=stage_state.x, calls=stage_state.calls, inner=inner)
 
 
-def _with_item(items: tuple[PyTree, ...], i: int, item: PyTree) -> tuple[PyTree, ...]:
+def _replace_item(items: tuple[PyTree, ...], i: int, item: PyTree) -> tuple[PyTree, ...]:
     return (*items[:i], item, *items[i + 1 :])
 
 
 def _zeros_like(leaf: jax.ShapeDtypeStruct) -> Array:
-    if trees.is_key(leaf):
+    if trees.is_random_key(leaf):
         return jnp.broadcast_to(jax.random.key(0), leaf.shape)
     return jnp.zeros(leaf.shape, leaf.dtype)
 
@@ -241,7 +241,7 @@ def sequence(*stages: Solver | tuple[Solver, int | StoppingRule | None]) -> Sequ
     ```
     """
     if len(stages) < 2:
-        raise InputError("stages", f"{len(stages)}", "at least two: (solver, until), …, solver")
+        raise InputError("stages", got=f"{len(stages)}", expected="at least two: (solver, until), …, solver")
     parsed = [_parse_stage(stage, is_last=i == len(stages) - 1) for i, stage in enumerate(stages)]
     solvers, rules = zip(*parsed, strict=True)
     return Sequence(solvers, rules)
@@ -254,19 +254,21 @@ def _parse_stage(stage: object, *, is_last: bool) -> tuple[Solver, StoppingRule 
     """
     solver, until = stage if isinstance(stage, tuple) and len(stage) == 2 else (stage, None)
     if not isinstance(solver, Solver):
-        raise InputError("stages", repr(stage), "pairs (solver, until); wrap Optax optimizers in optimizer(...)")
+        raise InputError(
+            "stages", got=repr(stage), expected="pairs (solver, until); wrap Optax optimizers in optimizer(...)"
+        )
 
     if until is None:
         # The last stage ends with the run. A solver without a default stopping rule is taken to end by its own test.
         ends_by_itself = is_last or solver.stopping() is None
         if not ends_by_itself:
             expected = "(solver, until), with a number of steps or a stopping rule"
-            raise InputError("stages", f"{solver.name} without an end", expected)
+            raise InputError("stages", got=f"{solver.name} without an end", expected=expected)
         return solver, None
 
     if isinstance(until, StoppingRule):
         if "seconds" in until.needs:
-            raise InputError("stages", until.describe(), "a rule without a clock")
+            raise InputError("stages", got=until.describe(), expected="a rule without a clock")
         return solver, until
 
     check_count("until", until, 1)

@@ -16,13 +16,22 @@ from jaxtyping import Array, PyTree
 from ..._deprecated import adapt_old_state
 from ..arrays import trees
 from ..objectives.problem import Problem
-from ..results.calls import Calls, strong
+from ..results.calls import Calls, counts_as_int32
 from ..running.stopping import StoppingRule, gradient_norm
 
-__all__ = ["GRADIENT", "MINIBATCH", "Solver", "State", "begin", "differences", "evaluate", "with_array_numbers"]
+__all__ = [
+    "ONE_GRADIENT_CALL",
+    "ONE_MINIBATCH_CALL",
+    "Solver",
+    "State",
+    "evaluate",
+    "init_solver_state",
+    "label_solvers",
+    "numbers_as_arrays",
+]
 
-GRADIENT = Calls(gradient=1)
-MINIBATCH = Calls(minibatch=1)
+ONE_GRADIENT_CALL = Calls(gradient=1)
+ONE_MINIBATCH_CALL = Calls(minibatch=1)
 
 
 class State(eqx.Module):
@@ -79,14 +88,14 @@ def evaluate(problem: Problem, x: PyTree) -> dict[str, Any]:
     return {"x": x, "value": value, "gradient": gradient, "gradient_norm": trees.norm(gradient)}
 
 
-def begin(solver: Solver, problem: Problem, x: PyTree, key: Array | None) -> Any:
+def init_solver_state(solver: Solver, problem: Problem, x: PyTree, key: Array | None) -> Any:
     """Call the solver's `init`, check its state, and convert that to the fixed dtypes that a compiled loop needs.
 
     **Raises:** `TypeError` naming the method and the field that does not follow the description in `State`.
     """
     state = solver.init(problem, x, key=key)
     _check_state(solver, state)
-    return dataclasses.replace(trees.strongly_typed(state), calls=strong(state.calls))
+    return dataclasses.replace(trees.drop_weak_types(state), calls=counts_as_int32(state.calls))
 
 
 def _check_state(solver: Solver, state: object) -> None:
@@ -101,7 +110,7 @@ def _check_state(solver: Solver, state: object) -> None:
         dtype = jnp.bool_ if name == "done" else jnp.floating
         if jnp.shape(field) != () or not jnp.issubdtype(jnp.result_type(field), dtype):
             expected = "a boolean" if name == "done" else "a real scalar"
-            got = f"{name} = {trees.describe(field)}"
+            got = f"{name} = {trees.describe_array(field)}"
             raise TypeError(f"{solver.name}.init gave {got}, where the loop needs {expected}")
 
 
@@ -167,7 +176,7 @@ class Solver(eqx.Module):
         return type(self).__name__
 
 
-def with_array_numbers(module: PyTree, dtype: DTypeLike) -> PyTree:
+def numbers_as_arrays(module: PyTree, dtype: DTypeLike) -> PyTree:
     """Convert the numbers in a solver, or in a run's settings, to arrays. Floats get `dtype`, but at least float32."""
 
     def to_array(leaf: PyTree) -> PyTree:
@@ -183,7 +192,7 @@ def with_array_numbers(module: PyTree, dtype: DTypeLike) -> PyTree:
     return jax.tree.map(to_array, module)
 
 
-def differences(solvers: Sequence[Solver]) -> tuple[str, ...]:
+def label_solvers(solvers: Sequence[Solver]) -> tuple[str, ...]:
     """Label each solver by the numbers in which it differs from the others, such as "learning_rate 0.01".
 
     Solvers with different fields are labeled by their index.

@@ -16,9 +16,9 @@ import optax
 from jaxtyping import Array, PyTree
 
 from ..errors import is_traced
-from ..models.tensors import as_array, as_tensor, is_tensor, pytorch
+from ..models.tensors import as_array, as_tensor, import_torch, is_tensor
 from . import trees
-from ._keys import seed_of
+from ._keys import numpy_seed_from_key
 
 
 def has_tensors(tree: PyTree) -> bool:
@@ -26,12 +26,12 @@ def has_tensors(tree: PyTree) -> bool:
     return any(map(is_tensor, jax.tree.leaves(tree)))
 
 
-def namespace(tree: PyTree) -> ModuleType:
+def array_namespace(tree: PyTree) -> ModuleType:
     """The library of these arrays: `torch` or `jax.numpy`."""
-    return pytorch() if has_tensors(tree) else jnp
+    return import_torch() if has_tensors(tree) else jnp
 
 
-def small_namespace(tree: PyTree) -> ModuleType:
+def small_array_namespace(tree: PyTree) -> ModuleType:
     """The library for the short vectors that go with these arrays: `numpy` or `jax.numpy`."""
     return np if has_tensors(tree) else jnp
 
@@ -57,7 +57,7 @@ def norm(tree: PyTree) -> PyTree:
     """Euclidean norm over all leaves."""
     if not has_tensors(tree):
         return trees.norm(tree)
-    return math.hypot(*(float(pytorch().linalg.vector_norm(a)) for a in jax.tree.leaves(tree)))
+    return math.hypot(*(float(import_torch().linalg.vector_norm(a)) for a in jax.tree.leaves(tree)))
 
 
 def is_finite(tree: PyTree) -> bool:
@@ -67,7 +67,7 @@ def is_finite(tree: PyTree) -> bool:
 
 def zeros_like(tree: PyTree) -> PyTree:
     """Zeros in the shapes of the leaves. Those of a tensor take no memory, and cannot be written to."""
-    xp = small_namespace(tree)
+    xp = small_array_namespace(tree)
     return jax.tree.map(lambda a: a.new_zeros(()).expand(a.shape) if is_tensor(a) else xp.zeros_like(a), tree)
 
 
@@ -84,32 +84,34 @@ def add_scale(tree: PyTree, factor: PyTree, other: PyTree) -> PyTree:
     return jax.tree.map(lambda a, b: a.add(b, alpha=alpha), tree, other)
 
 
-def choose(which: PyTree, first: PyTree, second: PyTree) -> PyTree:
-    """The first pytree where the scalar `which` is true, else the second."""
-    if has_tensors(first):
-        return first if which else second
-    return jax.tree.map(lambda a, b: jnp.where(which, a, b), first, second)
+def select_tree(condition: PyTree, if_true: PyTree, if_false: PyTree) -> PyTree:
+    """The first pytree where the scalar `condition` is true, else the second."""
+    if has_tensors(if_true):
+        return if_true if condition else if_false
+    return jax.tree.map(lambda a, b: jnp.where(condition, a, b), if_true, if_false)
 
 
-def branch(which: PyTree, first: Callable[[], PyTree], second: Callable[[], PyTree]) -> PyTree:
-    """Call `first` if the scalar `which` is true, else `second`, and return the result."""
-    if is_traced(which):
-        return jax.lax.cond(which, first, second)
-    return first() if which else second()
+def call_if_else(condition: PyTree, if_true: Callable[[], PyTree], if_false: Callable[[], PyTree]) -> PyTree:
+    """Call `if_true` if the scalar `condition` is true, else `if_false`, and return the result."""
+    if is_traced(condition):
+        return jax.lax.cond(condition, if_true, if_false)
+    return if_true() if condition else if_false()
 
 
-def convert(value: PyTree, like: PyTree) -> PyTree:
-    """A number or an array in the library and the dtype of the array `like`, and on its device."""
-    if not is_tensor(like):
-        return jnp.asarray(value, like.dtype)
-    return (value if is_tensor(value) else as_tensor(np.asarray(value))).to(like)
+def convert_like(value: PyTree, template: PyTree) -> PyTree:
+    """A number or an array in the library and the dtype of the array `template`, and on its device."""
+    if not is_tensor(template):
+        return jnp.asarray(value, template.dtype)
+    return (value if is_tensor(value) else as_tensor(np.asarray(value))).to(template)
 
 
-def cast_like(tree: PyTree, like: PyTree) -> PyTree:
-    """Each leaf with the type of the same leaf of `like`."""
-    if not has_tensors(like):
-        return trees.cast_like(tree, like)
-    return jax.tree.map(lambda a, b: convert(a, b) if is_tensor(b) else np.asarray(a, np.asarray(b).dtype), tree, like)
+def cast_like(tree: PyTree, template: PyTree) -> PyTree:
+    """Each leaf with the type of the same leaf of `template`."""
+    if not has_tensors(template):
+        return trees.cast_like(tree, template)
+    return jax.tree.map(
+        lambda a, b: convert_like(a, b) if is_tensor(b) else np.asarray(a, np.asarray(b).dtype), tree, template
+    )
 
 
 def to_numpy(tree: PyTree) -> PyTree:
@@ -117,9 +119,9 @@ def to_numpy(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda a: as_array(a) if is_tensor(a) else a, tree)
 
 
-def draw_uniform(key: Array, shape: tuple[int, ...], like: PyTree) -> PyTree:
-    """Random numbers between −1 and 1, of the type of the array `like`."""
-    if not is_tensor(like):
-        return jax.random.uniform(key, shape, like.dtype, -1, 1)
-    generator = pytorch().Generator(like.device).manual_seed(seed_of(key) % 2**63)
-    return like.new_empty(shape).uniform_(-1, 1, generator=generator)
+def draw_uniform(key: Array, shape: tuple[int, ...], template: PyTree) -> PyTree:
+    """Random numbers between −1 and 1, of the type of the array `template`."""
+    if not is_tensor(template):
+        return jax.random.uniform(key, shape, template.dtype, -1, 1)
+    generator = import_torch().Generator(template.device).manual_seed(numpy_seed_from_key(key) % 2**63)
+    return template.new_empty(shape).uniform_(-1, 1, generator=generator)

@@ -9,17 +9,17 @@ from jaxtyping import PyTree
 
 from ..errors import InputError
 
-__all__ = ["Names", "column_names", "match_columns", "match_tables"]
+__all__ = ["ColumnNames", "column_names", "reorder_columns", "reorder_frame_columns"]
 
-Names = tuple[Hashable, ...]
+ColumnNames = tuple[Hashable, ...]
 
 
-def column_names(table: object) -> Names:
+def column_names(table: object) -> ColumnNames:
     """Names of the columns of a data frame; none for an array."""
     return tuple(getattr(table, "columns", ())) if hasattr(table, "dtypes") else ()
 
 
-def match_columns(argument: str, table: PyTree, names: Names) -> PyTree:
+def reorder_columns(argument: str, table: PyTree, names: ColumnNames) -> PyTree:
     """Return a data frame with its columns reordered to match `names`. `argument` names it in an error message.
 
     The table is returned as it is if it is a plain array, has another number of columns, or differs only by names that
@@ -42,17 +42,19 @@ def match_columns(argument: str, table: PyTree, names: Names) -> PyTree:
 
     has_duplicates = len(set(columns)) < len(columns)
     if set(columns) != set(names) or has_duplicates:
-        raise InputError(argument, f"the columns {list(columns)}", f"the columns {list(names)}, in any order")
+        raise InputError(
+            argument, got=f"the columns {list(columns)}", expected=f"the columns {list(names)}, in any order"
+        )
     return table[list(names)]
 
 
-def match_tables(argument: str, data: PyTree, like: PyTree) -> PyTree:
-    """Reorder the columns of each frame in a pytree, such as `(X, y)`, as in the corresponding frame of `like`."""
-    names = {path: column_names(leaf) for path, leaf in jax.tree.leaves_with_path(like, _is_list_of_numbers)}
+def reorder_frame_columns(argument: str, data: PyTree, template: PyTree) -> PyTree:
+    """Reorder the columns of each frame in a pytree, such as `(X, y)`, as in the corresponding frame of `template`."""
+    names = {path: column_names(leaf) for path, leaf in jax.tree.leaves_with_path(template, _is_list_of_numbers)}
     if not any(names.values()):
         return data
     return jax.tree.map_with_path(
-        lambda path, leaf: match_columns(argument, leaf, names.get(path, ())), data, is_leaf=_is_list_of_numbers
+        lambda path, leaf: reorder_columns(argument, leaf, names.get(path, ())), data, is_leaf=_is_list_of_numbers
     )
 
 

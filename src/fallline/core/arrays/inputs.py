@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ..errors import InputError
 from . import trees
 
@@ -24,19 +25,19 @@ __all__ = [
     "as_floats",
     "as_numpy",
     "as_unrounded_arrays",
+    "cast_to_run_precision",
     "check_finite",
     "check_no_nan",
-    "check_numbers",
-    "coarse_columns",
-    "has_foreign_arrays",
-    "in_run_precision",
+    "check_numeric_leaves",
+    "coarse_column_warnings",
+    "has_third_party_arrays",
+    "integers_to_floats",
     "is_float64",
     "is_nnx_module",
     "is_nnx_optimizer",
-    "warn_if_narrowed",
-    "warn_if_wrapped",
-    "without_integers",
-    "split",
+    "split_parameters",
+    "warn_if_cast_to_32_bits",
+    "warn_if_int32_overflows",
 ]
 
 _INT32 = np.iinfo(np.int32)
@@ -67,7 +68,7 @@ def _needs_64_bits(leaf: object) -> bool:
     return leaf.dtype in _64_BIT_FLOATS
 
 
-def _is_foreign(leaf: object) -> bool:
+def _is_third_party_array(leaf: object) -> bool:
     """Whether a leaf is an array of another library, such as a column or a table of pandas."""
     return hasattr(type(leaf), "__array__") and not isinstance(leaf, jax.Array | np.ndarray | np.generic)
 
@@ -76,7 +77,7 @@ def _warn(message: str = _NARROWING_WARNING) -> None:
     warnings.warn(message, UserWarning, stacklevel=1)  # always from this line, so that Python shows it only once
 
 
-def coarse_columns(tree: PyTree) -> tuple[str, ...]:
+def coarse_column_warnings(tree: PyTree) -> tuple[str, ...]:
     """Return a warning message for each 64-bit array with a column whose variation would be lost in float32.
 
     Such a column, Unix time for example, has a range that is tiny compared with its magnitude. Only vectors and
@@ -104,22 +105,22 @@ def coarse_columns(tree: PyTree) -> tuple[str, ...]:
         i = np.flatnonzero(is_coarse)[0]
         column = f"column {i} of " if array.ndim == 2 else ""
         messages.append(
-            f"64-bit numbers lose their precision in 32 bits: {column}{trees.describe(array)} lies near "
+            f"64-bit numbers lose their precision in 32 bits: {column}{trees.describe_array(array)} lies near "
             f"{high[i]:.3g} and varies by {ranges[i]:.2g}; subtract an origin, or call "
             "jax.config.update('jax_enable_x64', True) first"
         )
     return tuple(messages)
 
 
-def warn_if_narrowed(tree: PyTree) -> None:
+def warn_if_cast_to_32_bits(tree: PyTree) -> None:
     """Warn where a tree holds 64-bit NumPy numbers that JAX will cast to 32 bits."""
     if any(map(_needs_64_bits, jax.tree.leaves(tree))):
         _warn()
-    for message in coarse_columns(tree):
+    for message in coarse_column_warnings(tree):
         _warn(message)
 
 
-def warn_if_wrapped(tree: PyTree) -> None:
+def warn_if_int32_overflows(tree: PyTree) -> None:
     """Warn about 64-bit integer arrays whose values do not fit in 32 bits.
 
     This is for arrays that reach JAX without being converted first, such as those that a function captures.
@@ -127,7 +128,7 @@ def warn_if_wrapped(tree: PyTree) -> None:
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.core.Tracer):
             continue
-        is_data_frame = _is_foreign(leaf) and hasattr(leaf, "columns")
+        is_data_frame = _is_third_party_array(leaf) and hasattr(leaf, "columns")
         columns = [leaf[name] for name in leaf.columns] if is_data_frame else [leaf]
 
         for column in columns:
@@ -162,7 +163,7 @@ def _nested_list_shape(node: PyTree) -> tuple[int, ...] | None:
     return () if is_number else None
 
 
-def in_run_precision(tree: PyTree) -> PyTree:
+def cast_to_run_precision(tree: PyTree) -> PyTree:
     """Convert the 64-bit numbers in a pytree to 32 bits, with a warning, unless JAX is set to 64 bits.
 
     Integers that do not fit become floats.
@@ -172,7 +173,7 @@ def in_run_precision(tree: PyTree) -> PyTree:
         array = np.asarray(float(leaf)) if type(leaf) is int else leaf
         return array.astype(np.complex64 if np.iscomplexobj(array) else np.float32)
 
-    warn_if_narrowed(tree)
+    warn_if_cast_to_32_bits(tree)
     return jax.tree.map(lambda leaf: to_32_bits(leaf) if _needs_64_bits(leaf) else leaf, tree)
 
 
@@ -192,18 +193,18 @@ def as_numpy(value: Any) -> np.ndarray:
     return array
 
 
-def unmask(value: PyTree) -> PyTree:
+def masked_to_nan(value: PyTree) -> PyTree:
     """A masked array with NaN for its masked entries, for a library that ignores masks; anything else as it is."""
     return as_numpy(value) if isinstance(value, np.ma.MaskedArray) else value
 
 
-def as_unrounded_arrays(tree: PyTree, *, foreign: bool = True) -> PyTree:
-    """Turn each list of numbers into an array, nested lists too; with `foreign`, pandas objects and their like too."""
+def as_unrounded_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree:
+    """Turn each list of numbers into an array, nested lists too; with `converts_pandas`, pandas objects and their like too."""
 
     def convert(leaf: PyTree) -> PyTree:
         if _is_list_of_numbers(leaf) or isinstance(leaf, np.ma.MaskedArray):
             return as_numpy(leaf)
-        if foreign and _is_foreign(leaf):
+        if converts_pandas and _is_third_party_array(leaf):
             array = as_numpy(leaf)
             if array.dtype.kind in "biufc":
                 return array
@@ -212,26 +213,32 @@ def as_unrounded_arrays(tree: PyTree, *, foreign: bool = True) -> PyTree:
     return jax.tree.map(convert, tree, is_leaf=_is_list_of_numbers)
 
 
-def as_arrays(tree: PyTree, *, foreign: bool = True) -> PyTree:
-    """Turn each list of numbers, and with `foreign` each pandas object, into an array in the precision of the run."""
-    return in_run_precision(as_unrounded_arrays(tree, foreign=foreign))
+def as_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree:
+    """Turn each list of numbers, and with `converts_pandas` each pandas object, into an array in the precision of the run."""
+    return cast_to_run_precision(as_unrounded_arrays(tree, converts_pandas=converts_pandas))
 
 
-def has_foreign_arrays(tree: PyTree) -> bool:
+def has_third_party_arrays(tree: PyTree) -> bool:
     """Whether a tree holds pandas objects or their like."""
-    return any(map(_is_foreign, jax.tree.leaves(tree)))
+    return any(map(_is_third_party_array, jax.tree.leaves(tree)))
 
 
 def as_floats(
-    argument: str, value: Any, expected: str, *, ndim: int | None = None, complex: bool = False, finite: bool = True
+    argument: str,
+    value: Any,
+    expected: str,
+    *,
+    ndim: int | None = None,
+    allows_complex: bool = False,
+    requires_finite: bool = True,
 ) -> Any:
     """Data as a floating array in the precision of the run: NumPy's, unless it is a JAX array or a tracer already.
 
     **Arguments:**
     - `argument`, `expected`: for the message, such as `"data"` and `"a real array of shape (rows, d)"`.
     - `ndim`: the number of axes, where it is fixed.
-    - `complex`: whether complex numbers are allowed.
-    - `finite`: whether NaN and infinity are rejected.
+    - `allows_complex`: whether complex numbers are allowed.
+    - `requires_finite`: whether NaN and infinity are rejected.
 
     **Raises:** `InputError` for anything but an array of numbers, for another number of axes, and for no entries.
     """
@@ -240,7 +247,7 @@ def as_floats(
         try:
             array = as_numpy(value)
         except (ValueError, TypeError):  # rows of different lengths, no numbers
-            raise InputError(argument, trees.describe(value), expected) from None
+            raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
     # Integers, and lists or numbers that only the conversion made 64-bit, go straight to the precision of the run. The
     # user did not choose 64 bits for them, so they get a warning only if a column would lose its variation.
@@ -249,19 +256,19 @@ def as_floats(
     if is_integer or became_64_bits:
         if not isinstance(array, jax.Array):
             array = array.astype(np.result_type(array.dtype, np.float64))
-        for message in coarse_columns(array):
+        for message in coarse_column_warnings(array):
             _warn(message)
         widest_dtype = np.result_type(array.dtype, np.float64)
         array = array.astype(jax.dtypes.canonicalize_dtype(widest_dtype))
 
-    has_allowed_dtype = jnp.issubdtype(array.dtype, jnp.inexact if complex else jnp.floating)
+    has_allowed_dtype = jnp.issubdtype(array.dtype, jnp.inexact if allows_complex else jnp.floating)
     if not has_allowed_dtype or ndim not in (None, array.ndim) or array.size == 0:
-        raise InputError(argument, trees.describe(value), expected)
+        raise InputError(argument, got=trees.describe_array(value), expected=expected)
 
-    if finite:
+    if requires_finite:
         _refuse_masked(argument, value)
         check_finite(argument, array)
-    return in_run_precision(array)
+    return cast_to_run_precision(array)
 
 
 def as_float64(argument: str, value: object, expected: str, *, ndim: int | None = None) -> np.ndarray:
@@ -273,30 +280,32 @@ def as_float64(argument: str, value: object, expected: str, *, ndim: int | None 
     try:
         array = as_numpy(value)
     except (ValueError, TypeError):  # rows of different lengths, or a tracer
-        raise InputError(argument, trees.describe(value), expected) from None
+        raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
     is_real = array.dtype.kind in "biuf"
     if not is_real or array.size == 0 or ndim not in (None, array.ndim):
-        raise InputError(argument, trees.describe(array if array.ndim else value), expected)
+        raise InputError(argument, got=trees.describe_array(array if array.ndim else value), expected=expected)
 
     _refuse_masked(argument, value)
     if not np.isfinite(array).all():
         entries = np.atleast_1d(array)
         index = np.argwhere(~np.isfinite(entries))[0]
-        raise InputError(argument, f"{entries[*index]} at {index.tolist()}", "finite numbers")
+        raise InputError(argument, got=f"{entries[*index]} at {index.tolist()}", expected="finite numbers")
     return array.astype(np.float64)
 
 
 def _refuse_masked(argument: str, value: Any) -> None:
     if np.ma.is_masked(value):
-        raise InputError(argument, f"{np.ma.count_masked(value)} masked entries", "a number in every place")
+        raise InputError(
+            argument, got=f"{np.ma.count_masked(value)} masked entries", expected="a number in every place"
+        )
 
 
-def check_numbers(name: str, tree: PyTree) -> None:
+def check_numeric_leaves(name: str, tree: PyTree) -> None:
     """Refuse a pytree with a leaf that is no number or array of numbers, that is empty, or that has NaN."""
     for leaf in jax.tree.leaves(tree):
         if not eqx.is_array_like(leaf) or not np.size(leaf):
-            raise InputError(name, trees.describe(leaf), "numbers, or a pytree of arrays")
+            raise InputError(name, got=trees.describe_array(leaf), expected="numbers, or a pytree of arrays")
     check_no_nan(name, tree)
 
 
@@ -317,7 +326,7 @@ def _check_entries(name: str, tree: PyTree, *, refuses_infinity: bool) -> None:
             leaf = leaf.tocoo().data  # the stored entries of a sparse matrix
 
         # Skip tracers, arrays of other libraries such as pandas, and arrays with shards in other processes.
-        if isinstance(leaf, jax.core.Tracer) or _is_foreign(leaf) or not trees.is_floating(leaf):
+        if isinstance(leaf, jax.core.Tracer) or _is_third_party_array(leaf) or not trees.is_floating(leaf):
             continue
         if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
             continue
@@ -331,14 +340,16 @@ def _check_entries(name: str, tree: PyTree, *, refuses_infinity: bool) -> None:
 
         leaf_name = name + jax.tree_util.keystr(path)
         if np.isnan(extremes).any():
-            got = f"{trees.describe(array)} with {int(np.isnan(array).sum())} NaN"
-            raise InputError(leaf_name, got, "no NaN (mask missing entries)")
+            got = f"{trees.describe_array(array)} with {int(np.isnan(array).sum())} NaN"
+            raise InputError(leaf_name, got, expected="no NaN (mask missing entries)")
         if refuses_infinity and np.isinf(extremes).any():
-            got = f"{trees.describe(array)} with {int(np.isinf(array).sum())} infinite entries"
-            raise InputError(leaf_name, got, "finite numbers")
+            got = f"{trees.describe_array(array)} with {int(np.isinf(array).sum())} infinite entries"
+            raise InputError(leaf_name, got, expected="finite numbers")
 
 
-def split(x0: PyTree, *, name: str = "x0", training: bool = False) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
+def split_parameters(
+    x0: PyTree, *, name: str = "x0", training: bool = False
+) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
     """Separate the arrays that are optimized from the rest of a starting point.
 
     **Arguments:** `x0` — any pytree of floating or complex arrays; or an Equinox or Flax NNX model, whose other leaves
@@ -363,21 +374,23 @@ def split(x0: PyTree, *, name: str = "x0", training: bool = False) -> tuple[PyTr
         return x, jax.tree_util.Partial(nnx.merge, graph, rest)
 
     if not jax.tree.leaves(x0):
-        raise InputError(name, f"{type(x0).__name__} without leaves", "at least one array to optimize")
+        raise InputError(name, got=f"{type(x0).__name__} without leaves", expected="at least one array to optimize")
     if _has_equinox_module(x0):
         x, static = eqx.partition(x0, eqx.is_inexact_array)
         if not jax.tree.leaves(x):
-            raise InputError(name, f"{type(x0).__name__} without floating arrays", "a model with parameters")
-        x = in_run_precision(x)
+            raise InputError(
+                name, got=f"{type(x0).__name__} without floating arrays", expected="a model with parameters"
+            )
+        x = cast_to_run_precision(x)
         rebuild = jax.tree_util.Partial(eqx.combine, static)
     else:
         x = _as_floating_arrays(name, x0)
-        rebuild = _same
+        rebuild = _identity
 
     for path, leaf in jax.tree_util.tree_leaves_with_path(x):
         if leaf.size == 0:
             leaf_name = name + jax.tree_util.keystr(path)
-            raise InputError(leaf_name, trees.describe(leaf), "an array with at least one entry")
+            raise InputError(leaf_name, got=trees.describe_array(leaf), expected="an array with at least one entry")
     check_finite(name, x)
     return x, rebuild
 
@@ -388,11 +401,11 @@ def _as_floating_arrays(name: str, x0: PyTree) -> PyTree:
     for path, leaf in jax.tree_util.tree_leaves_with_path(x):
         if not trees.is_floating(leaf):  # an integer start is almost always a mistake
             leaf_name = name + jax.tree_util.keystr(path)
-            raise InputError(leaf_name, trees.describe(leaf), "a floating or complex array")
+            raise InputError(leaf_name, got=trees.describe_array(leaf), expected="a floating or complex array")
     return jax.tree.map(lambda leaf: leaf if isinstance(leaf, jax.Array) else _scalar_as_array(leaf), x)
 
 
-def without_integers(x0: PyTree) -> PyTree:
+def integers_to_floats(x0: PyTree) -> PyTree:
     """Convert the integers in a starting point to floats. A model stays as it is."""
     if is_nnx_module(x0) or _has_equinox_module(x0):
         return x0
@@ -408,7 +421,7 @@ def is_float64(x0: PyTree) -> bool:
     """Whether a starting point has only Python's numbers and float64 or complex128 arrays."""
     if is_nnx_module(x0) or _has_equinox_module(x0):
         return False
-    leaves = jax.tree.leaves(without_integers(x0))
+    leaves = jax.tree.leaves(integers_to_floats(x0))
     return all(type(leaf) in (float, complex) or getattr(leaf, "dtype", object) in _64_BIT_FLOATS for leaf in leaves)
 
 
@@ -419,7 +432,7 @@ def _scalar_as_array(leaf: np.ndarray | np.generic | float | complex) -> np.ndar
     return np.asarray(leaf, dtype=jax.dtypes.canonicalize_dtype(type(leaf)))
 
 
-def _same(x: PyTree) -> PyTree:
+def _identity(x: PyTree) -> PyTree:
     return x
 
 
@@ -450,4 +463,7 @@ def _check_evaluation_mode(argument: str, model: object, modules: Iterable[tuple
         uses_batch_statistics = getattr(module, "use_running_average", None) is False
         if uses_dropout or uses_batch_statistics:
             got = f"a {type(model).__name__} whose {type(module).__name__} is in training mode"
-            raise InputError(argument, got, "a model in evaluation mode: call model.eval()")
+            raise InputError(argument, got, expected="a model in evaluation mode: call model.eval()")
+
+
+serve_old_names(__name__)

@@ -9,10 +9,10 @@ import jax
 
 from ..errors import InputError
 
-__all__ = ["check_allocation", "memory_size", "shown_bytes"]
+__all__ = ["check_fits_in_memory", "device_memory_bytes", "format_bytes"]
 
 
-def memory_size() -> float:
+def device_memory_bytes() -> float:
     """Return the bytes of memory of the default device, or else of the machine; infinity if neither is known."""
     stats = jax.local_devices()[0].memory_stats() or {}
     if "bytes_limit" in stats:
@@ -23,7 +23,7 @@ def memory_size() -> float:
         return math.inf
 
 
-def shown_bytes(nbytes: float) -> str:
+def format_bytes(nbytes: float) -> str:
     """A number of bytes for messages, such as `"2.3 GB"`."""
     for unit, size in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if nbytes >= size:
@@ -31,12 +31,12 @@ def shown_bytes(nbytes: float) -> str:
     return f"{nbytes:.0f} bytes"
 
 
-def check_allocation(argument: str, value: object, nbytes: float, instead: str) -> None:
-    """Refuse what would allocate more bytes than the default device has; `instead` says what would fit.
+def check_fits_in_memory(argument: str, value: object, nbytes: float, alternative: str) -> None:
+    """Refuse what would allocate more bytes than the default device has; `alternative` says what would fit.
 
     **Raises:** `InputError` naming the argument that decides the size, and both figures.
     """
-    available = memory_size()
+    available = device_memory_bytes()
     if nbytes > available:
-        got = f"{value}, which takes {shown_bytes(nbytes)}"
-        raise InputError(argument, got, f"less than the {shown_bytes(available)} of memory: {instead}")
+        got = f"{value}, which takes {format_bytes(nbytes)}"
+        raise InputError(argument, got, expected=f"less than the {format_bytes(available)} of memory: {alternative}")

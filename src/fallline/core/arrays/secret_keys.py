@@ -13,13 +13,13 @@ from jaxtyping import Array
 from ..checkpoints.checkpoint import Checkpoint
 from ..errors import InputError
 
-__all__ = ["is_seeded", "secret_key"]
+__all__ = ["began_without_secret_key", "load_or_create_secret_key"]
 
 _KEY_BYTES = 8
 _KEY_FILE = "secret.key"
 
 
-def is_seeded(checkpoint: Checkpoint | str | Path | None) -> bool:
+def began_without_secret_key(checkpoint: Checkpoint | str | Path | None) -> bool:
     """Whether a folder holds a run that began without a secret key."""
     if checkpoint is None:
         return False
@@ -27,7 +27,7 @@ def is_seeded(checkpoint: Checkpoint | str | Path | None) -> bool:
     return bool(checkpoint.files()) and not (Path(checkpoint.folder) / _KEY_FILE).exists()
 
 
-def secret_key(checkpoint: Checkpoint | str | Path | None = None) -> Array:
+def load_or_create_secret_key(checkpoint: Checkpoint | str | Path | None = None) -> Array:
     """Return a JAX random key from the operating system's entropy, so that nobody can predict a private run's noise.
 
     A run with checkpoints keeps the key in their folder, readable by its owner alone, and reuses a key that is there.
@@ -45,7 +45,9 @@ def secret_key(checkpoint: Checkpoint | str | Path | None = None) -> Array:
                     file.write(data)
             data = path.read_bytes()
         except OSError as error:
-            raise InputError("checkpoint", path, f"a file for the run's key ({error.strerror})") from None
+            raise InputError("checkpoint", got=path, expected=f"a file for the run's key ({error.strerror})") from None
         if len(data) != _KEY_BYTES:
-            raise InputError("checkpoint", f"{path} of {len(data)} bytes", f"the {_KEY_BYTES} bytes of the run's key")
+            raise InputError(
+                "checkpoint", got=f"{path} of {len(data)} bytes", expected=f"the {_KEY_BYTES} bytes of the run's key"
+            )
     return jax.random.wrap_key_data(jnp.frombuffer(data, jnp.uint32), impl="threefry2x32")

@@ -15,21 +15,21 @@ __all__ = [
     "cast_like",
     "coordinate_names",
     "copy_tree",
-    "describe",
+    "describe_array",
+    "drop_weak_types",
     "flat_size",
     "flatten",
     "is_floating",
-    "is_key",
+    "is_random_key",
     "norm",
     "normal_like",
     "real_dtype",
-    "signature",
-    "strongly_typed",
+    "shapes_and_dtypes",
     "unflatten",
 ]
 
 
-def describe(leaf: Any) -> str:
+def describe_array(leaf: Any) -> str:
     """``float32[3,4]`` for an array, the type's name for anything else."""
     if hasattr(leaf, "dtype") and hasattr(leaf, "shape"):
         return f"{leaf.dtype}[{','.join(map(str, leaf.shape))}]"
@@ -43,12 +43,12 @@ def is_floating(leaf: Any) -> bool:
     return isinstance(leaf, float | complex)
 
 
-def is_key(leaf: Any) -> bool:
+def is_random_key(leaf: Any) -> bool:
     """Whether an array holds keys of `jax.random`."""
     return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
-def signature(tree: PyTree) -> tuple[tuple[tuple[int, ...], Any], ...]:
+def shapes_and_dtypes(tree: PyTree) -> tuple[tuple[tuple[int, ...], Any], ...]:
     """Shape and dtype of each leaf."""
     return tuple((np.shape(leaf), getattr(leaf, "dtype", type(leaf))) for leaf in jax.tree.leaves(tree))
 
@@ -74,13 +74,13 @@ def _real_parts(tree: PyTree) -> list[Array]:
     return [part.astype(dtype) for part in parts]
 
 
-def strongly_typed(tree: PyTree) -> PyTree:
+def drop_weak_types(tree: PyTree) -> PyTree:
     """The same values as arrays without weak types, which a compiled loop could not keep."""
     return jax.tree.map(lambda a: jax.lax.convert_element_type(a, jnp.asarray(a).dtype), tree)
 
 
-def cast_like(tree: PyTree, like: PyTree) -> PyTree:
-    """Cast each array leaf to the dtype of the same leaf of `like`, dropping weak types; the shapes must agree."""
+def cast_like(tree: PyTree, template: PyTree) -> PyTree:
+    """Cast each array leaf to the dtype of the same leaf of `template`, dropping weak types; the shapes must agree."""
 
     def cast(leaf: PyTree, model_leaf: PyTree) -> PyTree:
         if jnp.shape(leaf) != jnp.shape(model_leaf):
@@ -90,7 +90,7 @@ def cast_like(tree: PyTree, like: PyTree) -> PyTree:
             raise ValueError("a solver's step turned a real state leaf into a complex one")
         return jax.lax.convert_element_type(leaf, model_leaf.dtype)
 
-    return jax.tree.map(cast, tree, like)
+    return jax.tree.map(cast, tree, template)
 
 
 def copy_tree(tree: PyTree) -> PyTree:
@@ -98,9 +98,9 @@ def copy_tree(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda a: jnp.array(a, copy=True), tree)
 
 
-def normal_like(key: Array, like: PyTree) -> PyTree:
-    """Independent standard normal entries in the shapes and dtypes of `like`; complex ones of variance 1."""
-    leaves, structure = jax.tree.flatten(like)
+def normal_like(key: Array, template: PyTree) -> PyTree:
+    """Independent standard normal entries in the shapes and dtypes of `template`; complex ones of variance 1."""
+    leaves, structure = jax.tree.flatten(template)
     keys = jax.random.split(key, len(leaves))
     samples = [jax.random.normal(key, leaf.shape, leaf.dtype) for key, leaf in zip(keys, leaves, strict=True)]
     return jax.tree.unflatten(structure, samples)
@@ -144,7 +144,7 @@ def unflatten(vector: Array | np.ndarray, like: PyTree) -> PyTree:
         if jnp.iscomplexobj(template):
             imaginary_part = vector[offset : offset + template.size].reshape(template.shape)
             offset += template.size
-            leaf = jax.lax.complex(leaf, imaginary_part)
+            leaf = jax.lax.is_complex(leaf, imaginary_part)
         leaves.append(leaf.astype(template.dtype))
     return jax.tree.unflatten(structure, leaves)
 

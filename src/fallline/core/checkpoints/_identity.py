@@ -30,21 +30,21 @@ from ..arrays._columns import column_names
 from ..arrays.inputs import as_numpy
 from ..errors import InputError
 from ..models.tensors import without_tensors
-from ..running.hosts import is_spread
+from ..running.hosts import is_multiprocess_array
 from ..tracing.fingerprint import fingerprint
 
 __all__ = [
     "as_array",
+    "checkpoint_mismatch_error",
     "describe_software",
-    "first_difference",
+    "first_differing_part",
     "has_replaced_array",
     "hash_arguments",
-    "other_run_error",
     "reproduces_values",
     "summarize_arrays",
 ]
 
-Summary = Sequence[str | float]
+ArraySummary = Sequence[str | float]
 """The shape of an array as text, its norm, and its product with a fixed vector."""
 
 _PACKAGES = ("jaxlib", "numpy", "optax", "equinox", "flax", "numpyro")
@@ -53,19 +53,21 @@ _SUMMARY_TOLERANCE = 1e-5  # relative; arrays that a program computes differ by 
 _NOISE_MARGIN = 10  # times the measured scatter of a value
 # A value that does not agree at once is computed again with the point moved by so many units of rounding. Several
 # calls are needed, since a few values of a noisy function may be close by chance.
-_ROUNDING_UNITS = (0, -4, 4, 0, -2, 2)
+_PERTURBATIONS_IN_ULPS = (0, -4, 4, 0, -2, 2)
 
 
-def other_run_error(folder: str | os.PathLike[str], part: str) -> InputError:
+def checkpoint_mismatch_error(folder: str | os.PathLike[str], part: str) -> InputError:
     """Return the error for a checkpoint that was written with another `part` of the call."""
     expected = (
         f"a folder of the same run, but the checkpoint there belongs to a run that does not match this one: its {part} "
         "is different. Use a new folder, or the arguments with which the checkpoint was written"
     )
-    return InputError("checkpoint", folder, expected)
+    return InputError("checkpoint", got=folder, expected=expected)
 
 
-def first_difference(stored: Mapping[str, object], current: Mapping[str, object], parts: Iterable[str]) -> str | None:
+def first_differing_part(
+    stored: Mapping[str, object], current: Mapping[str, object], parts: Iterable[str]
+) -> str | None:
     """Return the first of these parts in which two headers differ. A part that was not stored counts as equal."""
     return next((part for part in parts if stored.get(part, current[part]) != current[part]), None)
 
@@ -134,15 +136,15 @@ def as_array(leaf: PyTree) -> np.ndarray | jax.Array:
 # ---- summaries ---------------------------------------------------------------------------------------
 
 
-def summarize_arrays(arrays: Iterable[ArrayLike]) -> list[Summary]:
+def summarize_arrays(arrays: Iterable[ArrayLike]) -> list[ArraySummary]:
     """Summarize each array as [shape as text, Euclidean norm, dot product with a fixed pseudorandom vector].
 
     Unlike hashes, the summaries of arrays that differ only by rounding are close. Scalars, random keys and arrays that
     are spread over processes are skipped, and entries that are not finite count as 0.
     """
-    summaries = list[Summary]()
+    summaries = list[ArraySummary]()
     for array in arrays:
-        if not np.ndim(array) or trees.is_key(array) or is_spread(array):
+        if not np.ndim(array) or trees.is_random_key(array) or is_multiprocess_array(array):
             continue
         flat = np.ravel(np.asarray(array))
         if jnp.iscomplexobj(flat):  # as pairs of real and imaginary parts
@@ -165,12 +167,12 @@ def summarize_arrays(arrays: Iterable[ArrayLike]) -> list[Summary]:
     return summaries
 
 
-def has_replaced_array(stored: Sequence[Summary], current: Sequence[Summary]) -> bool:
+def has_replaced_array(stored: Sequence[ArraySummary], current: Sequence[ArraySummary]) -> bool:
     """Whether an array was replaced by another one of its shape. A version may add, drop or reorder arrays."""
     return bool(_shapes_without_match(stored, current) & _shapes_without_match(current, stored))
 
 
-def _shapes_without_match(summaries: Sequence[Summary], candidates: Sequence[Summary]) -> set[str]:
+def _shapes_without_match(summaries: Sequence[ArraySummary], candidates: Sequence[ArraySummary]) -> set[str]:
     """Return the shapes of those summaries to which none of the candidates is close."""
     by_shape: dict[str, list[np.ndarray]] = {}
     for shape, *numbers in candidates:
@@ -212,6 +214,6 @@ def reproduces_values(
 
         # Where terms cancel, rounding errors are larger. Measure them: move the point by a few units of rounding, and
         # allow a multiple of the largest change that this causes in each value.
-        repeated = np.array([evaluate(1 + units * rounding) for units in _ROUNDING_UNITS], np.float64)
+        repeated = np.array([evaluate(1 + units * rounding) for units in _PERTURBATIONS_IN_ULPS], np.float64)
         noise = np.max(np.nan_to_num(np.abs(repeated - values), posinf=0), axis=0)
         return bool(np.all(differences <= allowed + _NOISE_MARGIN * noise))

@@ -18,11 +18,19 @@ from ..arrays import trees
 from ..models.tensors import is_tensor
 from ..results.calls import Calls
 from ..tracing.fingerprint import fingerprint
-from ._identity import as_array, first_difference, hash_arguments, other_run_error
-from .array_file import decoding, named, require
-from .saved_run import STAGED, SavedRun, path_parts
+from ._identity import as_array, checkpoint_mismatch_error, first_differing_part, hash_arguments
+from .array_file import leaves_by_path, reporting_damaged_file, require_content
+from .saved_run import STAGED_HEADER_FIELD, SavedRun, path_parts
 
-__all__ = ["call_header", "copy_arrays", "pack_state", "run_header", "run_tree", "stored_arrays", "unpack_state"]
+__all__ = [
+    "build_call_header",
+    "build_checkpoint_tree",
+    "build_run_header",
+    "copy_arrays",
+    "pack_state",
+    "stored_arrays",
+    "unpack_state",
+]
 
 # Arguments that a resumed call may change: step limits, and the keywords that only say what is reported.
 _CHANGEABLE_ARGUMENTS = ("steps", "passes", "options", "metrics")
@@ -45,10 +53,10 @@ class _Carry(NamedTuple):
     journal: Mapping[str, PyTree]
 
 
-def run_tree(
+def build_checkpoint_tree(
     step: int,
     point: PyTree,
-    code: int,
+    status_code: int,
     arrays: Mapping[str, PyTree],
     history: Mapping[str, np.ndarray],
     seconds: float,
@@ -56,7 +64,7 @@ def run_tree(
 ) -> PyTree:
     """Arrange the state of a host iteration in the tree that a compiled run's checkpoint has.
 
-    `code` says whether and how the run has ended, and `arrays` are the iteration's own, by name. The column "step" of
+    `status_code` says whether and how the run has ended, and `arrays` are the iteration's own, by name. The column "step" of
     the `history` has the numbers of the records.
     """
     numbers = history["step"]
@@ -65,27 +73,29 @@ def run_tree(
 
     x = jax.tree.map(lambda leaf: as_array(leaf) if hasattr(leaf, "shape") else None, point)
     counts = jax.tree.map(np.int64, Calls() if calls is None else calls)
-    carry = _Carry(step=np.int32(step), state=_State(x, counts), monitor=_Monitor(np.int32(code)), journal=arrays)
+    carry = _Carry(
+        step=np.int32(step), state=_State(x, counts), monitor=_Monitor(np.int32(status_code)), journal=arrays
+    )
     return {"carry": carry, "history": (numbers, rows), "seconds": np.float64(seconds)}
 
 
 def stored_arrays(saved: SavedRun) -> dict[str, np.ndarray]:
-    """Return the `arrays` that `run_tree` was given when this checkpoint was written."""
+    """Return the `arrays` that `build_checkpoint_tree` was given when this checkpoint was written."""
     return {str(path_parts(name)[1]): array for name, array in saved.arrays.items() if name.startswith(".journal")}
 
 
-def run_header(solver: str, record: Sequence[str], **fields: object) -> dict[str, object]:
+def build_run_header(solver: str, record: Sequence[str], **fields: object) -> dict[str, object]:
     """Return a checkpoint's header with the given fields, and with empty values for the other required ones."""
     hashes = dict.fromkeys(("problem", "start", "key"), fingerprint(None))
     empty = {"software": {}, "settings": {}, "defaults": [], "summaries": {"data": [], "x0": []}}
     return {"solver": solver, "record": list(record), "stop": [""], "every": 1, **hashes, **empty, **fields}
 
 
-def call_header(label: str, arguments: Mapping[str, object], record: Sequence[str]) -> dict[str, object]:
+def build_call_header(label: str, arguments: Mapping[str, object], record: Sequence[str]) -> dict[str, object]:
     """Return the header of a host iteration's checkpoint, with a hash of each argument of the user's call."""
     hashes = hash_arguments({name: value for name, value in arguments.items() if name not in _CHANGEABLE_ARGUMENTS})
     hashes["precision"] = str(jax.dtypes.canonicalize_dtype(float))
-    return run_header(label, record, arguments=hashes, **{STAGED: True})
+    return build_run_header(label, record, arguments=hashes, **{STAGED_HEADER_FIELD: True})
 
 
 def copy_arrays(tree: PyTree) -> PyTree:
@@ -101,7 +111,7 @@ def copy_arrays(tree: PyTree) -> PyTree:
 
 def pack_state(state: PyTree) -> tuple[dict[str, PyTree], dict[str, object]]:
     """Split a state into its arrays by path, and header fields for its random generators and column-major arrays."""
-    leaves = named(state)
+    leaves = leaves_by_path(state)
     generators = {name: a.bit_generator.state for name, a in leaves.items() if isinstance(a, np.random.Generator)}
     arrays = {name: as_array(leaf) for name, leaf in leaves.items() if name not in generators}
 
@@ -111,24 +121,26 @@ def pack_state(state: PyTree) -> tuple[dict[str, PyTree], dict[str, object]]:
     return arrays, {"generators": generators, "by_columns": by_columns}
 
 
-def unpack_state(saved: SavedRun, about: Mapping[str, object], like: PyTree) -> PyTree:
+def unpack_state(saved: SavedRun, run_header: Mapping[str, object], template: PyTree) -> PyTree:
     """Rebuild the state that a checkpoint of a host iteration holds, after checking that it belongs to this call.
 
-    `about` is the header that the current call would write, with a hash of each argument. `like` is a template that
+    `run_header` is the header that the current call would write, with a hash of each argument. `template` is a template that
     gives the structure of the state and the type of each leaf. Its NumPy random generators are reused, and are set to
     their stored states in place.
 
     **Raises:** `InputError` where the checkpoint belongs to another call.
     """
-    # `decoding` reports malformed content as a damaged file.
-    with decoding(saved.path):
+    # `reporting_damaged_file` reports malformed content as a damaged file.
+    with reporting_damaged_file(saved.path):
         stored_hashes = dict(saved.about.get("arguments", {}))
-    hashes = cast(Mapping[str, str], about["arguments"])
+    hashes = cast(Mapping[str, str], run_header["arguments"])
 
     # Compare the method's name, and then the hash of each argument of the current call.
-    differing_part = first_difference(saved.about, about, ["solver"]) or first_difference(stored_hashes, hashes, hashes)
+    differing_part = first_differing_part(saved.about, run_header, ["solver"]) or first_differing_part(
+        stored_hashes, hashes, hashes
+    )
     if differing_part is not None:
-        raise other_run_error(saved.path.parent, differing_part)
+        raise checkpoint_mismatch_error(saved.path.parent, differing_part)
     arrays = stored_arrays(saved)
 
     def restore_leaf(path: jax.tree_util.KeyPath, leaf: PyTree) -> PyTree:
@@ -140,7 +152,7 @@ def unpack_state(saved: SavedRun, about: Mapping[str, object], like: PyTree) -> 
         if name not in arrays and np.size(leaf) == 0:  # an earlier release had no such field
             return leaf
         if isinstance(leaf, jax.Array | jax.ShapeDtypeStruct):
-            return arrays[name] if trees.is_key(leaf) else jnp.array(arrays[name])
+            return arrays[name] if trees.is_random_key(leaf) else jnp.array(arrays[name])
 
         # Restore the order in memory too, since it decides the order of sums, and so their last bits.
         array = np.array(arrays[name], order="F" if name in saved.about["by_columns"] else "C")
@@ -148,6 +160,6 @@ def unpack_state(saved: SavedRun, about: Mapping[str, object], like: PyTree) -> 
             return leaf.new_tensor(array.astype(np.float32) if array.dtype == jnp.bfloat16 else array)
         return array if isinstance(leaf, np.ndarray) else type(leaf)(array.item())
 
-    with decoding(saved.path):
-        require(saved.about["record"] == about["record"], "the measures of this method")
-        return jax.tree_util.tree_map_with_path(restore_leaf, like)
+    with reporting_damaged_file(saved.path):
+        require_content(saved.about["record"] == run_header["record"], "the measures of this method")
+        return jax.tree_util.tree_map_with_path(restore_leaf, template)

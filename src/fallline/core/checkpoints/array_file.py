@@ -25,23 +25,23 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..arrays import trees
-from ..errors import FalllineError, in_one_line
+from ..errors import FalllineError, summarize_error
 
 __all__ = [
-    "FORMAT",
-    "PART",
+    "FORMAT_VERSION",
+    "PARTIAL_FILE_SUFFIX",
     "CheckpointError",
-    "decoding",
-    "named",
+    "leaves_by_path",
+    "read_array_file",
     "read_arrays",
-    "read_file",
-    "remove",
-    "require",
+    "reporting_damaged_file",
+    "require_content",
+    "try_remove_file",
     "write_arrays",
 ]
 
-FORMAT = 3
-PART = ".part"
+FORMAT_VERSION = 3
+PARTIAL_FILE_SUFFIX = ".part"
 _CHECKSUM_BYTES = 32
 _LENGTH_BYTES = 8  # of the header's length, a little-endian unsigned integer
 
@@ -54,21 +54,21 @@ class CheckpointError(FalllineError):
 
 
 @contextlib.contextmanager
-def decoding(path: Path) -> Generator[None]:
+def reporting_damaged_file(path: Path) -> Generator[None]:
     """Report content of another form than expected as a `CheckpointError` that names the file."""
     try:
         yield
     except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError) as error:
-        raise CheckpointError(f"{path}: damaged, its content is malformed ({in_one_line(error)})") from error
+        raise CheckpointError(f"{path}: damaged, its content is malformed ({summarize_error(error)})") from error
 
 
-def require(holds: object, expected: str) -> None:
-    """Raise `ValueError` unless a condition on a file's content holds. A surrounding `decoding` names the file."""
-    if not holds:
+def require_content(condition: object, expected: str) -> None:
+    """Raise `ValueError` unless a condition on a file's content holds. A surrounding `reporting_damaged_file` names the file."""
+    if not condition:
         raise ValueError(f"expected {expected}")
 
 
-def remove(path: Path) -> None:
+def try_remove_file(path: Path) -> None:
     """Remove a file if that is possible; it does no harm if it stays."""
     with contextlib.suppress(OSError):
         path.unlink()
@@ -78,13 +78,13 @@ def _first_line(version: int) -> bytes:
     return b"fallline checkpoint %d\n" % version
 
 
-def named(tree: PyTree) -> dict[str, Any]:
+def leaves_by_path(tree: PyTree) -> dict[str, Any]:
     """The leaves of a pytree by their paths."""
     return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(tree)}
 
 
-def write_arrays(path: Path, tree: PyTree, about: Mapping[str, Any]) -> None:
-    """Write the arrays of a pytree to a file, each under its path in the tree, with the plain values `about`.
+def write_arrays(path: Path, tree: PyTree, metadata: Mapping[str, Any]) -> None:
+    """Write the arrays of a pytree to a file, each under its path in the tree, with the plain values `metadata`.
 
     The file has a line that names the format, the length of the header, the header as JSON, the raw bytes of the
     arrays, and a checksum. A random key is stored as its raw data, with the name of its implementation.
@@ -93,21 +93,21 @@ def write_arrays(path: Path, tree: PyTree, about: Mapping[str, Any]) -> None:
     """
     entries = []
     array_bytes = []
-    for name, leaf in named(tree).items():
-        array = np.asarray(jax.random.key_data(leaf) if trees.is_key(leaf) else leaf)
+    for name, leaf in leaves_by_path(tree).items():
+        array = np.asarray(jax.random.key_data(leaf) if trees.is_random_key(leaf) else leaf)
         entry = {"path": name, "dtype": str(array.dtype), "shape": list(array.shape)}
-        if trees.is_key(leaf):
+        if trees.is_random_key(leaf):
             entry["key"] = str(jax.random.key_impl(leaf))
         entries.append(entry)
         array_bytes.append(array.tobytes())
 
-    header = json.dumps({"about": dict(about), "arrays": entries}).encode()
-    _write_with_checksum(path, [_first_line(FORMAT), struct.pack("<Q", len(header)), header, *array_bytes])
+    header = json.dumps({"about": dict(metadata), "arrays": entries}).encode()
+    _write_with_checksum(path, [_first_line(FORMAT_VERSION), struct.pack("<Q", len(header)), header, *array_bytes])
 
 
 def _write_with_checksum(path: Path, blocks: list[bytes]) -> None:
     """Write blocks of bytes and their SHA-256 checksum to a temporary file, and rename that once it is on the disk."""
-    temporary = path.with_name(path.name + PART)
+    temporary = path.with_name(path.name + PARTIAL_FILE_SUFFIX)
     temporary.unlink(missing_ok=True)  # if it were a link or a pipe, opening it would write elsewhere
     checksum = hashlib.sha256()
     try:
@@ -120,7 +120,7 @@ def _write_with_checksum(path: Path, blocks: list[bytes]) -> None:
             os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:
-        remove(temporary)
+        try_remove_file(temporary)
         raise
     _sync_folder(path.parent)
 
@@ -136,11 +136,11 @@ def _sync_folder(folder: Path) -> None:
 
 
 def read_arrays(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The arrays of a file by their paths, and its header. See `read_file`."""
-    return read_file(path)[1:]
+    """The arrays of a file by their paths, and its header. See `read_array_file`."""
+    return read_array_file(path)[1:]
 
 
-def read_file(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
+def read_array_file(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     """Read a file, and return the number of its format, its arrays by their paths, and its header.
 
     **Raises:** `CheckpointError` where it cannot be read, where any byte is missing or changed, where the header does
@@ -157,10 +157,10 @@ def read_file(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
         raise CheckpointError(f"{path}: damaged or cut short, its checksum is wrong")
 
     version = int(first_line_match[1])
-    if version > FORMAT:
-        raise CheckpointError(f"{path}: format {version} needs a later fallline; this one reads up to {FORMAT}")
+    if version > FORMAT_VERSION:
+        raise CheckpointError(f"{path}: format {version} needs a later fallline; this one reads up to {FORMAT_VERSION}")
 
-    with decoding(path):
+    with reporting_damaged_file(path):
         arrays, about = _decode_body(body[first_line_match.end() :])
     return version, arrays, about
 
@@ -179,20 +179,22 @@ def _decode_body(body: memoryview) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the arrays and the header from the bytes between a file's first line and its checksum.
 
     These bytes hold the length of the JSON header as a little-endian integer, that JSON, and then the raw arrays in the
-    order in which it lists them. `require` raises `ValueError` with what was expected.
+    order in which it lists them. `require_content` raises `ValueError` with what was expected.
     """
     (header_length,) = struct.unpack("<Q", body[:_LENGTH_BYTES])
     offset = _LENGTH_BYTES + header_length
     header = json.loads(bytes(body[_LENGTH_BYTES:offset]))
-    require(isinstance(header["about"], dict) and isinstance(header["arrays"], list), "a header with its arrays")
+    require_content(
+        isinstance(header["about"], dict) and isinstance(header["arrays"], list), "a header with its arrays"
+    )
 
     arrays = {}
     for entry in header["arrays"]:
         name = entry["path"]
-        require(isinstance(name, str) and name not in arrays, "a new name for each array")
+        require_content(isinstance(name, str) and name not in arrays, "a new name for each array")
         arrays[name], nbytes = _decode_array(entry, body[offset:])
         offset += nbytes
-    require(offset == len(body), "as many bytes as the header describes")
+    require_content(offset == len(body), "as many bytes as the header describes")
     return arrays, header["about"]
 
 
@@ -200,20 +202,20 @@ def _decode_array(entry: Mapping[str, Any], data: memoryview) -> tuple[np.ndarra
     """Read one array from the beginning of `data`, and return it with the number of bytes that it takes.
 
     `entry` is its description in the file's header: "dtype", "shape", and for a random key also "key", the name of the
-    key's implementation. The header is untrusted, so `require` checks each field, and raises `ValueError`.
+    key's implementation. The header is untrusted, so `require_content` checks each field, and raises `ValueError`.
     """
     dtype_name = entry["dtype"]
     shape = entry["shape"]
     is_numeric = isinstance(dtype_name, str) and re.fullmatch(r"(bool|u?int|b?float|complex)\w*", dtype_name)
-    require(is_numeric, "a dtype of numbers")
-    require(isinstance(shape, list) and all(type(n) is int and n >= 0 for n in shape), "a shape of counts")
+    require_content(is_numeric, "a dtype of numbers")
+    require_content(isinstance(shape, list) and all(type(n) is int and n >= 0 for n in shape), "a shape of counts")
 
     dtype = jnp.dtype(dtype_name)
     nbytes = dtype.itemsize * math.prod(shape)
-    require(nbytes <= len(data), "a shape that fits in the file")
+    require_content(nbytes <= len(data), "a shape that fits in the file")
     array = np.frombuffer(data[:nbytes], dtype).reshape(shape)
 
     if "key" in entry:
-        require(isinstance(entry["key"], str) and dtype == np.uint32 and nbytes > 0, "the data of a random key")
+        require_content(isinstance(entry["key"], str) and dtype == np.uint32 and nbytes > 0, "the data of a random key")
         return jax.random.wrap_key_data(jnp.asarray(array), impl=entry["key"]), nbytes
     return array, nbytes

@@ -16,19 +16,27 @@ import jax
 from jaxtyping import PyTree
 
 from ..._deprecated import accepts_header, serve_old_names
-from ..errors import InputError, check_nonnegative, warn
-from ..running.hosts import is_spread, whole
+from ..errors import InputError, check_nonnegative, warn_user
+from ..running.hosts import gather_full_array, is_multiprocess_array
 from ..running.progress import compile_clock
 from . import shard_files
-from .array_file import PART, CheckpointError, named, read_arrays, remove, write_arrays
-from .saved_run import SavedRun, read_run, restore
+from .array_file import PARTIAL_FILE_SUFFIX, CheckpointError, leaves_by_path, read_arrays, try_remove_file, write_arrays
+from .saved_run import SavedRun, read_saved_run, restore_leaves
 
-__all__ = ["Checkpoint", "CheckpointError", "Keeper", "read_arrays", "read_checkpoint", "restore", "write_arrays"]
+__all__ = [
+    "Checkpoint",
+    "CheckpointError",
+    "CheckpointManager",
+    "read_arrays",
+    "read_checkpoint",
+    "restore_leaves",
+    "write_arrays",
+]
 
 _SUFFIX = ".checkpoint"
 _STAGE_PREFIX = "fallline-stage-"
 _NUM_KEPT_FILES = 2  # the older one serves if the newer one is damaged
-_FIRST_SECONDS = 1.0  # from the start of a run to its first checkpoint
+_FIRST_CHECKPOINT_SECONDS = 1.0  # from the start of a run to its first checkpoint
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,7 +60,7 @@ class Checkpoint:
         folder = checkpoint.folder
         if not isinstance(folder, str | os.PathLike) or not str(folder):
             got = repr(folder) if isinstance(folder, str) else type(folder).__name__
-            raise InputError("checkpoint", got, "a folder, or Checkpoint(folder, seconds=…)")
+            raise InputError("checkpoint", got, expected="a folder, or Checkpoint(folder, seconds=…)")
         check_nonnegative("checkpoint.seconds", checkpoint.seconds)
 
         try:
@@ -60,7 +68,7 @@ class Checkpoint:
             has_checkpoints = bool(checkpoint.files())
         except (OSError, ValueError) as error:  # ValueError: a character that no file name can have
             reason = error.strerror if isinstance(error, OSError) else error
-            raise InputError("checkpoint", folder, f"a folder that can be created ({reason})") from None
+            raise InputError("checkpoint", got=folder, expected=f"a folder that can be created ({reason})") from None
 
         # Test whether the folder is writable, by creating a temporary file in it.
         try:
@@ -69,7 +77,9 @@ class Checkpoint:
             # Go on if there are checkpoints that can still be read, or if the disk is only full, which may pass.
             is_disk_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
             if not has_checkpoints and not is_disk_full:
-                raise InputError("checkpoint", folder, f"a folder to write in ({error.strerror})") from None
+                raise InputError(
+                    "checkpoint", got=folder, expected=f"a folder to write in ({error.strerror})"
+                ) from None
         return checkpoint
 
     def files(self) -> list[Path]:
@@ -91,12 +101,14 @@ class Checkpoint:
         """
         if Path(self.folder).name.startswith(_STAGE_PREFIX):  # the subfolder of a later loop is made on first use
             Path(self.folder).mkdir(exist_ok=True)
-        for temporary in Path(self.folder).glob(f"*{_SUFFIX}{PART}"):  # left by a process that was killed
-            remove(temporary)
+        for temporary in Path(self.folder).glob(
+            f"*{_SUFFIX}{PARTIAL_FILE_SUFFIX}"
+        ):  # left by a process that was killed
+            try_remove_file(temporary)
         write_arrays(self.path(step), tree, about)
         for old in self.files()[:-_NUM_KEPT_FILES]:
-            remove(old)
-            shutil.rmtree(old.with_suffix(shard_files.SUFFIX), ignore_errors=True)
+            try_remove_file(old)
+            shutil.rmtree(old.with_suffix(shard_files.SHARD_FOLDER_SUFFIX), ignore_errors=True)
 
     @accepts_header
     def load(self) -> SavedRun | None:
@@ -108,31 +120,31 @@ class Checkpoint:
         if not files:
             return None
         try:
-            return read_run(files[-1])
+            return read_saved_run(files[-1])
         except CheckpointError as error:
             advice = f"; remove it to continue from {files[-2].name}" if len(files) > 1 else ""
             raise CheckpointError(f"{error}{advice}") from None
 
 
-def stage_of(checkpoint: Checkpoint, number: int) -> Checkpoint:
+def checkpoint_for_stage(checkpoint: Checkpoint, stage_number: int) -> Checkpoint:
     """The folder for one of the loops of a call. The first loop uses the call's own, and later ones a subfolder."""
-    if number == 0:
+    if stage_number == 0:
         return checkpoint
-    return Checkpoint(Path(checkpoint.folder) / f"{_STAGE_PREFIX}{number}", checkpoint.seconds)
+    return Checkpoint(Path(checkpoint.folder) / f"{_STAGE_PREFIX}{stage_number}", checkpoint.seconds)
 
 
-def _stages_after(checkpoint: Checkpoint, number: int) -> list[Checkpoint]:
+def _stages_after(checkpoint: Checkpoint, stage_number: int) -> list[Checkpoint]:
     """List the existing subfolders of the loops after the one with this number, in their order."""
     names = (path.name.removeprefix(_STAGE_PREFIX) for path in Path(checkpoint.folder).glob(f"{_STAGE_PREFIX}*/"))
     numbers = sorted(int(name) for name in names if name.isdecimal())
-    return [stage_of(checkpoint, later) for later in numbers if later > number]
+    return [checkpoint_for_stage(checkpoint, later) for later in numbers if later > stage_number]
 
 
-def remove_stages_after(checkpoint: Checkpoint, number: int) -> None:
+def remove_stages_after(checkpoint: Checkpoint, stage_number: int) -> None:
     """Remove the checkpoints of later stages. Other files stay."""
-    for stage in _stages_after(checkpoint, number):
+    for stage in _stages_after(checkpoint, stage_number):
         for file in stage.files():
-            remove(file)
+            try_remove_file(file)
 
 
 def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
@@ -162,9 +174,9 @@ def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
     """
     location = path.folder if isinstance(path, Checkpoint) else path
     if not isinstance(location, str | os.PathLike) or not str(location):
-        raise InputError("path", repr(location), "a checkpoint file or its folder")
+        raise InputError("path", got=repr(location), expected="a checkpoint file or its folder")
     if not os.path.isdir(location):
-        return read_run(Path(location), gathered=True)
+        return read_saved_run(Path(location), gathers_shards=True)
 
     first_stage = Checkpoint(location)
     try:
@@ -177,18 +189,18 @@ def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
     if saved is None:
         raise CheckpointError(f"{location}: no checkpoint in this folder")
     if "shards" in saved.about:
-        return read_run(saved.path, gathered=True)
+        return read_saved_run(saved.path, gathers_shards=True)
     return saved
 
 
-class Keeper:
-    """Writes and reads the checkpoints of one run, which `about` identifies (see `run_identity`)."""
+class CheckpointManager:
+    """Writes and reads the checkpoints of one run, which `run_header` identifies (see `run_identity`)."""
 
-    def __init__(self, checkpoint: Checkpoint, about: Mapping[str, Any]):
+    def __init__(self, checkpoint: Checkpoint, run_header: Mapping[str, Any]):
         self._checkpoint = checkpoint
-        self.about = about
+        self.run_header = run_header
         self._has_warned = False
-        self._next_due = _run_clock() + min(_FIRST_SECONDS, checkpoint.seconds)
+        self._next_due = _run_clock() + min(_FIRST_CHECKPOINT_SECONDS, checkpoint.seconds)
 
     def load(self) -> SavedRun | None:
         """See `Checkpoint.load`."""
@@ -199,24 +211,24 @@ class Keeper:
         return _run_clock() >= self._next_due
 
     def save(
-        self, step: int, tree: PyTree, *, write: bool = True, header: Mapping[str, Any] = {}, point: PyTree = None
+        self, step: int, tree: PyTree, *, is_writer: bool = True, header: Mapping[str, Any] = {}, point: PyTree = None
     ) -> None:
         """Write a checkpoint of the arrays in `tree`, and schedule the next one. If writing fails, only warn.
 
-        The file's header is that of the run, `self.about`, with the further fields of `header`. All processes of a run
-        must call this method, but only one of them with `write`. `point` is the solver's point; if it is sharded over
+        The file's header is that of the run, `self.run_header`, with the further fields of `header`. All processes of a run
+        must call this method, but only one of them with `is_writer`. `point` is the solver's point; if it is sharded over
         processes, the sharded arrays are not gathered, and each process writes its own shards beside the file.
         """
-        about = {**self.about, **header}
+        about = {**self.run_header, **header}
         if any(map(_is_split_over_processes, jax.tree.leaves(point))):
-            sharded = {name: leaf for name, leaf in named(tree).items() if _is_split_over_processes(leaf)}
+            sharded = {name: leaf for name, leaf in leaves_by_path(tree).items() if _is_split_over_processes(leaf)}
             about["shards"] = shard_files.write_shards(self._checkpoint.path(step), sharded)
 
             # The main file keeps only their shapes and dtypes, in its header.
             tree = jax.tree.map(lambda leaf: None if _is_split_over_processes(leaf) else leaf, tree)
-        tree = jax.tree.map(whole, tree)  # gathers the arrays that are still spread over processes
+        tree = jax.tree.map(gather_full_array, tree)  # gathers the arrays that are still spread over processes
 
-        if write:
+        if is_writer:
             try:
                 self._checkpoint.save(step, tree, about)
                 self._has_warned = False
@@ -229,11 +241,11 @@ class Keeper:
         if not self._has_warned:
             self._has_warned = True
             reason = f"{path} cannot be written ({error.strerror or error})"
-            warn(f"checkpoint: {reason}; the run continues without being saved")
+            warn_user(f"checkpoint: {reason}; the run continues without being saved")
 
 
 def _is_split_over_processes(leaf: PyTree) -> bool:
-    return is_spread(leaf) and not leaf.is_fully_replicated
+    return is_multiprocess_array(leaf) and not leaf.is_fully_replicated
 
 
 def _run_clock() -> float:

@@ -20,32 +20,38 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..arrays import trees
-from ..compilation._bounded_jit import BoundedProgram
-from ..errors import warn
+from ..compilation._bounded_jit import BoundedCacheJit
+from ..errors import warn_user
 from ..objectives.oracles import Oracles
 from ..objectives.problem import Problem
 from ..results.history import History
 from ..running.chunk import Carry
-from ..running.setup import Setup
-from ..tracing.program import Static
-from ._identity import other_run_error, reproduces_values
-from .array_file import named
-from .run_identity import difference, difference_without_data, has_same_start, is_proved, runs_only_optax
-from .saved_run import CODE, FIRST_FULL_FORMAT, POINT, SavedRun, path_parts, restore
+from ..running.setup import RunSetup
+from ..tracing.program import StaticPart
+from ._identity import checkpoint_mismatch_error, reproduces_values
+from .array_file import leaves_by_path
+from .run_identity import (
+    find_differing_part,
+    find_stream_mismatch,
+    has_matching_hashes,
+    has_same_start,
+    runs_only_optax,
+)
+from .saved_run import FIRST_FULL_FORMAT, POINT_PATH, STATUS_CODE_PATH, SavedRun, path_parts, restore_leaves
 
-__all__ = ["Resumed"]
+__all__ = ["VerifiedCheckpoint"]
 
 _REPLAYED_STEPS = 5  # steps that are taken again, or those up to the first record if they are more
 _MAX_REPLAY_DRIFT = 0.01  # how far they may be off, relative to the change since the start
 
 # Paths in the carry, the pytree that one step passes to the next.
-_POINT_PATH = re.compile(re.escape(POINT) + r"\b")
+_POINT_PATH = re.compile(re.escape(POINT_PATH) + r"\b")
 _COUNT_PATH = re.compile(r".*calls\.counts\['\w+'\]$")
 # These follow from the point or belong to the loop: nothing is lost where they are computed anew.
 _DERIVED_PATH = re.compile(r"\.state\.(value|gradient|gradient_norm|batch_value|done)\b|\.monitor\b|\.rows$")
 
 
-class Resumed:
+class VerifiedCheckpoint:
     """A checkpoint that was found to belong to the run `setup`, whose header is `about`.
 
     `start(x)` returns the loop's state (the carry) and the first record at `x`. `advance(carry, until)` takes steps;
@@ -57,24 +63,24 @@ class Resumed:
     def __init__(
         self,
         saved: SavedRun,
-        about: Mapping[str, Any],
-        setup: Setup,
+        run_header: Mapping[str, Any],
+        setup: RunSetup,
         start: Callable[[PyTree], tuple[Carry, Array]],
         advance: Callable[[Carry, int], Carry] | None,
     ):
         """Verify that the checkpoint `saved` belongs to this run, and choose the arrays to continue from.
 
-        `about` is the header that this run would write. `start(x)` returns the loop's state (the carry) and the first
+        `run_header` is the header that this run would write. `start(x)` returns the loop's state (the carry) and the first
         record. `advance(carry, until)` takes steps, and is None for a stream. A mismatch raises `InputError`.
         """
-        self._about = about
+        self._run_header = run_header
         self._setup = setup
-        self._start = start
+        self._init_carry = start
         self._advance = advance
 
         # A fresh carry tells which arrays the run needs, by path, and how the sharded ones are to be placed.
         initial_carry, _ = start(setup.x)
-        current_leaves = named(initial_carry)
+        current_leaves = leaves_by_path(initial_carry)
         saved = saved.with_shards(current_leaves)
         self._saved = saved
         self._arrays = saved.arrays
@@ -82,25 +88,25 @@ class Resumed:
 
         if advance is None:
             # The data of a stream cannot be compared or replayed, so only the settings and the layout are checked.
-            differing_part = difference_without_data(saved, about)
+            differing_part = find_stream_mismatch(saved, run_header)
             if differing_part or not has_same_leaves:
-                self._refuse(differing_part or "solver")
-        elif not (is_proved(saved, about) and has_same_leaves):
-            # The hashes or the layout differ, as they do under other software versions. `_adopt` then verifies the run
+                self._raise_mismatch(differing_part or "solver")
+        elif not (has_matching_hashes(saved, run_header) and has_same_leaves):
+            # The hashes or the layout differ, as they do under other software versions. `_verify_and_migrate` then verifies the run
             # by recomputing stored numbers, and matches the arrays one by one.
             self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, current_leaves))
-            self._adopt(initial_carry)
+            self._verify_and_migrate(initial_carry)
         elif isinstance(setup.problem, Oracles):
             # The hashes agree, but a function on the host may read what no hash covers, such as a file.
             self._check_values(initial_carry, self._stored_point(initial_carry.state.x))
 
-    def begin(self) -> tuple[Carry, History, float]:
+    def restore_loop_state(self) -> tuple[Carry, History, float]:
         """Return the loop's state, the history and the run time in seconds, as they were at the checkpoint."""
         saved = self._saved
         plan = self._setup.plan
 
         # A fresh start supplies the structure, dtypes and devices into which the stored arrays are restored.
-        initial_carry, first_record = self._start(self._setup.x)
+        initial_carry, first_record = self._init_carry(self._setup.x)
 
         # Build the table of records with a column for each quantity that this run records. A quantity that the earlier
         # run did not record is NaN.
@@ -110,13 +116,13 @@ class Resumed:
 
         # Record number k belongs to step k · every. `plan.best` is the column whose lowest record is always kept.
         record_numbers = saved.history["step"] // saved.about["every"]
-        history = History.restored(record_numbers, rows, plan.best(self._setup.problem))
-        return restore(self._arrays, initial_carry), history, saved.seconds
+        history = History.from_table(record_numbers, rows, plan.best(self._setup.problem))
+        return restore_leaves(self._arrays, initial_carry), history, saved.seconds
 
-    def _refuse(self, part: str) -> NoReturn:
-        raise other_run_error(self._saved.path.parent, part)
+    def _raise_mismatch(self, part: str) -> NoReturn:
+        raise checkpoint_mismatch_error(self._saved.path.parent, part)
 
-    def _adopt(self, initial_carry: Carry) -> None:
+    def _verify_and_migrate(self, initial_carry: Carry) -> None:
         """Verify a checkpoint whose hashes or layout differ from this run's, and match its arrays to the current state.
 
         Other software versions can cause such differences for the same run. So the settings are compared, and stored
@@ -125,22 +131,22 @@ class Resumed:
         """
         saved = self._saved
         solver = self._setup.solver
-        differing_part = difference(saved, self._about, self._setup)
+        differing_part = find_differing_part(saved, self._run_header, self._setup)
         if differing_part is not None:
-            self._refuse(differing_part)
+            self._raise_mismatch(differing_part)
 
         x = self._stored_point(initial_carry.state.x)
         self._check_values(initial_carry, x)
 
         # A field that the checkpoint lacks is taken from the solver as initialized at the stored point.
-        carry_at_x, _ = self._start(x)
+        carry_at_x, _ = self._init_carry(x)
         self._arrays, missing_fields = self._match_arrays(carry_at_x)
 
         # A new version may have changed the steps of the library's own solvers, but not those of a plain Optax
         # optimizer.
         has_same_steps = self._reproduces_first_steps(initial_carry)
         if not has_same_steps and runs_only_optax(solver):
-            self._refuse("solver")
+            self._raise_mismatch("solver")
 
         caveats = []
         if saved.format < FIRST_FULL_FORMAT:
@@ -150,14 +156,14 @@ class Resumed:
         if missing_fields:
             caveats.append(f"it lacks the solver's {', '.join(missing_fields)}, initialized anew at the stored point")
         if caveats:
-            warn(f"checkpoint: continuing from {saved.path}, although {'; and '.join(caveats)}")
+            warn_user(f"checkpoint: continuing from {saved.path}, although {'; and '.join(caveats)}")
 
-    def _stored_point(self, like: PyTree) -> PyTree:
+    def _stored_point(self, template: PyTree) -> PyTree:
         """Return the stored point. Its leaves are matched by order, since a model's library may rename them."""
         stored = [array for path, array in self._saved.arrays.items() if _POINT_PATH.match(path)]
-        if [(a.shape, a.dtype) for a in stored] != [(a.shape, a.dtype) for a in jax.tree.leaves(like)]:
-            self._refuse("start")
-        return restore(dict(zip(named(like), stored, strict=True)), like)
+        if [(a.shape, a.dtype) for a in stored] != [(a.shape, a.dtype) for a in jax.tree.leaves(template)]:
+            self._raise_mismatch("start")
+        return restore_leaves(dict(zip(leaves_by_path(template), stored, strict=True)), template)
 
     def _check_values(self, initial_carry: Carry, x: PyTree) -> None:
         """Raise `InputError` unless the problem has the stored values, at the stored point `x` and at the start.
@@ -172,17 +178,19 @@ class Resumed:
         last_value = self._stored_value(metric)
 
         # Check the last value. Equal hashes prove nothing for `Oracles`, functions on the host that may read a file.
-        is_same_problem = saved.about["problem"] == self._about["problem"] and not isinstance(setup.problem, Oracles)
+        is_same_problem = saved.about["problem"] == self._run_header["problem"] and not isinstance(
+            setup.problem, Oracles
+        )
         if last_value is not None and not is_same_problem:
             scale = abs(initial_value or 0.0)
-            if not self._reproduces(last_value, x, scale):
-                self._refuse("problem")
+            if not self._reproduces_value(last_value, x, scale):
+                self._raise_mismatch("problem")
 
         # Check the initial value. If none was recorded, an old format has only the hash of the start to go by.
         is_same_start = has_same_start(saved, setup)
         if initial_value is None:
             if saved.format < FIRST_FULL_FORMAT and not is_same_start:
-                self._refuse("start")
+                self._raise_mismatch("start")
             return
 
         # A solver may move the start before the first record, and do that differently in each version. If it has moved
@@ -190,8 +198,8 @@ class Resumed:
         first_point = initial_carry.state.x
         if is_same_start and (is_same_problem or _are_unequal(first_point, setup.x)):
             return
-        if not self._reproduces(initial_value, first_point, 0.0):
-            self._refuse("problem" if is_same_start else "start")
+        if not self._reproduces_value(initial_value, first_point, 0.0):
+            self._raise_mismatch("problem" if is_same_start else "start")
 
     def _stored_value(self, metric: str) -> float | None:
         """Return the value of a metric at the stored point, if the checkpoint has it."""
@@ -205,7 +213,7 @@ class Resumed:
             return None
         return float(value)
 
-    def _reproduces(self, stored: float, x: PyTree, scale: float) -> bool:
+    def _reproduces_value(self, stored: float, x: PyTree, scale: float) -> bool:
         """Tell whether the problem's first metric at `x` equals the `stored` value, up to rounding errors.
 
         `scale` is the magnitude of the numbers involved, such as the initial value, and adds an absolute tolerance. A
@@ -221,9 +229,9 @@ class Resumed:
 
         # Early releases evaluated all rows of the data at once, which changes a loss that couples the rows. So that
         # form of the problem may match instead, where it exists.
-        allowed_error = self._eps ** (2 / 3) * scale
+        allowed_error = self._machine_epsilon ** (2 / 3) * scale
         return any(
-            reproduces_values(stored, functools.partial(evaluate, problem), self._eps, allowed_error)
+            reproduces_values(stored, functools.partial(evaluate, problem), self._machine_epsilon, allowed_error)
             for problem in (self._setup.problem, self._unblocked_problem())
             if problem is not None
         )
@@ -241,11 +249,11 @@ class Resumed:
         return unblocked
 
     def _evaluate_metric(self, problem: Problem, x: PyTree) -> float:
-        leaves, static = Static.split(problem)
-        return float(_first_measure(leaves, x, static=static, estimates=self._setup.plan.estimates))
+        leaves, static = StaticPart.split(problem)
+        return float(_compute_first_metric(leaves, x, static=static, estimates=self._setup.plan.estimates))
 
     @functools.cached_property
-    def _eps(self) -> float:
+    def _machine_epsilon(self) -> float:
         return max(float(jnp.finfo(leaf.dtype).eps) for leaf in jax.tree.leaves(self._setup.x))
 
     def _reproduces_first_steps(self, initial_carry: Carry) -> bool:
@@ -272,7 +280,7 @@ class Resumed:
 
         # Allow a small fraction of the change since the start, plus rounding errors.
         largest_change = np.max(np.abs(stored - stored_values[0]))
-        tolerance = _MAX_REPLAY_DRIFT * largest_change + self._eps ** (2 / 3) * np.abs(stored)
+        tolerance = _MAX_REPLAY_DRIFT * largest_change + self._machine_epsilon ** (2 / 3) * np.abs(stored)
         if np.all((np.abs(replayed - stored) <= tolerance) | ~np.isfinite(stored)):
             return True
 
@@ -282,15 +290,15 @@ class Resumed:
             return False
         return bool(abs(self._evaluate_metric(unblocked, carry.state.x) - stored[-1]) <= tolerance[-1])
 
-    def _match_arrays(self, fresh: Carry) -> tuple[dict[str, PyTree], list[str]]:
-        """Find a stored array for each leaf of `fresh`, the loop's state as initialized at the stored point.
+    def _match_arrays(self, fresh_carry: Carry) -> tuple[dict[str, PyTree], list[str]]:
+        """Find a stored array for each leaf of `fresh_carry`, the loop's state as initialized at the stored point.
 
         Return the arrays by path, and the solver's fields that the checkpoint lacks. These keep their fresh values.
 
         A solver's field is a part of its internal state that cannot be computed anew, such as a momentum. Arrays are
         matched by their paths in the state.
         """
-        fresh_leaves = named(fresh)
+        fresh_leaves = leaves_by_path(fresh_carry)
         stored = self._reusable_arrays()
 
         # Stored fields whose paths no longer exist may have moved. `_claim_moved_array` removes those that it matches.
@@ -307,7 +315,7 @@ class Resumed:
                 array = _claim_moved_array(path, leaf, unclaimed)
 
             if array is not None and _can_replace(array, leaf):
-                arrays[path] = array if trees.is_key(leaf) else array.astype(leaf.dtype)
+                arrays[path] = array if trees.is_random_key(leaf) else array.astype(leaf.dtype)
                 has_restored_field |= _is_solver_field(path)
             elif _COUNT_PATH.match(path):  # the count of an oracle that the checkpoint does not know starts at 0
                 arrays[path] = np.zeros(leaf.shape, leaf.dtype)
@@ -319,7 +327,7 @@ class Resumed:
         # Old formats do not name the solver. If its fields are all different, it was another one.
         are_all_fields_different = missing_fields and unclaimed and not has_restored_field
         if self._saved.format < FIRST_FULL_FORMAT and are_all_fields_different:
-            self._refuse("solver")
+            self._raise_mismatch("solver")
         return arrays, list(dict.fromkeys(missing_fields))
 
     def _reusable_arrays(self) -> dict[str, PyTree]:
@@ -327,14 +335,18 @@ class Resumed:
         saved = self._saved
         arrays = {path: a for path, a in saved.arrays.items() if not _POINT_PATH.match(path) and path != ".rows"}
 
-        has_default_rule_changed = saved.about["stop"][:-1] != self._about["stop"][:-1]  # the last item is a hash
+        has_default_rule_changed = saved.about["stop"][:-1] != self._run_header["stop"][:-1]  # the last item is a hash
         if has_default_rule_changed:
-            return {path: a for path, a in arrays.items() if path != CODE and not path.startswith(".monitor.memory")}
+            return {
+                path: a
+                for path, a in arrays.items()
+                if path != STATUS_CODE_PATH and not path.startswith(".monitor.memory")
+            }
         return arrays
 
 
-@functools.partial(BoundedProgram, static=("static", "estimates"))
-def _first_measure(leaves: list[PyTree], x: PyTree, *, static: Static, estimates: bool) -> Array:
+@functools.partial(BoundedCacheJit, static=("static", "estimates"))
+def _compute_first_metric(leaves: list[PyTree], x: PyTree, *, static: StaticPart, estimates: bool) -> Array:
     """Compute the problem's first metric at `x`; with `estimates` on the subsample that the records use."""
     problem = static.join(leaves)
     if estimates:

@@ -26,14 +26,21 @@ from ..algorithms.solver import Solver
 from ..arrays import trees
 from ..running import pacing
 from ..running.chunk import traced_programs
-from ..running.hosts import is_spread
-from ..running.setup import Setup
+from ..running.hosts import is_multiprocess_array
+from ..running.setup import RunSetup
 from ..tracing.fingerprint import fingerprint
-from ..tracing.program import Static
-from ._identity import describe_software, first_difference, has_replaced_array, summarize_arrays
+from ..tracing.program import StaticPart
+from ._identity import describe_software, first_differing_part, has_replaced_array, summarize_arrays
 from .saved_run import FIRST_FULL_FORMAT, SavedRun
 
-__all__ = ["difference", "difference_without_data", "has_same_start", "identify", "is_proved", "runs_only_optax"]
+__all__ = [
+    "build_identity_header",
+    "find_differing_part",
+    "find_stream_mismatch",
+    "has_matching_hashes",
+    "has_same_start",
+    "runs_only_optax",
+]
 
 _HASHED_PARTS = ("problem", "start", "key", "stop", "record", "every", "solver")
 _SOLVER_CODE = "solver code"
@@ -44,24 +51,24 @@ _MAX_DEPTH = 12
 _MAX_LIST_ITEMS = 100
 
 
-def identify(setup: Setup) -> dict[str, Any]:
+def build_identity_header(setup: RunSetup) -> dict[str, Any]:
     """Build the header that identifies a run in its checkpoints.
 
     Under the same software, hashes identify the run; that of "solver" covers the whole traced program. Under other
     software the traces differ, so the header also has what can be compared then: the solver's settings as text, which
     of them and of the options have their default values, and numerical summaries of the data and the start.
     """
-    # `Static.split` separates the arrays of a pytree from its static rest, and `join` puts them together again.
-    leaves, static = Static.split(setup.parts)
-    programs = traced_programs(leaves, setup.x, static=static, plan=setup.plan, capacity=pacing.ROWS)
-    data, static_problem = Static.split(setup.problem)
+    # `StaticPart.split` separates the arrays of a pytree from its static rest, and `join` puts them together again.
+    leaves, static = StaticPart.split(setup.loop_arguments)
+    programs = traced_programs(leaves, setup.x, static=static, plan=setup.plan, capacity=pacing.MAX_RECORDS_PER_CHUNK)
+    data, static_problem = StaticPart.split(setup.problem)
     objective_program = jax.make_jaxpr(lambda data, x: static_problem.join(data).value(x))(data, setup.x)
 
-    solver_arrays, _ = Static.split(setup.solver)
-    rule_arrays, _ = Static.split(setup.settings.rules)
+    solver_arrays, _ = StaticPart.split(setup.solver)
+    rule_arrays, _ = StaticPart.split(setup.settings.rules)
 
     # A setting has no text if its value has no form that means the same in all versions.
-    settings = list(_settings(setup.solver))
+    settings = list(_walk_settings(setup.solver))
     setting_texts = {setting.path: setting.text for setting in settings if setting.text is not None}
 
     return {
@@ -80,7 +87,7 @@ def identify(setup: Setup) -> dict[str, Any]:
     }
 
 
-def _options_at_default(setup: Setup) -> list[str]:
+def _options_at_default(setup: RunSetup) -> list[str]:
     """Return those of the options "stop" and "record" that have their default value in this run."""
     default_rule = setup.solver.stopping()
     default_names = [] if default_rule is None else [rule.describe() for rule in default_rule.leaves()]
@@ -93,31 +100,33 @@ def _options_at_default(setup: Setup) -> list[str]:
     return options
 
 
-def is_proved(saved: SavedRun, about: Mapping[str, Any]) -> bool:
-    """Whether the hashes show that a checkpoint belongs to the run with the header `about`."""
-    return first_difference(saved.about, about, _HASHED_PARTS) is None
+def has_matching_hashes(saved: SavedRun, run_header: Mapping[str, Any]) -> bool:
+    """Whether the hashes show that a checkpoint belongs to the run with the header `run_header`."""
+    return first_differing_part(saved.about, run_header, _HASHED_PARTS) is None
 
 
-def difference(saved: SavedRun, about: Mapping[str, Any], setup: Setup) -> str | None:
+def find_differing_part(saved: SavedRun, run_header: Mapping[str, Any], setup: RunSetup) -> str | None:
     """Name the part of the run in which a checkpoint differs, such as "problem" or "start", or return None.
 
-    `saved.about` is the checkpoint's header, and `about` the header of the current run `setup`.
+    `saved.about` is the checkpoint's header, and `run_header` the header of the current run `setup`.
     """
     stored_software = _stored_section(saved, "software")
-    changed_software = {name for name, version in about["software"].items() if stored_software.get(name) != version}
+    changed_software = {
+        name for name, version in run_header["software"].items() if stored_software.get(name) != version
+    }
 
     # Hashes of traced programs can be compared only under the same software. If just the solver's code has changed, all
     # hashes but that of the solver still can.
     if changed_software <= {_SOLVER_CODE}:
         parts = [part for part in _HASHED_PARTS if not (part == "solver" and changed_software)]
-        differing_part = first_difference(saved.about, about, parts)
+        differing_part = first_differing_part(saved.about, run_header, parts)
         if differing_part:
             return differing_part
 
     # Numerical summaries of the data and of the start can be compared under any software.
     stored_summaries = _stored_section(saved, "summaries")
     for name, part in (("data", "problem"), ("x0", "start")):
-        if has_replaced_array(stored_summaries.get(name, []), about["summaries"][name]):
+        if has_replaced_array(stored_summaries.get(name, []), run_header["summaries"][name]):
             return part
 
     # A checkpoint that was written without a random key is accepted with any key.
@@ -125,54 +134,56 @@ def difference(saved: SavedRun, about: Mapping[str, Any], setup: Setup) -> str |
     key = setup.settings.key
     if key is not None and saved.about["key"] not in (hash_function(key), hash_function(None)):
         return "key"
-    return _difference_in_options(saved, about)
+    return _difference_in_options(saved, run_header)
 
 
-def _difference_in_options(saved: SavedRun, about: Mapping[str, Any]) -> str | None:
-    """Name the option in which the run with the header `about` differs from the checkpoint, or return None.
+def _difference_in_options(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
+    """Name the option in which the run with the header `run_header` differs from the checkpoint, or return None.
 
     An option that had its default value both then and now may differ, since defaults change between versions.
     """
     stored_header = saved.about
-    left_at_default = set(about["defaults"])
+    left_at_default = set(run_header["defaults"])
     if saved.format >= FIRST_FULL_FORMAT:  # older formats do not say what was a default
         left_at_default &= set(stored_header["defaults"])
 
     # "stop" lists the descriptions of the stopping rules, and then a hash, which is left out here.
-    has_same_rules = stored_header["stop"][:-1] == about["stop"][:-1]
+    has_same_rules = stored_header["stop"][:-1] == run_header["stop"][:-1]
     if not has_same_rules and "stop" not in left_at_default:
         return "stop"
 
-    has_default_record_grown = "record" in left_at_default and set(stored_header["record"]) <= set(about["record"])
-    if stored_header["record"] != about["record"] and not has_default_record_grown:
+    has_default_record_grown = "record" in left_at_default and set(stored_header["record"]) <= set(run_header["record"])
+    if stored_header["record"] != run_header["record"] and not has_default_record_grown:
         return "record"
 
-    if stored_header["every"] != about["every"] or stored_header.get("estimates") != about.get("estimates"):
+    if stored_header["every"] != run_header["every"] or stored_header.get("estimates") != run_header.get("estimates"):
         return "every"
 
     # The solver's settings are texts by path. One that the checkpoint does not have counts as equal.
     stored_settings = _stored_section(saved, "settings")
-    for path, text in about["settings"].items():
+    for path, text in run_header["settings"].items():
         if stored_settings.get(path, text) != text and path not in left_at_default:
             return "solver"
     return None
 
 
-def difference_without_data(saved: SavedRun, about: Mapping[str, Any]) -> str | None:
+def find_stream_mismatch(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
     """Name the part in which a checkpoint differs from a streamed run, whose data and programs cannot be compared."""
-    if not has_same_settings(saved.about, about):
+    if not has_same_settings(saved.about, run_header):
         return "solver"
-    return first_difference(saved.about, about, ("start", "key", "stop", "record", "every"))
+    return first_differing_part(saved.about, run_header, ("start", "key", "stop", "record", "every"))
 
 
-def has_same_settings(stored: Mapping[str, Any], about: Mapping[str, Any]) -> bool:
+def has_same_settings(stored: Mapping[str, Any], run_header: Mapping[str, Any]) -> bool:
     """Whether a solver has the settings in a stored header. A later version may add others, and change defaults."""
     settings = stored.get("settings", {})
-    defaults = set(stored.get("defaults", ())) & set(about["defaults"])
-    return bool(settings) and all(about["settings"].get(path) == settings[path] for path in settings.keys() - defaults)
+    defaults = set(stored.get("defaults", ())) & set(run_header["defaults"])
+    return bool(settings) and all(
+        run_header["settings"].get(path) == settings[path] for path in settings.keys() - defaults
+    )
 
 
-def has_same_start(saved: SavedRun, setup: Setup) -> bool:
+def has_same_start(saved: SavedRun, setup: RunSetup) -> bool:
     """Whether the run of a checkpoint began at this very point, bit for bit."""
     digest = _digest_of_format_1(setup.x) if saved.format == 1 else fingerprint(jax.tree.leaves(setup.x))
     return saved.about["start"] == digest
@@ -182,7 +193,7 @@ def runs_only_optax(solver: Solver) -> bool:
     """Whether a solver's update comes from Optax and the user, so that no version of fallline changes its steps."""
     from ..algorithms.optimizer import Optimizer
 
-    modules = {setting.module.partition(".")[0] for setting in _settings(solver) if setting.module}
+    modules = {setting.module.partition(".")[0] for setting in _walk_settings(solver) if setting.module}
     return type(solver) is Optimizer and "fallline" not in modules
 
 
@@ -197,9 +208,9 @@ def _digest_of_format_1(tree: PyTree) -> str:
     structure_without_addresses = re.sub(r"0x[0-9a-f]+", "", str(structure))
     digest = hashlib.sha256(structure_without_addresses.encode())
     for leaf in leaves:
-        if is_spread(leaf):
+        if is_multiprocess_array(leaf):
             continue
-        array = np.ascontiguousarray(jax.random.key_data(leaf) if trees.is_key(leaf) else leaf)
+        array = np.ascontiguousarray(jax.random.key_data(leaf) if trees.is_random_key(leaf) else leaf)
         digest.update(f"{array.dtype}{array.shape}".encode() + array.tobytes())
     return digest.hexdigest()[:32]
 
@@ -213,7 +224,7 @@ def _hash_solver_code(solver: Solver) -> str:
     The search starts at their classes. A class contributes the names of its fields and leads to its methods. A function
     contributes its bytecode and leads to the functions and dataclasses of its own module that it names.
     """
-    inner_solvers = [setting.value for setting in _settings(solver) if isinstance(setting.value, Solver)]
+    inner_solvers = [setting.value for setting in _walk_settings(solver) if isinstance(setting.value, Solver)]
     pending: list[type | types.FunctionType] = [type(solver), *map(type, inner_solvers)]
     visited = set()
     contents = []
@@ -258,7 +269,7 @@ class _Setting:
     module: str = ""
 
 
-def _settings(
+def _walk_settings(
     value: object, path: str = "", is_default: bool = False, ancestors: tuple[int, ...] = (), is_opaque: bool = False
 ) -> Iterator[_Setting]:
     """Yield `value` and, recursively, all its parts as settings: a solver's fields, and what its functions capture.
@@ -280,7 +291,9 @@ def _settings(
     defaults = _parameter_defaults(type(value).__module__ if _is_dataclass_instance(value) else module)
     for name, child in children.items():
         has_default = _value_text(child) in defaults.get(str(name), ())
-        yield from _settings(child, f"{path}.{name}", has_default, (*ancestors, id(value)), is_opaque or hides_layout)
+        yield from _walk_settings(
+            child, f"{path}.{name}", has_default, (*ancestors, id(value)), is_opaque or hides_layout
+        )
 
 
 def _children(value: Any) -> tuple[Mapping[Any, object], bool]:
@@ -333,7 +346,11 @@ def _value_text(value: object) -> str | None:
     if value is None or isinstance(value, str):
         return repr(value)
 
-    if isinstance(value, np.ndarray | jax.Array) and not trees.is_key(value) and not is_spread(value):
+    if (
+        isinstance(value, np.ndarray | jax.Array)
+        and not trees.is_random_key(value)
+        and not is_multiprocess_array(value)
+    ):
         if value.ndim:
             return fingerprint(np.asarray(value))
         value = value.item()  # an array without axes counts as a number

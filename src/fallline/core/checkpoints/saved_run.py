@@ -17,20 +17,28 @@ from jaxtyping import PyTree
 from ..errors import InputError
 from ..results.calls import Calls
 from ..results.status import Ending
-from ..running.chunk import decode, encode
-from ..running.hosts import placed
-from .array_file import CheckpointError, decoding, read_file, require
-from .shard_files import with_shards
+from ..running.chunk import decode_status, encode_status
+from ..running.hosts import place_like
+from .array_file import CheckpointError, read_array_file, reporting_damaged_file, require_content
+from .shard_files import load_sharded_arrays
 
-__all__ = ["CODE", "FIRST_FULL_FORMAT", "POINT", "SavedRun", "path_parts", "read_run", "restore"]
+__all__ = [
+    "FIRST_FULL_FORMAT",
+    "POINT_PATH",
+    "STATUS_CODE_PATH",
+    "SavedRun",
+    "path_parts",
+    "read_saved_run",
+    "restore_leaves",
+]
 
 # The paths of the point and of the code that says how the run ended, in the carry (the loop's state).
-POINT = ".state.x"
-CODE = ".monitor.code"
-STAGED = "staged"  # field of the header that runs have if they began after release 0.3.0
+POINT_PATH = ".state.x"
+STATUS_CODE_PATH = ".monitor.code"
+STAGED_HEADER_FIELD = "staged"  # field of the header that runs have if they began after release 0.3.0
 FIRST_FULL_FORMAT = 3  # since this format, the header has the software, the solver's settings and summaries of the data
 
-_CARRY = "['carry']"
+_CARRY_PREFIX = "['carry']"
 _COUNT_PATH = re.compile(r"(?:\.state\.calls|\.loop_calls)\.counts\['(\w+)'\]")
 _PATH_PART = re.compile(
     r"""
@@ -68,26 +76,26 @@ class SavedRun:
 
     def with_shards(self, like: Mapping[str, Any]) -> SavedRun:
         """The run with the arrays that were sharded over processes, placed as those of the same paths in `like`."""
-        names = [name.removeprefix(_CARRY) for name in self.about.get("shards", ())]
-        return dataclasses.replace(self, arrays=with_shards(self.path, self.arrays, names, like))
+        names = [name.removeprefix(_CARRY_PREFIX) for name in self.about.get("shards", ())]
+        return dataclasses.replace(self, arrays=load_sharded_arrays(self.path, self.arrays, names, like))
 
     def __repr__(self) -> str:
         return f"<SavedRun: {self.path}, step {self.steps}, {len(self.history['step'])} records; calls: {self.calls}>"
 
 
-def read_run(path: Path, *, gathered: bool = False) -> SavedRun:
+def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
     """Read the run in a checkpoint file of any format.
 
-    Arrays that were sharded over processes are only described, by shape and dtype, unless they are to be `gathered`.
+    Arrays that were sharded over processes are only described, by shape and dtype, unless they are to be `gathers_shards`.
 
     **Raises:** `CheckpointError` where the file is damaged or holds no run.
     """
-    version, arrays, about = read_file(path)
+    version, arrays, about = read_array_file(path)
     if "kind" in about:  # only the header of a saved solution has this field
         raise CheckpointError(f"{path}: not the checkpoint of a run; `load` reads a saved solution")
 
-    # `require` raises `ValueError` with what was expected, and `decoding` reports that as a damaged file.
-    with decoding(path):
+    # `require_content` raises `ValueError` with what was expected, and `reporting_damaged_file` reports that as a damaged file.
+    with reporting_damaged_file(path):
         if version == 1:
             arrays, about = _from_format_1(arrays, about)
         _check_header(about, version)
@@ -96,19 +104,21 @@ def read_run(path: Path, *, gathered: bool = False) -> SavedRun:
         shards = about.get("shards", {})
         for name, (dtype, shape) in shards.items():
             arrays[name] = jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype))
-        arrays = with_shards(path, arrays, shards if gathered else (), None)
+        arrays = load_sharded_arrays(path, arrays, shards if gathers_shards else (), None)
 
         # Arrays are named by their paths in the saved pytree. Its carry is the loop's state: all that one step passes
         # to the next.
-        carry = {name.removeprefix(_CARRY): array for name, array in arrays.items() if name.startswith(_CARRY)}
+        carry = {
+            name.removeprefix(_CARRY_PREFIX): array for name, array in arrays.items() if name.startswith(_CARRY_PREFIX)
+        }
         steps = _read_integer(carry[".step"])
-        require(0 <= steps < 2**31, "a step counter of 32 bits")
+        require_content(0 <= steps < 2**31, "a step counter of 32 bits")
         seconds = arrays["['seconds']"]
-        require(seconds.shape == () and seconds.dtype.kind == "f" and 0 <= seconds < np.inf, "a run time")
+        require_content(seconds.shape == () and seconds.dtype.kind == "f" and 0 <= seconds < np.inf, "a run time")
 
         # The header's "stop" lists the stopping rules and then a hash, hence the − 1.
-        ending, rule_index = decode(_read_integer(carry[CODE]))
-        require(ending in list(Ending) and rule_index < len(about["stop"]) - 1, "the code of an ending")
+        ending, rule_index = decode_status(_read_integer(carry[STATUS_CODE_PATH]))
+        require_content(ending in list(Ending) and rule_index < len(about["stop"]) - 1, "the code of an ending")
 
         # The history was saved as a pair: the numbers of the records, and their rows.
         return SavedRun(
@@ -143,15 +153,15 @@ def _read_calls(carry: Mapping[str, np.ndarray]) -> Calls:
     # ".laps" counts the overflows for each of the solver's oracles, in alphabetical order.
     if ".laps" in carry:
         overflows = carry[".laps"]
-        require(overflows.shape == (len(solver_oracles),) and overflows.dtype.kind == "i", "laps of the counts")
+        require_content(overflows.shape == (len(solver_oracles),) and overflows.dtype.kind == "i", "laps of the counts")
         calls += Calls(**{name: 2**32 * int(n) for name, n in zip(sorted(solver_oracles), overflows, strict=True)})
     return calls
 
 
-def _read_point(arrays: Mapping[str, np.ndarray], carry: Mapping[str, np.ndarray], about: Mapping[str, Any]) -> PyTree:
+def _read_point(arrays: Mapping[str, np.ndarray], carry: Mapping[str, np.ndarray], header: Mapping[str, Any]) -> PyTree:
     """Return the point of a checkpoint as nested dictionaries and lists of arrays.
 
-    `arrays` has all arrays of the file by path, `carry` those of the loop's state, and `about` is the header. If the
+    `arrays` has all arrays of the file by path, `carry` those of the loop's state, and `header` is the header. If the
     solver ran in other variables than the user's, the file has the user's point under "exported", which is preferred.
     """
     # The solver's point is at `.state.x`. Key its leaves by the rest of their paths.
@@ -163,17 +173,17 @@ def _read_point(arrays: Mapping[str, np.ndarray], carry: Mapping[str, np.ndarray
 
     # A compiled run has a point of floating arrays. An iteration on the host, whose header has "arguments", may have
     # any point, such as integer labels.
-    is_host_iteration = "arguments" in about
+    is_host_iteration = "arguments" in header
     if not is_host_iteration:
         are_floating = all(jnp.issubdtype(array.dtype, jnp.inexact) for array in solver_leaves.values())
-        require(solver_leaves and are_floating, "a point")
+        require_content(solver_leaves and are_floating, "a point")
 
     user_leaves = {path_parts(path)[1:]: array for path, array in arrays.items() if path.startswith("['exported']")}
-    return _nest(user_leaves or solver_leaves)
+    return _nest_by_path(user_leaves or solver_leaves)
 
 
 def _read_integer(array: np.ndarray) -> int:
-    require(array.shape == () and array.dtype.kind in "iu" and abs(int(array)) < 2**31, "an integer of 32 bits")
+    require_content(array.shape == () and array.dtype.kind in "iu" and abs(int(array)) < 2**31, "an integer of 32 bits")
     return int(array)
 
 
@@ -181,30 +191,40 @@ def _are_strings(values: object) -> bool:
     return isinstance(values, list) and all(isinstance(value, str) for value in values)
 
 
-def _check_header(about: Mapping[str, Any], version: int) -> None:
+def _check_header(header: Mapping[str, Any], version: int) -> None:
     """Check the types of the fields in a checkpoint's header, so that a damaged file fails here and not later."""
-    require(_are_strings([about[name] for name in ("problem", "solver", "start", "key")]), "hashes")
-    require(_are_strings(about["record"]) and _are_strings(about["stop"]) and about["stop"], "lists of names")
-    require(type(about["every"]) is int and 1 <= about["every"] < 2**31, "the steps between records")
+    require_content(_are_strings([header[name] for name in ("problem", "solver", "start", "key")]), "hashes")
+    require_content(
+        _are_strings(header["record"]) and _are_strings(header["stop"]) and header["stop"], "lists of names"
+    )
+    require_content(type(header["every"]) is int and 1 <= header["every"] < 2**31, "the steps between records")
     if version < FIRST_FULL_FORMAT:
         return
 
-    require(_are_strings([*about["software"].values(), *about["settings"].values()]), "versions and settings")
-    require(_are_strings(about["defaults"]), "a list of names")
+    require_content(_are_strings([*header["software"].values(), *header["settings"].values()]), "versions and settings")
+    require_content(_are_strings(header["defaults"]), "a list of names")
     for name in ("data", "x0"):
-        for shape, norm, projection in about["summaries"][name]:
-            require(isinstance(shape, str) and type(norm) is float and type(projection) is float, "summaries of arrays")
+        for shape, norm, projection in header["summaries"][name]:
+            require_content(
+                isinstance(shape, str) and type(norm) is float and type(projection) is float, "summaries of arrays"
+            )
 
 
-def _read_history(numbers: np.ndarray, rows: np.ndarray, steps: int, about: Mapping[str, Any]) -> dict[str, np.ndarray]:
+def _read_history(
+    numbers: np.ndarray, rows: np.ndarray, steps: int, header: Mapping[str, Any]
+) -> dict[str, np.ndarray]:
     """Check the stored records and their numbers, and return a column for each recorded quantity and for the step."""
-    require(numbers.ndim == 1 and numbers.dtype.kind == "i" and numbers[0] == 0, "records that begin with number 0")
-    require(np.all(numbers[1:] > numbers[:-1]) and numbers[-1] == steps // about["every"], "records up to the step")
-    require(rows.shape == (len(numbers), len(about["record"])), "a row for each record")
-    require(jnp.issubdtype(rows.dtype, jnp.floating), "records of real numbers")
+    require_content(
+        numbers.ndim == 1 and numbers.dtype.kind == "i" and numbers[0] == 0, "records that begin with number 0"
+    )
+    require_content(
+        np.all(numbers[1:] > numbers[:-1]) and numbers[-1] == steps // header["every"], "records up to the step"
+    )
+    require_content(rows.shape == (len(numbers), len(header["record"])), "a row for each record")
+    require_content(jnp.issubdtype(rows.dtype, jnp.floating), "records of real numbers")
 
-    columns = {name: rows[:, i].copy() for i, name in enumerate(about["record"])}
-    return {**columns, "step": numbers.astype(np.int64) * about["every"]}
+    columns = {name: rows[:, i].copy() for i, name in enumerate(header["record"])}
+    return {**columns, "step": numbers.astype(np.int64) * header["every"]}
 
 
 def path_parts(path: str) -> tuple[str | int, ...]:
@@ -220,7 +240,7 @@ def path_parts(path: str) -> tuple[str | int, ...]:
     return tuple(parts)
 
 
-def _nest(leaves: Mapping[tuple[str | int, ...], PyTree]) -> PyTree:
+def _nest_by_path(leaves: Mapping[tuple[str | int, ...], PyTree]) -> PyTree:
     """Build nested dictionaries with these leaves at their paths. One whose keys are 0, 1, 2, ... becomes a list."""
     if () in leaves:
         leaf = leaves[()]
@@ -229,14 +249,14 @@ def _nest(leaves: Mapping[tuple[str | int, ...], PyTree]) -> PyTree:
     subtrees: dict[str | int, dict[tuple[str | int, ...], PyTree]] = {}
     for parts, leaf in leaves.items():
         subtrees.setdefault(parts[0], {})[parts[1:]] = leaf
-    children = {key: _nest(subtree) for key, subtree in subtrees.items()}
+    children = {key: _nest_by_path(subtree) for key, subtree in subtrees.items()}
 
     is_list = list(children) == list(range(len(children)))
     return list(children.values()) if is_list else children
 
 
-def restore(arrays: Mapping[str, Any], like: PyTree, prefix: str = "") -> PyTree:
-    """Replace each leaf of `like` by the saved array with its path, placed on the same devices.
+def restore_leaves(arrays: Mapping[str, Any], template: PyTree, prefix: str = "") -> PyTree:
+    """Replace each leaf of `template` by the saved array with its path, placed on the same devices.
 
     **Raises:** `InputError` where a leaf is missing, or of another shape or dtype.
     """
@@ -246,11 +266,13 @@ def restore(arrays: Mapping[str, Any], like: PyTree, prefix: str = "") -> PyTree
         array = arrays.get(name)
         if array is None or array.shape != leaf.shape or array.dtype != leaf.dtype:
             got = "nothing" if array is None else f"{array.dtype}{list(array.shape)}"
-            raise InputError("checkpoint", f"{got} for {name}", f"{leaf.dtype}{list(leaf.shape)}, as in this run")
+            raise InputError(
+                "checkpoint", got=f"{got} for {name}", expected=f"{leaf.dtype}{list(leaf.shape)}, as in this run"
+            )
         # An array that is on a device already is copied, since the carry is donated.
-        return array.copy() if isinstance(array, jax.Array) else placed(array, leaf)
+        return array.copy() if isinstance(array, jax.Array) else place_like(array, leaf)
 
-    return jax.tree_util.tree_map_with_path(restore_leaf, like)
+    return jax.tree_util.tree_map_with_path(restore_leaf, template)
 
 
 # Paths of format 1 and what replaces them, in this order.
@@ -262,13 +284,13 @@ _RENAMED_PATHS = (
     (r"\.calls\.(gradient|value|hvp|minibatch)$", r".calls.counts['\1']"),
     (r"\.target_gradients$", r".calls.counts['target_gradient']"),
 )
-_ENDINGS_OF_FORMAT_1 = 8  # its code of a finished run was `ending + 8 * (index of the stopping rule + 1)`
+_FORMAT_1_CODE_BASE = 8  # its code of a finished run was `ending + 8 * (index of the stopping rule + 1)`
 
 
-def _from_format_1(arrays: Mapping[str, Any], about: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+def _from_format_1(arrays: Mapping[str, Any], header: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Convert the arrays and the header of a checkpoint from format 1 to format 2.
 
-    Arrays are keyed by their paths in the saved pytree; `_CARRY` is the prefix of those in the loop's state.
+    Arrays are keyed by their paths in the saved pytree; `_CARRY_PREFIX` is the prefix of those in the loop's state.
     """
     renamed = {}
     for name, array in arrays.items():
@@ -279,20 +301,20 @@ def _from_format_1(arrays: Mapping[str, Any], about: Mapping[str, Any]) -> tuple
 
     # Format 1 kept every record, and so did not store their numbers.
     records = renamed.pop("['records']")
-    steps = _read_integer(renamed[_CARRY + ".step"])
-    require(records.ndim == 2 and len(records) == steps // about["every"] + 1, "records")
+    steps = _read_integer(renamed[_CARRY_PREFIX + ".step"])
+    require_content(records.ndim == 2 and len(records) == steps // header["every"] + 1, "records")
     renamed["['history'][0]"] = np.arange(len(records))
     renamed["['history'][1]"] = records
 
     # The status code packs the ending and the stopping rule that caused it, in format 1 with another base.
-    code = _read_integer(renamed[_CARRY + CODE])
+    code = _read_integer(renamed[_CARRY_PREFIX + STATUS_CODE_PATH])
     has_ended = code > 0
     if has_ended:
-        rule_number, ending = divmod(code, _ENDINGS_OF_FORMAT_1)  # rules are numbered from 1; 0 is the solver itself
-        renamed[_CARRY + CODE] = np.asarray(encode(Ending(ending), rule_number - 1), np.int32)
+        rule_number, ending = divmod(code, _FORMAT_1_CODE_BASE)  # rules are numbered from 1; 0 is the solver itself
+        renamed[_CARRY_PREFIX + STATUS_CODE_PATH] = np.asarray(encode_status(Ending(ending), rule_number - 1), np.int32)
 
     # In later formats, "stop" has a hash after the descriptions of the rules. An empty string stands in for it.
-    return renamed, {**about, "stop": [*about["stop"], ""]}
+    return renamed, {**header, "stop": [*header["stop"], ""]}
 
 
 def _convert_component_counts(arrays: dict[str, Any]) -> None:

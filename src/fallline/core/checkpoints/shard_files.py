@@ -11,56 +11,56 @@ from typing import Any
 import jax
 import numpy as np
 
-from ..errors import InputError, in_one_line
+from ..errors import InputError, summarize_error
 from .array_file import CheckpointError
 
-__all__ = ["SUFFIX", "orbax", "with_shards", "write_shards"]
+__all__ = ["SHARD_FOLDER_SUFFIX", "import_orbax", "load_sharded_arrays", "write_shards"]
 
-SUFFIX = ".shards"
+SHARD_FOLDER_SUFFIX = ".shards"
 
 
-def orbax() -> ModuleType:
-    """Import the module `orbax.checkpoint`, or raise `InputError` if it is not installed."""
+def import_orbax() -> ModuleType:
+    """Import the module `import_orbax.checkpoint`, or raise `InputError` if it is not installed."""
     try:
         return importlib.import_module("orbax.checkpoint")
     except ImportError:
         got = "one of parameters that are sharded over processes, without Orbax"
-        raise InputError("checkpoint", got, "pip install orbax-checkpoint") from None
+        raise InputError("checkpoint", got, expected="pip install orbax-checkpoint") from None
 
 
 def write_shards(file: Path, arrays: Mapping[str, jax.Array]) -> dict[str, Any]:
     """Write arrays beside a checkpoint file, and return their dtypes and shapes. All processes must call this."""
-    with orbax().StandardCheckpointer() as checkpointer:
-        checkpointer.save(file.with_suffix(SUFFIX).absolute(), list(arrays.values()), force=True)
+    with import_orbax().StandardCheckpointer() as checkpointer:
+        checkpointer.save(file.with_suffix(SHARD_FOLDER_SUFFIX).absolute(), list(arrays.values()), force=True)
     return {name: [str(a.dtype), list(a.shape)] for name, a in arrays.items()}
 
 
-def with_shards(
-    file: Path, arrays: Mapping[str, Any], names: Collection[str], like: Mapping[str, Any] | None
+def load_sharded_arrays(
+    file: Path, arrays: Mapping[str, Any], names: Collection[str], templates: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     """Return the `arrays` of the checkpoint `file`, with those of the given `names` read from its folder of shards.
 
     For these names, `arrays` holds only a shape and a dtype. Each is restored with the sharding of the array of the
-    same name in `like`, or as a NumPy array if there is none.
+    same name in `templates`, or as a NumPy array if there is none.
 
     **Raises:** `CheckpointError` where they cannot be read.
     """
     if not names:
         return dict(arrays)
-    folder = file.with_suffix(SUFFIX).absolute()
-    orbax_checkpoint = orbax()
+    folder = file.with_suffix(SHARD_FOLDER_SUFFIX).absolute()
+    orbax_checkpoint = import_orbax()
 
     def template(name: str) -> np.ndarray | jax.ShapeDtypeStruct:
         """Tell Orbax how to restore an array: as JAX's with a sharding, or as NumPy's, by zeros that take no memory."""
         shape = arrays[name].shape
         dtype = arrays[name].dtype
-        if like is None or name not in like:
+        if templates is None or name not in templates:
             return np.broadcast_to(np.zeros((), dtype), shape)
-        return jax.ShapeDtypeStruct(shape, dtype, sharding=like[name].sharding)
+        return jax.ShapeDtypeStruct(shape, dtype, sharding=templates[name].sharding)
 
     try:
         with orbax_checkpoint.StandardCheckpointer() as checkpointer:
             restored = checkpointer.restore(folder, [template(name) for name in names])
     except (OSError, ValueError, LookupError, RuntimeError) as error:
-        raise CheckpointError(f"{folder}: cannot be read ({in_one_line(error)})") from error
+        raise CheckpointError(f"{folder}: cannot be read ({summarize_error(error)})") from error
     return {**arrays, **dict(zip(names, restored, strict=True))}

@@ -1,4 +1,4 @@
-"""`BoundedProgram`: `jax.jit` that releases the code of static arguments that are no longer in use.
+"""`BoundedCacheJit`: `jax.jit` that releases the code of static arguments that are no longer in use.
 
 JAX keeps thousands of programs for each function, for as long as that function lives. A loop over a constant in a
 user's loss makes a new program of some megabytes in each round. So each variant gets a copy of the function of its own,
@@ -16,17 +16,17 @@ from typing import Any
 
 import jax
 
-from ..errors import is_transformed
+from ..errors import is_inside_jax_transform
 
-__all__ = ["BoundedProgram", "Variant"]
+__all__ = ["BoundedCacheJit", "JitVariant"]
 
 _MAX_VARIANTS = 32  # more than a program alternates between, and some 100 MB of code
 
 CompilerOptions = Mapping[str, bool | int]
 
 
-class Variant:
-    """A copy of a function, jitted with XLA's default options (`plain`) and with the `chosen` ones, from one trace."""
+class JitVariant:
+    """A copy of a function, jitted with XLA's default options (`default_jit`) and with the `custom_jit` ones, from one trace."""
 
     def __init__(self, fn: Callable[..., Any], static: tuple[str, ...], donate: str | tuple[str, ...] | None):
         @functools.wraps(fn)
@@ -34,38 +34,38 @@ class Variant:
             return fn(*args, **keywords)
 
         self._jit = functools.partial(jax.jit, copy, static_argnames=static, donate_argnames=donate)
-        self.plain = self._jit()
-        self.chosen: jax.stages.Wrapped | None = None
+        self.default_jit = self._jit()
+        self.custom_jit: jax.stages.Wrapped | None = None
 
     def with_options(self, options: CompilerOptions | None) -> jax.stages.Wrapped:
         """The function, jitted with these options of the compiler."""
-        return self.plain if options is None else self._jit(compiler_options=dict(options))
+        return self.default_jit if options is None else self._jit(compiler_options=dict(options))
 
     def num_compiled(self) -> int:
         """Number of its compiled programs, which differ in dtypes or settings of JAX."""
-        cache_size = getattr(self.chosen, "_cache_size", None)
+        cache_size = getattr(self.custom_jit, "_cache_size", None)
         return 0 if cache_size is None else cache_size()
 
 
-class BoundedProgram:
+class BoundedCacheJit:
     """`jax.jit` of `fn`; `static` and `donate` name arguments. A subclass may choose options of the compiler."""
 
     def __init__(
         self, fn: Callable[..., Any], static: tuple[str, ...] = (), donate: str | tuple[str, ...] | None = None
     ):
         functools.update_wrapper(self, fn)
-        self._new_variant = functools.partial(Variant, fn, static, donate)
+        self._new_variant = functools.partial(JitVariant, fn, static, donate)
         self._static = static
         self._names = list(inspect.signature(fn).parameters)
-        self._inner = self._new_variant().plain
-        self._variants = collections.OrderedDict[Hashable, Variant]()
+        self._inner = self._new_variant().default_jit
+        self._variants = collections.OrderedDict[Hashable, JitVariant]()
         self._lock = threading.Lock()
         self._num_released = 0
 
     def __call__(self, *args: Any, **keywords: Any) -> Any:
         return self._jitted(args, keywords)(*args, **keywords)
 
-    def for_arguments(self, *args: Any) -> jax.stages.Wrapped:
+    def jitted_for_arguments(self, *args: Any) -> jax.stages.Wrapped:
         """The jitted function for arguments like these, which a caller with fixed shapes looks up once."""
         return self._jitted(args, {})
 
@@ -84,12 +84,12 @@ class BoundedProgram:
     def _jitted(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> jax.stages.Wrapped:
         """Return the jitted copy of the function that belongs to these static arguments and array shapes.
 
-        Each such combination has a `Variant`: a copy of the function with a `jit` cache of its own, so that its
+        Each such combination has a `JitVariant`: a copy of the function with a `jit` cache of its own, so that its
         compiled code is released when the variant is dropped.
         """
         # Inside a transformation, the function becomes a part of another program, whose compiler options apply.
         # `_inner` is the function under a plain `jit`.
-        if is_transformed() or jax.config.jax_disable_jit:  # pyright: ignore[reportAttributeAccessIssue]
+        if is_inside_jax_transform() or jax.config.jax_disable_jit:  # pyright: ignore[reportAttributeAccessIssue]
             return self._inner
 
         arguments = dict(zip(self._names, args, strict=False)) | keywords
@@ -99,12 +99,12 @@ class BoundedProgram:
         variant = self._variant((static_values, structure, *shapes))
 
         # At the first use, choose the compiler's options, which may depend on the traced program, and jit with them.
-        if variant.chosen is None:
-            options = self.compiler_options(lambda: variant.plain.trace(*args, **keywords))
-            variant.chosen = variant.with_options(options)
-        return variant.chosen
+        if variant.custom_jit is None:
+            options = self.compiler_options(lambda: variant.default_jit.trace(*args, **keywords))
+            variant.custom_jit = variant.with_options(options)
+        return variant.custom_jit
 
-    def _variant(self, key: Hashable) -> Variant:
+    def _variant(self, key: Hashable) -> JitVariant:
         """Look up or create the copy for a key, and release the least recently used one if there are too many."""
         with self._lock:
             variant = self._variants.pop(key, None) or self._new_variant()

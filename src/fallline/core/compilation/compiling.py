@@ -21,13 +21,14 @@ import equinox as eqx
 import jax
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..objectives.problem import Problem
-from ..tracing._work import Work, work_of
-from ..tracing.program import Static
-from ._bounded_jit import BoundedProgram, CompilerOptions
+from ..tracing._work import WorkEstimate, estimate_work
+from ..tracing.program import StaticPart
+from ._bounded_jit import BoundedCacheJit, CompilerOptions
 
-__all__ = ["QuickProgram", "SizedProgram", "one_off", "sized", "with_problem"]
+__all__ = ["AdaptiveEffortJit", "QuickCompileJit", "jit_adaptive_effort", "jit_run_once", "jit_with_problem"]
 
 R = TypeVar("R")
 
@@ -50,14 +51,14 @@ _MAX_LEAN_ENTRIES_IF_RUN_ONCE = 10_000_000  # about 3 ms of code that is not vec
 _MIN_LONG_OPERATIONS = 400
 
 
-class QuickProgram(BoundedProgram):
+class QuickCompileJit(BoundedCacheJit):
     """`jax.jit`, but on the CPU XLA optimizes less, and needs a quarter of the time to compile."""
 
     def compiler_options(self, trace: Callable[[], jax.stages.Traced]) -> CompilerOptions | None:
         return _options_for("quick")
 
 
-class SizedProgram(BoundedProgram):
+class AdaptiveEffortJit(BoundedCacheJit):
     """`jax.jit` with the effort that the traced program calls for. `static` and `donate` name arguments.
 
     With `runs_once` it is set-up code, which runs a few times at most; else it may run any number of times.
@@ -72,15 +73,15 @@ class SizedProgram(BoundedProgram):
     def compiler_options(self, trace: Callable[[], jax.stages.Traced]) -> CompilerOptions | None:
         if jax.default_backend() != "cpu":
             return None
-        effort = _effort(work_of(trace().jaxpr.jaxpr), self._runs_once)
+        effort = _choose_compile_effort(estimate_work(trace().jaxpr.jaxpr), self._runs_once)
         user_wants_less = effort == "lean" and jax.config.read("jax_disable_most_optimizations")
         if effort == "full" or user_wants_less:
             return None
         return _options_for(effort)
 
 
-class ProductProgram(SizedProgram):
-    """A `SizedProgram` that spends its time in matrix products, so that medium effort replaces full effort."""
+class MatmulHeavyJit(AdaptiveEffortJit):
+    """A `AdaptiveEffortJit` that spends its time in matrix products, so that medium effort replaces full effort."""
 
     def compiler_options(self, trace: Callable[[], jax.stages.Traced]) -> CompilerOptions | None:
         if jax.config.read("jax_disable_most_optimizations"):
@@ -88,7 +89,7 @@ class ProductProgram(SizedProgram):
         return super().compiler_options(trace) or _options_for("medium")
 
 
-def _effort(work: Work, runs_once: bool) -> str:
+def _choose_compile_effort(work: WorkEstimate, runs_once: bool) -> str:
     """Choose the compiler's effort from the mean number of array entries that an operation of the program computes."""
     if runs_once:
         if work.repeated_entries <= _MAX_QUICK_ENTRIES_IF_RUN_ONCE * work.operations:
@@ -102,12 +103,12 @@ def _effort(work: Work, runs_once: bool) -> str:
     return "lean" if work.entries <= max_entries * work.operations else "full"
 
 
-def one_off(fn: Callable[..., R]) -> Callable[..., R]:
+def jit_run_once(fn: Callable[..., R]) -> Callable[..., R]:
     """`equinox.filter_jit` for set-up code, which runs a few times at most."""
     return _filter_jit(fn, runs_once=True)
 
 
-def sized(fn: Callable[..., R]) -> Callable[..., R]:
+def jit_adaptive_effort(fn: Callable[..., R]) -> Callable[..., R]:
     """`equinox.filter_jit` for code that may run any number of times."""
     return _filter_jit(fn, runs_once=False)
 
@@ -119,15 +120,15 @@ class _Returned(eqx.Module):
     rest: Any = eqx.field(static=True)
 
 
-def _split(tree: PyTree) -> tuple[list[Any], tuple[Any, ...]]:
+def _split_arrays(tree: PyTree) -> tuple[list[Any], tuple[Any, ...]]:
     """Split a pytree into its arrays and a hashable rest. That holds types too, to tell 1 from 1.0 and True."""
     leaves, structure = jax.tree.flatten(tree)
     rest = tuple(None if eqx.is_array(leaf) else (type(leaf), leaf) for leaf in leaves)
     return [leaf for leaf in leaves if eqx.is_array(leaf)], (structure, rest)
 
 
-def _join(arrays: list[Any], static: tuple[Any, ...]) -> PyTree:
-    """Put a pytree together again from the two results of `_split`."""
+def _join_arrays(arrays: list[Any], static: tuple[Any, ...]) -> PyTree:
+    """Put a pytree together again from the two results of `_split_arrays`."""
     structure, rest = static
     remaining_arrays = iter(arrays)
     leaves = [next(remaining_arrays) if typed_leaf is None else typed_leaf[1] for typed_leaf in rest]
@@ -137,28 +138,28 @@ def _join(arrays: list[Any], static: tuple[Any, ...]) -> PyTree:
 def _filter_jit(fn: Callable[..., R], *, runs_once: bool) -> Callable[..., R]:
     """Compile `fn` as `equinox.filter_jit` does: arrays are traced, and all other arguments and results are static.
 
-    The compiler's effort is chosen from the size of the traced program (`SizedProgram`). `runs_once` marks set-up code,
+    The compiler's effort is chosen from the size of the traced program (`AdaptiveEffortJit`). `runs_once` marks set-up code,
     which is worth less effort.
     """
 
     def of_arrays(arrays: list[Any], *, static: tuple[Any, ...]) -> _Returned:
         """Rebuild the arguments, call `fn`, and split its result into arrays and a static rest that can leave `jit`."""
-        args, kwargs = _join(arrays, static)
-        return _Returned(*_split(fn(*args, **kwargs)))
+        args, kwargs = _join_arrays(arrays, static)
+        return _Returned(*_split_arrays(fn(*args, **kwargs)))
 
     of_arrays.__name__ = fn.__name__  # for profiles and JAX's logs
-    program = SizedProgram(of_arrays, ("static",), runs_once=runs_once)
+    program = AdaptiveEffortJit(of_arrays, ("static",), runs_once=runs_once)
 
     @functools.wraps(fn)
     def call(*args: Any, **kwargs: Any) -> R:
-        arrays, static = _split((args, kwargs))
+        arrays, static = _split_arrays((args, kwargs))
         returned = program(arrays, static=static)
-        return _join(returned.arrays, returned.rest)
+        return _join_arrays(returned.arrays, returned.rest)
 
     return call
 
 
-def with_problem(fn: Callable[..., Any]) -> Callable[..., Any]:
+def jit_with_problem(fn: Callable[..., Any]) -> Callable[..., Any]:
     """Compile `fn(problem, x, *arrays)`, so that problems with the same traced program share the compiled code.
 
     The result also has a method `lower`, as a jitted function does.
@@ -166,22 +167,22 @@ def with_problem(fn: Callable[..., Any]) -> Callable[..., Any]:
     For a point `x` with few coordinates, compiling takes longer than computing, so the compiler optimizes less.
     """
 
-    def joined(leaves: list[PyTree], other_arguments: tuple[PyTree, ...], *, static: Static) -> PyTree:
+    def joined(leaves: list[PyTree], other_arguments: tuple[PyTree, ...], *, static: StaticPart) -> PyTree:
         """Call `fn` on the problem, rebuilt from its array leaves and its static part, and on the other arguments."""
         return fn(static.join(leaves), *other_arguments)
 
-    full_program = BoundedProgram(joined, ("static",))
-    quick_program = QuickProgram(joined, ("static",))
+    full_program = BoundedCacheJit(joined, ("static",))
+    quick_program = QuickCompileJit(joined, ("static",))
 
-    def program_for(x: PyTree) -> BoundedProgram:
+    def program_for(x: PyTree) -> BoundedCacheJit:
         return quick_program if trees.flat_size(x) <= _MAX_QUICK_COORDINATES else full_program
 
     def call(problem: Problem, x: PyTree, *arrays: PyTree) -> PyTree:
-        leaves, static = Static.split(problem)
+        leaves, static = StaticPart.split(problem)
         return program_for(x)(leaves, (x, *arrays), static=static)
 
     def lower(problem: Problem, x: PyTree, *arrays: PyTree) -> jax.stages.Lowered:
-        leaves, static = Static.split(problem)
+        leaves, static = StaticPart.split(problem)
         return program_for(x).lower(leaves, (x, *arrays), static=static)
 
     call.lower = lower  # type: ignore[attr-defined]
@@ -202,15 +203,18 @@ def _options_for(effort: str) -> CompilerOptions | None:
 def _supported_options() -> CompilerOptions:
     """Return those of the options for quick compiling that this version of XLA accepts."""
     quick = {**_FAST_COMPILE_OPTIONS, _LEVEL_OPTION: _OPTIMIZATION_LEVELS["quick"]}
-    if _compiles(quick):
+    if _can_compile_with(quick):
         return quick
-    return {name: value for name, value in quick.items() if _compiles({name: value})}
+    return {name: value for name, value in quick.items() if _can_compile_with({name: value})}
 
 
-def _compiles(options: dict[str, bool | int]) -> bool:
+def _can_compile_with(options: dict[str, bool | int]) -> bool:
     """Whether XLA accepts these options for a trivial program."""
     try:
         jax.jit(lambda: 0, compiler_options=options).lower().compile()
     except jax.errors.JaxRuntimeError:
         return False
     return True
+
+
+serve_old_names(__name__)

@@ -13,17 +13,19 @@ from typing import Any, ParamSpec, TypeVar
 
 import jax
 
-__all__ = ["allows_nonfinite", "debug"]
+__all__ = ["allows_nonfinite", "rerun_with_nan_debugging"]
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-_switches = contextvars.ContextVar[tuple[bool, bool]]("switches", default=(False, False))  # as the user set them
+_user_debug_flags = contextvars.ContextVar[tuple[bool, bool]](
+    "switches", default=(False, False)
+)  # as the user set them
 
 
 def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """Decorate a function to run with `jax.debug_nans` and `jax.debug_infs` turned off.
 
-    The user's settings are saved in the context variable `_switches`, so that `debug` can turn them on again for the
+    The user's settings are saved in the context variable `_user_debug_flags`, so that `rerun_with_nan_debugging` can turn them on again for the
     user's own functions.
     """
 
@@ -32,24 +34,24 @@ def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
         user_settings = bool(jax.debug_nans.value), bool(jax.debug_infs.value)
         if not any(user_settings):
             return function(*args, **kwargs)
-        token = _switches.set(user_settings)
+        token = _user_debug_flags.set(user_settings)
         try:
             with jax.debug_nans(False), jax.debug_infs(False):
                 return function(*args, **kwargs)
         finally:
-            _switches.reset(token)
+            _user_debug_flags.reset(token)
 
     return call
 
 
-def debug(point: Callable[[], Any], *functions: Callable[[Any], Any]) -> None:
-    """If the user had turned on `jax.debug_nans` or `jax.debug_infs`, call the functions at `point()` with it on.
+def rerun_with_nan_debugging(get_point: Callable[[], Any], *functions: Callable[[Any], Any]) -> None:
+    """If the user had turned on `jax.debug_nans` or `jax.debug_infs`, call the functions at `get_point()` with it on.
 
     JAX then raises an error that names the operation whose result is not finite.
     """
-    nans, infs = _switches.get()
+    nans, infs = _user_debug_flags.get()
     if nans or infs:
-        x = point()
+        x = get_point()
         with jax.debug_nans(nans), jax.debug_infs(infs):
             for function in functions:
                 function(x)

@@ -9,17 +9,17 @@ from typing import Any
 
 from jaxtyping import PyTree
 
-from .tensors import Module, Tensor, pytorch
+from .tensors import Module, Tensor, import_torch
 
-__all__ = ["is_lightning", "optimizer_of", "silence", "training_loss"]
+__all__ = ["disable_logging", "find_lightning_optimizer", "is_lightning_module", "training_loss"]
 
 
-def is_lightning(module: Module) -> bool:
+def is_lightning_module(module: Module) -> bool:
     """Whether this is a module of `lightning` or of `pytorch_lightning`."""
     return any(base.__name__ == "LightningModule" for base in type(module).__mro__)
 
 
-def silence(module: Module) -> None:
+def disable_logging(module: Module) -> None:
     """Turn logging off, and give metrics and lists copies of their state. Only inside `module_kept`."""
     vars(module).update(dict.fromkeys(("log", "log_dict"), lambda *_, **__: None))
     vars(module).update({name: list(a) for name, a in vars(module).items() if type(a) is list})
@@ -37,7 +37,7 @@ def training_loss(module: Module, batch: PyTree) -> Tensor:
     return result["loss"] if isinstance(result, Mapping) else result
 
 
-def optimizer_of(module: Module) -> Any | None:
+def find_lightning_optimizer(module: Module) -> Any | None:
     """Return the optimizer of the last `fit`, or else one from `configure_optimizers`; None for several."""
     # Lightning accepts an optimizer, a mapping with one, a list of either, or such a list beside one of schedulers.
     optimizer = getattr(vars(module).get("_trainer"), "optimizers", None) or module.configure_optimizers()
@@ -46,4 +46,4 @@ def optimizer_of(module: Module) -> Any | None:
     if isinstance(optimizer, tuple | list):
         optimizer = optimizer[0] if len(optimizer) == 1 else None
     optimizer = optimizer.get("optimizer") if isinstance(optimizer, Mapping) else optimizer
-    return optimizer if isinstance(optimizer, pytorch().optim.Optimizer) else None
+    return optimizer if isinstance(optimizer, import_torch().optim.Optimizer) else None

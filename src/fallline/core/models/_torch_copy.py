@@ -15,9 +15,9 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import cast
 
-from ..errors import InputError, in_one_line
-from ._torch_products import intercept
-from .tensors import Module, Tensor, arrays_in, is_tensor
+from ..errors import InputError, summarize_error
+from ._torch_products import intercept_torch_calls
+from .tensors import Module, Tensor, arrays_by_path, is_tensor
 
 _MAX_DEPTH = 8  # of references followed from a module's attribute; stacked decorators need two each
 
@@ -39,10 +39,10 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     # `deepcopy` does not copy functions, so a hook or a `forward` that captures the module would go on using the
     # original. Each such function is replaced by a blank: the same code, without `torch.compile`, and with empty
     # variables. These are filled once the copy exists, since the module and its functions refer to each other.
-    references = _References(module)
+    references = _ModuleReferenceFinder(module)
     functions = references.find_functions(attributes)
     templates = {id(function): _uncompile(function) for function in functions}
-    blanks = {key: _make_blank(template) for key, template in templates.items()}
+    blanks = {key: _make_blank_function(template) for key, template in templates.items()}
     memo.update(blanks)
 
     def rebind(value: Tensor) -> Tensor:
@@ -52,10 +52,10 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     try:
         duplicate = copy.deepcopy(module, memo)
         for key, blank in blanks.items():
-            _fill_blank(blank, templates[key], rebind)
+            _fill_blank_function(blank, templates[key], rebind)
     except (TypeError, RuntimeError, copy.Error) as error:
-        got = f"a module whose copy fails with {in_one_line(error)}"
-        raise InputError(argument, got, "one that `copy.deepcopy` can copy") from error
+        got = f"a module whose copy fails with {summarize_error(error)}"
+        raise InputError(argument, got, expected="one that `copy.deepcopy` can copy") from error
 
     # Where `forward` was only compiled, remove the wrapper around the eager method, so that the copy can be pickled.
     for part, counterpart in zip(module.modules(), duplicate.modules(), strict=False):
@@ -67,11 +67,13 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     original_ids = {id(parameter) for parameter in module.parameters()} - {id(a) for a in replacements.values()}
     for name, parameter in duplicate.named_parameters():
         if id(parameter) in original_ids:
-            raise InputError(argument, f"a module whose copy shares {name} with it", "one whose copy is independent")
+            raise InputError(
+                argument, got=f"a module whose copy shares {name} with it", expected="one whose copy is independent"
+            )
     return duplicate
 
 
-def forbid_parameters(module: Module, argument: str = "model") -> contextlib.AbstractContextManager:
+def forbid_original_weights(module: Module, argument: str = "model") -> contextlib.AbstractContextManager:
     """Return a context in which to run a copy of a module: it raises `InputError` if the original's weights are used.
 
     This catches what `copy_module` cannot see, such as a class that looks the model up in a registry.
@@ -80,16 +82,16 @@ def forbid_parameters(module: Module, argument: str = "model") -> contextlib.Abs
 
     def check_call(function: Callable, args: tuple, kwargs: dict) -> object:
         """Make a call of PyTorch, unless one of its arguments is a parameter of the original."""
-        for tensor in arrays_in((args, kwargs)).values():
+        for tensor in arrays_by_path((args, kwargs)).values():
             if id(tensor) in names:
                 got = f"a module whose copy still computes with the original's {names[id(tensor)]}"
-                raise InputError(argument, got, "one that reaches its layers through `self`")
+                raise InputError(argument, got, expected="one that reaches its layers through `self`")
         return function(*args, **kwargs)
 
-    return intercept(check_call)
+    return intercept_torch_calls(check_call)
 
 
-class _References:
+class _ModuleReferenceFinder:
     """Tells which Python objects refer to a module, to one of its submodules, or to one of its tensors."""
 
     def __init__(self, module: Module):
@@ -176,13 +178,15 @@ def _read_cells(function: types.FunctionType) -> dict[int, object]:
     return contents
 
 
-def _make_blank(function: types.FunctionType) -> types.FunctionType:
+def _make_blank_function(function: types.FunctionType) -> types.FunctionType:
     """Return a function with the same code and empty variables, which can be filled once the module is copied."""
     cells = tuple(types.CellType() for _ in function.__closure__ or ())
     return types.FunctionType(function.__code__, dict(function.__globals__), function.__name__, closure=cells)
 
 
-def _fill_blank(blank: types.FunctionType, function: types.FunctionType, rebind: Callable[[Tensor], Tensor]) -> None:
+def _fill_blank_function(
+    blank: types.FunctionType, function: types.FunctionType, rebind: Callable[[Tensor], Tensor]
+) -> None:
     """Give a blank the variables, defaults and attributes of a function, each passed through `rebind`."""
     cells = blank.__closure__ or ()
     for position, value in _read_cells(function).items():

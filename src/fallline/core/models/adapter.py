@@ -7,12 +7,13 @@ from collections.abc import Callable
 
 from jaxtyping import PRNGKeyArray, PyTree
 
+from ..._deprecated import serve_old_names
 from ..arrays import inputs
 from ..errors import InputError
 from .model import Model
 from .pytree_model import PytreeModel
 from .tensors import Tensor, as_array, is_torch_module
-from .torch_model import TorchModel, copy_with, parameters_of
+from .torch_model import TorchModel, copy_with_parameters, trainable_parameters
 
 __all__ = ["adapt", "split"]
 
@@ -23,7 +24,7 @@ def adapt(model: PyTree, loss: Callable[..., Tensor], key: PRNGKeyArray | int | 
     **Raises:** `InputError` for a loss that is no function, and for a model without usable parameters.
     """
     if not callable(loss):
-        raise InputError("loss", repr(loss), "a function of the model and a batch")
+        raise InputError("loss", got=repr(loss), expected="a function of the model and a batch")
     return TorchModel(model, loss, key) if is_torch_module(model) else PytreeModel(model, loss, key)
 
 
@@ -35,7 +36,10 @@ def split(model: PyTree, name: str = "model") -> tuple[PyTree, Callable[[PyTree]
     **Raises:** `InputError` for a model without parameters, and for parameters that are not finite.
     """
     if not is_torch_module(model):
-        return inputs.split(model, name=name)
-    point = {path: as_array(p) for path, p in parameters_of(model, name, frozen=True).items()}
+        return inputs.split_parameters(model, name=name)
+    point = {path: as_array(p) for path, p in trainable_parameters(model, name, includes_frozen=True).items()}
     inputs.check_finite(name, point)
-    return point, functools.partial(copy_with, model)
+    return point, functools.partial(copy_with_parameters, model)
+
+
+serve_old_names(__name__)

@@ -14,15 +14,15 @@ import numpy as np
 from jaxtyping import Array, PRNGKeyArray, PyTree
 
 from ..arrays import inputs, trees
-from ..errors import InputError, in_one_line
+from ..errors import InputError, summarize_error
 from ..objectives.problem import Objective
-from ..running.setup import check_key
+from ..running.setup import as_random_key
 from .model import Layer, Model, Vector
 from .tensors import without_tensors
 
 __all__ = ["PytreeModel"]
 
-_EXPECTED = (
+_EXPECTED_LOSS = (
     "a function of the model and a batch; where the model is in training mode (dropout), of a key too: or else call "
     "`model.eval()` or `equinox.nn.inference_mode(model)`"
 )
@@ -35,15 +35,15 @@ class PytreeModel(Model):
         """Separate the parameters `x` from the rest of the model, and describe their layers."""
         self._loss = loss
         self._takes_key = _takes_key(loss)
-        self.x, self._rebuild = inputs.split(model, name="model", training=self._takes_key)
+        self.x, self._rebuild = inputs.split_parameters(model, name="model", training=self._takes_key)
         self._loss_at = functools.partial(_call_loss, loss, self._rebuild)  # one object, so that it is compiled once
         self.size, self.dtype = trees.flat_size(self.x), np.dtype(trees.real_dtype(self.x))
         self.layers = _describe_layers(self.x, model)
-        self._root_key = check_key(key, "the loss")
+        self._root_key = as_random_key(key, "the loss")
         self._keys = {}
         self._checked_signatures = set[object]()
 
-    def _arguments(self, batch: PyTree, seed: int) -> tuple[PyTree, Array | None]:
+    def _loss_arguments(self, batch: PyTree, seed: int) -> tuple[PyTree, Array | None]:
         """Return the batch, and the key of a seed if the loss takes one."""
         if self._takes_key and seed not in self._keys:
             self._keys[seed] = jax.random.fold_in(self._root_key, seed)
@@ -51,15 +51,15 @@ class PytreeModel(Model):
 
     def kept(self, batch: PyTree, name: str) -> PyTree:
         batch = inputs.as_arrays(without_tensors(batch))
-        return jax.tree.map(lambda a: np.array(a) if eqx.is_array(a) and not trees.is_key(a) else a, batch)
+        return jax.tree.map(lambda a: np.array(a) if eqx.is_array(a) and not trees.is_random_key(a) else a, batch)
 
-    def call(self, x: PyTree, batch: PyTree, seed: int) -> Array:
+    def uncompiled_loss(self, x: PyTree, batch: PyTree, seed: int) -> Array:
         """Evaluate the loss without compiling it, so that the caller can trace it."""
         with jax.ensure_compile_time_eval():  # the key is kept
-            arguments = self._arguments(batch, seed)
+            arguments = self._loss_arguments(batch, seed)
         return self._loss_at(x, *arguments)
 
-    def with_function(self, function: Callable[[PyTree, PyTree], Array]) -> PytreeModel:
+    def with_loss(self, function: Callable[[PyTree, PyTree], Array]) -> PytreeModel:
         """Return a model with the same parameters and another loss, which takes a point and a batch."""
         model = copy.copy(self)
         model._loss = function
@@ -75,31 +75,37 @@ class PytreeModel(Model):
         `name` stands for the batch in messages. Nothing is computed, and the shapes and dtypes that have passed are
         remembered, so that each is traced only once.
         """
-        signature = trees.signature(batch)
+        signature = trees.shapes_and_dtypes(batch)
         if signature in self._checked_signatures:
             return
 
         label = getattr(self._loss, "__name__", "the loss")
         try:
-            result = eqx.filter_eval_shape(self._loss_at, self.x, *self._arguments(batch, 0))
+            result = eqx.filter_eval_shape(self._loss_at, self.x, *self._loss_arguments(batch, 0))
         except Exception as error:
             if self._checked_signatures:  # the loss took another batch, so this one is at fault
-                shapes = ", ".join(map(trees.describe, jax.tree.leaves(batch)))
-                got = f"{shapes}, for which the loss fails with {in_one_line(error)}"
-                raise InputError(name, got, "a batch that the loss takes, as it does the first") from error
-            raise InputError("loss", f"{label}, which fails with {in_one_line(error)}", _EXPECTED) from error
+                shapes = ", ".join(map(trees.describe_array, jax.tree.leaves(batch)))
+                got = f"{shapes}, for which the loss fails with {summarize_error(error)}"
+                raise InputError(name, got, expected="a batch that the loss takes, as it does the first") from error
+            raise InputError(
+                "loss", got=f"{label}, which fails with {summarize_error(error)}", expected=_EXPECTED_LOSS
+            ) from error
         if getattr(result, "shape", None) != () or not jnp.issubdtype(result.dtype, jnp.floating):
-            raise InputError("loss", f"{jax.tree.map(trees.describe, result)} from {label}", "a real scalar: the mean")
+            raise InputError(
+                "loss",
+                got=f"{jax.tree.map(trees.describe_array, result)} from {label}",
+                expected="a real scalar: the mean",
+            )
         self._checked_signatures.add(signature)
 
     def loss(self, x: PyTree, batch: PyTree, seed: int) -> Array:
-        return _value(self._loss, self._rebuild, x, *self._arguments(batch, seed))
+        return _value(self._loss, self._rebuild, x, *self._loss_arguments(batch, seed))
 
     def gradient(self, x: PyTree, batch: PyTree, seed: int) -> tuple[Array, Array]:
-        return _gradient(self._loss, self._rebuild, x, *self._arguments(batch, seed))
+        return _gradient(self._loss, self._rebuild, x, *self._loss_arguments(batch, seed))
 
     def product(self, x: PyTree, v: Vector, batch: PyTree, seed: int) -> Array:
-        return _product(self._loss, self._rebuild, x, v, *self._arguments(batch, seed))
+        return _hessian_product(self._loss, self._rebuild, x, v, *self._loss_arguments(batch, seed))
 
     def flat(self, x: PyTree) -> np.ndarray:
         return np.asarray(_flatten(x))
@@ -112,7 +118,7 @@ class PytreeModel(Model):
 
     def objective(self, batch: PyTree, seed: int) -> Objective:
         """Return the loss on one batch as a problem, whose program can be read."""
-        return Objective(self._loss_at, self._arguments(batch, seed))
+        return Objective(self._loss_at, self._loss_arguments(batch, seed))
 
 
 def _takes_key(loss: Callable) -> bool:
@@ -169,7 +175,7 @@ def _call_loss(loss: Callable, rebuild: Callable, x: PyTree, batch: PyTree, key:
 
 
 def _is_key(leaf: PyTree) -> bool:
-    return hasattr(leaf, "dtype") and trees.is_key(leaf)
+    return hasattr(leaf, "dtype") and trees.is_random_key(leaf)
 
 
 @eqx.filter_jit
@@ -185,7 +191,7 @@ def _gradient(loss: Callable, rebuild: Callable, x: PyTree, batch: PyTree, key: 
 
 
 @eqx.filter_jit
-def _product(loss: Callable, rebuild: Callable, x: PyTree, v: Array, batch: PyTree, key: Array | None) -> Array:
+def _hessian_product(loss: Callable, rebuild: Callable, x: PyTree, v: Array, batch: PyTree, key: Array | None) -> Array:
     """Return the product of the loss's Hessian at `x` with the vector `v`, by forward over reverse mode."""
     gradient = jax.grad(lambda x: _call_loss(loss, rebuild, x, batch, key))
     return _flatten_gradient(jax.jvp(gradient, (x,), (trees.unflatten(v, x),))[1])

@@ -14,16 +14,18 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
+
 __all__ = [
-    "arrays_in",
+    "arrays_by_path",
     "as_array",
     "as_tensor",
     "first_tensor",
+    "import_torch",
     "is_array",
     "is_tensor",
     "is_torch_module",
     "map_arrays",
-    "pytorch",
     "without_tensors",
 ]
 
@@ -32,7 +34,7 @@ Tensor: TypeAlias = Any  # a `torch.Tensor`; in code that is written for both, a
 Module: TypeAlias = Any  # a `torch.nn.Module`
 
 
-def pytorch() -> Any:
+def import_torch() -> Any:
     """Return the module `torch`, which is imported at first use."""
     try:
         return sys.modules.get("torch") or importlib.import_module("torch")
@@ -42,22 +44,22 @@ def pytorch() -> Any:
 
 def is_torch_module(thing: object) -> bool:
     """Whether this is a `torch.nn.Module`."""
-    return sys.modules.get("torch") is not None and isinstance(thing, pytorch().nn.Module)
+    return sys.modules.get("torch") is not None and isinstance(thing, import_torch().nn.Module)
 
 
 def is_tensor(thing: object) -> bool:
     """Whether this is a `torch.Tensor`."""
-    return sys.modules.get("torch") is not None and isinstance(thing, pytorch().Tensor)
+    return sys.modules.get("torch") is not None and isinstance(thing, import_torch().Tensor)
 
 
-def is_array(thing: object) -> bool:
+def is_array(value: object) -> bool:
     """Whether this is an array of NumPy, JAX or PyTorch."""
-    return isinstance(thing, np.ndarray | jax.Array) or is_tensor(thing)
+    return isinstance(value, np.ndarray | jax.Array) or is_tensor(value)
 
 
 def as_array(tensor: Tensor) -> np.ndarray:
     """Convert a tensor to a NumPy array with floats of at least 32 bits, which shares its memory where it can."""
-    torch = pytorch()
+    torch = import_torch()
     tensor = tensor.detach()
     if tensor.layout is not torch.strided:
         tensor = tensor.to_dense()
@@ -69,10 +71,10 @@ def as_array(tensor: Tensor) -> np.ndarray:
 def as_tensor(array: npt.ArrayLike) -> Tensor:
     """Convert a NumPy or JAX array to a tensor on the CPU, which shares its memory where it can."""
     if isinstance(array, jax.Array) and all(device.platform == "cpu" for device in array.devices()):
-        return pytorch().from_dlpack(array.block_until_ready())
+        return import_torch().from_dlpack(array.block_until_ready())
     array = np.asarray(array)
     can_share = array.flags.writeable and array.flags.c_contiguous
-    return pytorch().from_numpy(array if can_share else array.copy())
+    return import_torch().from_numpy(array if can_share else array.copy())
 
 
 def map_arrays(function: Callable[[str, Tensor], object], batch: PyTree, path: str = "") -> PyTree:
@@ -105,7 +107,7 @@ def map_arrays(function: Callable[[str, Tensor], object], batch: PyTree, path: s
     return batch
 
 
-def arrays_in(batch: PyTree) -> dict[str, Tensor]:
+def arrays_by_path(batch: PyTree) -> dict[str, Tensor]:
     """Return the arrays of a batch by their paths, such as `['labels']` or `[0]`."""
     arrays: dict[str, Tensor] = {}
     map_arrays(arrays.setdefault, batch)
@@ -114,7 +116,7 @@ def arrays_in(batch: PyTree) -> dict[str, Tensor]:
 
 def without_tensors(thing: PyTree) -> PyTree:
     """Replace the tensors in a container, or a tensor itself, by NumPy arrays."""
-    if sys.modules.get("torch") is None or not any(map(is_tensor, arrays_in(thing).values())):
+    if sys.modules.get("torch") is None or not any(map(is_tensor, arrays_by_path(thing).values())):
         return thing
     return map_arrays(lambda _, a: as_array(a) if is_tensor(a) else a, thing)
 
@@ -122,4 +124,7 @@ def without_tensors(thing: PyTree) -> PyTree:
 def first_tensor(output: PyTree) -> Tensor:
     """Reduce a module's result to one tensor: the logits of a Hugging Face model, or else the first."""
     output = getattr(output, "logits", output)
-    return next(iter(arrays_in(output).values()), output)
+    return next(iter(arrays_by_path(output).values()), output)
+
+
+serve_old_names(__name__)

@@ -16,71 +16,85 @@ import jax
 import numpy as np
 from jaxtyping import PRNGKeyArray, PyTree
 
-from ..errors import InputError, in_one_line
-from ..running.setup import check_key
+from ..._deprecated import serve_old_names
+from ..errors import InputError, summarize_error
+from ..running.setup import as_random_key
 from . import _lightning
 from ._torch_copy import copy_module
 from .model import Layer, Model, Vector
-from .tensors import Module, Tensor, arrays_in, as_tensor, is_tensor, is_torch_module, map_arrays, pytorch
-from .torch_state import module_kept, random_state_kept
+from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
+from .torch_state import preserving_module, preserving_random_state
 
-__all__ = ["TorchModel", "assign", "copy_with", "parameters_of"]
+__all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
 
-_EXPECTED = "a function of the module and a batch that returns a scalar tensor"
-_TRANSPOSED = ("Conv1D", "ConvTranspose1d", "ConvTranspose2d", "ConvTranspose3d")  # inputs come first in their weights
-_NO_DERIVATIVE = ("torch::autograd::Error", "torch::autograd::NotImplemented")
-_REENTRANT = "CheckpointFunctionBackward"  # it works with `backward` only, and once only
+_EXPECTED_LOSS = "a function of the module and a batch that returns a scalar tensor"
+_TRANSPOSED_LAYER_TYPES = (
+    "Conv1D",
+    "ConvTranspose1d",
+    "ConvTranspose2d",
+    "ConvTranspose3d",
+)  # inputs come first in their weights
+_NO_DERIVATIVE_NODES = ("torch::autograd::Error", "torch::autograd::NotImplemented")
+_REENTRANT_CHECKPOINT_NODE = "CheckpointFunctionBackward"  # it works with `backward` only, and once only
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 
 
-def parameters_of(module: Module, argument: str = "model", *, frozen: bool = False) -> dict[str, Tensor]:
-    """Return the parameters that require a gradient, by name; with `frozen`, all floating ones. Tied ones appear once.
+def trainable_parameters(
+    module: Module, argument: str = "model", *, includes_frozen: bool = False
+) -> dict[str, Tensor]:
+    """Return the parameters that require a gradient, by name; with `includes_frozen`, all floating ones. Tied ones appear once.
 
     **Raises:** `InputError`, which names `argument`, if there are none, and for lazy, complex or sharded ones.
     """
-    torch = pytorch()
+    torch = import_torch()
     if not is_torch_module(module):
-        raise InputError(argument, type(module).__name__, "a torch.nn.Module")
+        raise InputError(argument, got=type(module).__name__, expected="a torch.nn.Module")
 
     parameters = {}
     for name, p in module.named_parameters():
-        if not (p.requires_grad or (frozen and p.is_floating_point())):
+        if not (p.requires_grad or (includes_frozen and p.is_floating_point())):
             continue
         if torch.nn.parameter.is_lazy(p) or p.is_meta:
-            raise InputError(argument, f"{name}, which has no values yet", "a module that has been loaded and run once")
+            raise InputError(
+                argument, got=f"{name}, which has no values yet", expected="a module that has been loaded and run once"
+            )
         if p.is_complex():
-            raise InputError(argument, f"complex parameters in {name}", "real ones")
+            raise InputError(argument, got=f"complex parameters in {name}", expected="real ones")
         if type(p.data) is not torch.Tensor or p.layout is not torch.strided:
-            raise InputError(argument, f"{name}, a {type(p.data).__name__}", "dense parameters that are not sharded")
+            raise InputError(
+                argument, got=f"{name}, a {type(p.data).__name__}", expected="dense parameters that are not sharded"
+            )
         if p.numel():
             parameters[name] = p
 
     if not parameters:
-        raise InputError(argument, type(module).__name__, "a module with parameters that require a gradient")
+        raise InputError(
+            argument, got=type(module).__name__, expected="a module with parameters that require a gradient"
+        )
     return parameters
 
 
-def assign(module: Module, x: Mapping[str, Tensor]) -> None:
+def assign_parameters(module: Module, x: Mapping[str, Tensor]) -> None:
     """Write arrays into the parameters that have their names."""
     parameters = dict(module.named_parameters())
-    with pytorch().no_grad():
+    with import_torch().no_grad():
         for name, array in x.items():
             parameters[name].copy_(array if is_tensor(array) else as_tensor(array))
 
 
-def copy_with(module: Module, x: Mapping[str, Tensor]) -> Module:
+def copy_with_parameters(module: Module, x: Mapping[str, Tensor]) -> Module:
     """Return a copy of a module with these arrays in the parameters that have their names."""
     duplicate = copy_module(module)
-    assign(duplicate, x)
+    assign_parameters(duplicate, x)
     return duplicate
 
 
 class TorchModel(Model):
     """A `torch.nn.Module` on any device. Batches go to the loss as the loader made them.
 
-    `parameters`: the module's own that are trained, by name; `rounding`: the machine epsilon of the coarsest one.
-    `is_exact` turns False where an operation has no second derivative, or a custom one has a wrong one; products then
-    come from central differences of the gradient. `function` is the loss. Its backward pass begins with `loss_scale`,
+    `parameters`: the module's own that are trained, by name; `machine_epsilon`: the machine epsilon of the coarsest one.
+    `has_exact_hvp` turns False where an operation has no second derivative, or a custom one has a wrong one; products then
+    come from central differences of the gradient. `loss_function` is the loss. Its backward pass begins with `loss_scale`,
     as under `torch.amp.GradScaler`.
     """
 
@@ -92,15 +106,15 @@ class TorchModel(Model):
         `key` seeds the module's random numbers, such as dropout masks; with None they are not seeded. `argument` names
         the module in error messages.
         """
-        torch = pytorch()
+        torch = import_torch()
         self._torch = torch
 
         # Unwrap a distributed module, which would wait for the other processes.
         if isinstance(module, torch.nn.parallel.DistributedDataParallel):
             module = module.module
         self.module = module
-        self.function = loss
-        self.parameters = parameters_of(module, argument)
+        self.loss_function = loss
+        self.parameters = trainable_parameters(module, argument)
         self.frozen = tuple(name for name, p in module.named_parameters() if not p.requires_grad)
 
         # Each layer has its slice (`place`) of the flat vector, which is in float32 unless a parameter has float64.
@@ -110,12 +124,12 @@ class TorchModel(Model):
 
         dtypes = {p.dtype for p in self.parameters.values()}
         self._dtype = torch.float64 if torch.float64 in dtypes else torch.float32
-        self.rounding = max(float(torch.finfo(dtype).eps) for dtype in dtypes)  # of the coarsest parameter
-        self.x = self.gathered(list(self.parameters.values()))
+        self.machine_epsilon = max(float(torch.finfo(dtype).eps) for dtype in dtypes)  # of the coarsest parameter
+        self.x = self.join_into_vector(list(self.parameters.values()))
         self.dtype = np.dtype(np.float64 if torch.float64 in dtypes else np.float32)
-        self.is_exact = True  # until Hessian products turn out to need finite differences
+        self.has_exact_hvp = True  # until Hessian products turn out to need finite differences
         self.loss_scale = 1.0  # the factor on the loss in the backward pass, as under `torch.amp.GradScaler`
-        self._is_lightning = _lightning.is_lightning(module)
+        self._is_lightning = _lightning.is_lightning_module(module)
         self._seed = None if key is None else _derive_seed(key)
 
         # These are found out at the first loss, the first gradient and the first Hessian product: whether the loss
@@ -131,15 +145,15 @@ class TorchModel(Model):
         """Return the device on which vectors are kept."""
         return "cpu"
 
-    def _vector(self, tensor: Tensor) -> Vector:
+    def _as_vector(self, tensor: Tensor) -> Vector:
         """Convert a flat tensor on the device of vectors to a vector."""
         return tensor.numpy()
 
     def zeros(self) -> Vector:
         """Return a new vector of zeros."""
-        return self._vector(self._torch.zeros(self.size, dtype=self._dtype, device=self._home()))
+        return self._as_vector(self._torch.zeros(self.size, dtype=self._dtype, device=self._home()))
 
-    def gathered(self, tensors: list[Tensor]) -> Vector:
+    def join_into_vector(self, tensors: list[Tensor]) -> Vector:
         """Join a tensor for each parameter into a vector; None gives zeros. It empties the list, to save memory."""
         flat = self._torch.empty(self.size, dtype=self._dtype, device=self._home())
         for layer in reversed(self.layers):
@@ -149,7 +163,7 @@ class TorchModel(Model):
                 part.zero_()
             else:
                 part.copy_(tensor.detach().to_dense())
-        return self._vector(flat)
+        return self._as_vector(flat)
 
     def _backpropagate(self, outputs: Tensor, cotangents: Tensor, retain: bool) -> Vector:
         """Run a backward pass from `outputs` with these `cotangents`, and return the gradient as one flat vector.
@@ -176,9 +190,9 @@ class TorchModel(Model):
         for layer, placeholder in zip(self.layers, placeholders, strict=True):
             if placeholder is None:  # the outputs do not depend on this layer
                 flat[layer.place] = 0
-        return self._vector(flat)
+        return self._as_vector(flat)
 
-    def pieces(self, vector: Vector) -> list[Tensor]:
+    def split_into_tensors(self, vector: Vector) -> list[Tensor]:
         """Split a vector into a tensor like each parameter: a view, unless dtype, device or memory format differ."""
         flat = vector if is_tensor(vector) else as_tensor(vector)
         tensors = []
@@ -190,7 +204,7 @@ class TorchModel(Model):
                 tensors.append(self._torch.empty_like(p).copy_(piece))
         return tensors
 
-    def named(self, vector: np.ndarray) -> dict[str, np.ndarray]:
+    def split_by_name(self, vector: np.ndarray) -> dict[str, np.ndarray]:
         """Split a vector into one view for each parameter, by name."""
         return {layer.name: vector[layer.place].reshape(layer.shape) for layer in self.layers}
 
@@ -210,7 +224,9 @@ class TorchModel(Model):
         batch_sampler = getattr(loader, "batch_sampler", None)
         owners = (loader, getattr(loader, "sampler", None), getattr(batch_sampler, "sampler", None))
         candidates = (getattr(owner, "generator", None) for owner in owners)
-        return random_state_kept(None, self._devices, [g for g in candidates if isinstance(g, self._torch.Generator)])
+        return preserving_random_state(
+            None, self._devices, [g for g in candidates if isinstance(g, self._torch.Generator)]
+        )
 
     def kept(self, batch: PyTree, name: str) -> PyTree:
         return _clone_batch(batch)
@@ -223,7 +239,7 @@ class TorchModel(Model):
         try:
             self.loss(self.x, batch, 0)
         except InputError:
-            if all(map(is_tensor, arrays_in(batch).values())):
+            if all(map(is_tensor, arrays_by_path(batch).values())):
                 raise
             self._takes_arrays = False
             self.loss(self.x, batch, 0)
@@ -244,44 +260,48 @@ class TorchModel(Model):
     # ---- the loss and its derivatives --------------------------------------------------------------
 
     @contextlib.contextmanager
-    def at(self, x: Vector, seed: int = 0) -> Generator[None]:
+    def using_parameters(self, x: Vector, seed: int = 0) -> Generator[None]:
         """Return a context in which the module has the parameters `x`, and its random numbers follow `seed`."""
         start = None if self._seed is None else self._seed + seed
-        with module_kept(self.module), random_state_kept(start, self._devices):
-            for p, piece in zip(self.parameters.values(), self.pieces(x), strict=True):
+        with preserving_module(self.module), preserving_random_state(start, self._devices):
+            for p, piece in zip(self.parameters.values(), self.split_into_tensors(x), strict=True):
                 p.data = piece
             if self._is_lightning:
-                _lightning.silence(self.module)
+                _lightning.disable_logging(self.module)
             yield
 
-    def value(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
-        """Return the loss as a scalar tensor, or another `function` in its place. It must be called inside `at`."""
+    def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
+        """Return the loss as a scalar tensor, or another `function` in its place. It must be called inside `using_parameters`."""
         try:
-            value = (function or self.function)(self.module, self._prepare_batch(batch))
+            value = (function or self.loss_function)(self.module, self._prepare_batch(batch))
         except self._torch.OutOfMemoryError:
             raise
         except Exception as error:
-            raise InputError("loss", f"a function that fails with {in_one_line(error)}", _EXPECTED) from error
+            raise InputError(
+                "loss", got=f"a function that fails with {summarize_error(error)}", expected=_EXPECTED_LOSS
+            ) from error
         if not is_tensor(value) or value.numel() != 1:
             got = f"a tensor of shape {tuple(value.shape)}" if is_tensor(value) else type(value).__name__
-            raise InputError("loss", got, "a scalar tensor, the mean over the batch")
+            raise InputError("loss", got, expected="a scalar tensor, the mean over the batch")
         return value.reshape(()) if value.ndim else value
 
     def loss(self, x: Vector, batch: PyTree, seed: int) -> float:
-        with self.at(x, seed):  # with autograd on, since a loss may hold derivatives, as a gradient penalty does
-            return float(self.value(batch).detach())
+        with self.using_parameters(
+            x, seed
+        ):  # with autograd on, since a loss may hold derivatives, as a gradient penalty does
+            return float(self.loss_tensor(batch).detach())
 
     def gradient(self, x: Vector, batch: PyTree, seed: int) -> tuple[float, Vector]:
         """Return the loss on a batch and its gradient at `x`. The loss is scaled up for the backward pass alone."""
-        with self.at(x, seed):
-            value = self.value(batch)
-            gradient = self.slope(value if self.loss_scale == 1 else value.float() * self.loss_scale)
+        with self.using_parameters(x, seed):
+            value = self.loss_tensor(batch)
+            gradient = self.flat_gradient_of(value if self.loss_scale == 1 else value.float() * self.loss_scale)
             if self.loss_scale != 1:
                 gradient /= self.loss_scale
             return float(value.detach()), gradient
 
-    def slope(self, value: Tensor, *, retain: bool = False) -> Vector:
-        """Return the gradient of a scalar tensor that was computed inside `at`. `retain` keeps autograd's graph."""
+    def flat_gradient_of(self, value: Tensor, *, retain: bool = False) -> Vector:
+        """Return the gradient of a scalar tensor that was computed inside `using_parameters`. `retain` keeps autograd's graph."""
         if not value.requires_grad:
             return self.zeros()
         if not self._has_reentrant_checkpoint(value):
@@ -292,13 +312,13 @@ class TorchModel(Model):
         gradients = [p.grad for p in self.parameters.values()]
         for p in self.parameters.values():
             p.grad = None
-        return self.gathered(gradients)
+        return self.join_into_vector(gradients)
 
     def _has_reentrant_checkpoint(self, value: Tensor) -> bool:
         """Whether the loss uses reentrant activation checkpointing, which rules out exact Hessian products."""
         if self._is_reentrant is None:
-            self._is_reentrant = _has_node([value], lambda node: node.name() == _REENTRANT)
-            self.is_exact &= not self._is_reentrant
+            self._is_reentrant = _has_node([value], lambda node: node.name() == _REENTRANT_CHECKPOINT_NODE)
+            self.has_exact_hvp &= not self._is_reentrant
         return self._is_reentrant
 
     def product(self, x: Vector, v: Vector, batch: PyTree, seed: int) -> Vector:
@@ -311,7 +331,7 @@ class TorchModel(Model):
 
         The graph of the gradient is built once, and each product is one backward pass through it.
 
-        Where autograd has no correct second derivative, `is_exact` is set to False for good, and the products come from
+        Where autograd has no correct second derivative, `has_exact_hvp` is set to False for good, and the products come from
         finite differences of the gradient. Inside the block the module has the parameters `x`.
         """
         torch = self._torch
@@ -320,7 +340,7 @@ class TorchModel(Model):
         def multiply(v: Vector) -> Vector:
             """Return the product by autograd while that works, and from then on by differences."""
             # A scaled loss guards against underflow in low precision, from which second derivatives would suffer too.
-            if self.is_exact and self.loss_scale == 1:
+            if self.has_exact_hvp and self.loss_scale == 1:
                 try:
                     # The first product builds the graph, which fills `gradient_edges`.
                     if gradient_edges or self._build_gradient_graph(x, batch, seed, gradient_edges):
@@ -329,7 +349,7 @@ class TorchModel(Model):
                     raise
                 except RuntimeError:  # no second derivative; any other error is raised again by the differences
                     pass
-                self.is_exact = False
+                self.has_exact_hvp = False
                 gradient_edges.clear()
             return self._multiply_by_differences(x, self.point(v), batch, seed)
 
@@ -338,7 +358,7 @@ class TorchModel(Model):
         is_recurrent = any(isinstance(part, torch.nn.RNNBase) for part in self.module.modules())
         uses_cudnn = is_recurrent and any(device.type == "cuda" for device in self._devices)
         with (
-            self.at(x, seed),
+            self.using_parameters(x, seed),
             plain_attention,
             torch.backends.cudnn.flags(False) if uses_cudnn else contextlib.nullcontext(),
         ):
@@ -350,12 +370,12 @@ class TorchModel(Model):
     def _build_gradient_graph(self, x: Vector, batch: PyTree, seed: int, edges: list[Any]) -> bool:
         """Build autograd's graph of the gradient, and return whether it can be differentiated again correctly.
 
-        The module must have the parameters `x` already (see `at`). `edges` is extended in place by the handle of each
+        The module must have the parameters `x` already (see `using_parameters`). `edges` is extended in place by the handle of each
         parameter's gradient in that graph, or by None where the gradient is constant. Until the graph has passed once,
         it is inspected for operations without a second derivative.
         """
         autograd = self._torch.autograd
-        value = self.value(batch)
+        value = self.loss_tensor(batch)
 
         # Reentrant activation checkpointing supports no second backward pass.
         if self._has_reentrant_checkpoint(value):
@@ -364,13 +384,13 @@ class TorchModel(Model):
             return True
 
         gradients = autograd.grad(value, list(self.parameters.values()), create_graph=True, allow_unused=True)
-        if not self._is_inspected and _has_node(gradients, lambda node: node.name() in _NO_DERIVATIVE):
+        if not self._is_inspected and _has_node(gradients, lambda node: node.name() in _NO_DERIVATIVE_NODES):
             return False
 
         # A custom operation may have a wrong second derivative. Then the product along the gradient is compared with
         # finite differences.
-        needs_test = not self._is_inspected and _has_node([value], _is_custom)
-        direction = self.gathered(list(gradients)) if needs_test else None
+        needs_test = not self._is_inspected and _has_node([value], _is_extension_node)
+        direction = self.join_into_vector(list(gradients)) if needs_test else None
         edges.extend(
             autograd.graph.get_gradient_edge(g) if g is not None and g.requires_grad else None for g in gradients
         )
@@ -385,7 +405,9 @@ class TorchModel(Model):
 
     def _multiply_exactly(self, edges: list[Any], v: Vector, retain: bool) -> Vector:
         """Return the Hessian times `v`, by a backward pass from the `edges` of the gradient's graph."""
-        pairs = [(edge, piece) for edge, piece in zip(edges, self.pieces(v), strict=False) if edge is not None]
+        pairs = [
+            (edge, piece) for edge, piece in zip(edges, self.split_into_tensors(v), strict=False) if edge is not None
+        ]
         if not pairs:
             return self.zeros()
         outputs, cotangents = zip(*pairs, strict=True)
@@ -404,9 +426,9 @@ class TorchModel(Model):
             return self.zeros()
 
         # The largest move is ε^(1/3) times the root mean square of the parameters, which balances truncation and
-        # rounding errors. ε, `self.rounding`, is the machine epsilon of the coarsest parameter.
+        # rounding errors. ε, `self.machine_epsilon`, is the machine epsilon of the coarsest parameter.
         typical_parameter = _norm(x) / self.size**0.5 or 1.0
-        step = length * self.rounding ** (1 / 3) * typical_parameter / largest_entry
+        step = length * self.machine_epsilon ** (1 / 3) * typical_parameter / largest_entry
         _, product = self.gradient(self.moved(x, step * v), batch, seed)
         _, gradient_behind = self.gradient(self.moved(x, -step * v), batch, seed)
         product -= gradient_behind  # in place, since each vector is as large as the model
@@ -418,7 +440,7 @@ def _derive_seed(key: PRNGKeyArray | int) -> int:
     """Derive a seed for PyTorch. Small integers are spread apart, since the number of a batch is added to the seed."""
     if isinstance(key, int) and not isinstance(key, bool):
         return abs(key) * 1_000_003 % 2**62
-    return int(np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "the loss")))).integers(2**62))
+    return int(np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "the loss")))).integers(2**62))
 
 
 def _clone_batch(batch: PyTree) -> PyTree:
@@ -434,9 +456,9 @@ def _norm(v: Vector) -> float:
     return float(v @ v) ** 0.5
 
 
-def _is_custom(node: Any) -> bool:
+def _is_extension_node(node: Any) -> bool:
     """Whether a node of autograd comes from an extension. Its backward pass may leave autograd without saying so."""
-    return isinstance(node, pytorch().autograd.function.BackwardCFunction) or "CppNode" in node.name()
+    return isinstance(node, import_torch().autograd.function.BackwardCFunction) or "CppNode" in node.name()
 
 
 def _has_node(tensors: Iterable[Tensor], predicate: Callable[[Any], bool]) -> bool:
@@ -459,7 +481,7 @@ def _describe_layers(module: Module, parameters: Mapping[str, Tensor]) -> tuple[
     A layer has the array's name, its slice of that vector, its shape, the axis that counts its units (the output
     neurons), and its role if it belongs to an embedding or a normalization.
     """
-    nn = pytorch().nn
+    nn = import_torch().nn
     submodules = dict(module.named_modules())
     layers = []
     offset = 0
@@ -473,7 +495,10 @@ def _describe_layers(module: Module, parameters: Mapping[str, Tensor]) -> tuple[
             role = "normalization"
 
         # Transposed convolutions and Hugging Face's `Conv1D` store their weights with the inputs first.
-        unit_axis = 1 if class_name in _TRANSPOSED and p.ndim > 1 else 0
+        unit_axis = 1 if class_name in _TRANSPOSED_LAYER_TYPES and p.ndim > 1 else 0
         layers.append(Layer(name, slice(offset, offset + p.numel()), tuple(p.shape), unit_axis, role))
         offset += p.numel()
     return tuple(layers)
+
+
+serve_old_names(__name__)

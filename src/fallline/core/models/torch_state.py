@@ -11,16 +11,17 @@ from typing import Any
 
 import numpy as np
 
-from .tensors import Module, Tensor, pytorch
+from ..._deprecated import serve_old_names
+from .tensors import Module, Tensor, import_torch
 
-__all__ = ["is_measuring", "module_kept", "random_state_kept"]
+__all__ = ["is_in_library_call", "preserving_module", "preserving_random_state"]
 
-_NUMPY: Any = np.random  # the global generator, which some models and many data sets draw from
+_NUMPY_RANDOM: Any = np.random  # the global generator, which some models and many data sets draw from
 _MEASURING = contextvars.ContextVar("is_measuring", default=False)
 
 
-def is_measuring() -> bool:
-    """Whether the present call of PyTorch is one of ours, inside `random_state_kept`, and no part of a training."""
+def is_in_library_call() -> bool:
+    """Whether the present call of PyTorch is one of ours, inside `preserving_random_state`, and no part of a training."""
     return _MEASURING.get()
 
 
@@ -39,21 +40,21 @@ def _restoring(restore: Callable[[], None]) -> Generator[None]:
 
 def _without_cudnn() -> contextlib.AbstractContextManager[None]:
     """Turn cuDNN off, and return a context at whose end it is as before."""
-    cudnn = pytorch().backends.cudnn
+    cudnn = import_torch().backends.cudnn
     was_enabled = cudnn.enabled
     cudnn.enabled = False
     return _restoring(lambda: setattr(cudnn, "enabled", was_enabled))
 
 
 @contextlib.contextmanager
-def module_kept(module: Module, *, evaluation: bool = False) -> Generator[None]:
+def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generator[None]:
     """Run a block in which a PyTorch module may be used freely, and restore the module afterward.
 
     Inside, the module has copies of its buffers and no gradients, and its parameters may be given other `data`.
     Afterward its parameters, gradients, buffers, modes and plain attributes are the same objects as before. Autograd is
-    on, and compiled modules run eagerly, since they have no second derivative. `evaluation` turns training mode off.
+    on, and compiled modules run eagerly, since they have no second derivative. `in_eval_mode` turns training mode off.
     """
-    torch = pytorch()
+    torch = import_torch()
     submodules = list(module.modules())
     # Each submodule has a dictionary of attributes and one of buffers. They are saved as shallow copies.
     tables = [(table, dict(table)) for part in submodules for table in (vars(part), part._buffers)]
@@ -75,7 +76,7 @@ def module_kept(module: Module, *, evaluation: bool = False) -> Generator[None]:
     eager = torch.compiler.set_stance("force_eager") if may_be_compiled else contextlib.nullcontext()
 
     # cuDNN has no backward pass of a recurrent layer in evaluation mode; PyTorch's own kernels have.
-    is_recurrent = evaluation and any(isinstance(part, torch.nn.RNNBase) for part in submodules)
+    is_recurrent = in_eval_mode and any(isinstance(part, torch.nn.RNNBase) for part in submodules)
     kernels = _without_cudnn() if is_recurrent else contextlib.nullcontext()
     with eager, kernels, torch.inference_mode(False), torch.enable_grad(), _restoring(restore):
         # A buffer that several submodules share gets one copy.
@@ -86,30 +87,30 @@ def module_kept(module: Module, *, evaluation: bool = False) -> Generator[None]:
                     part._buffers[name] = copies.setdefault(id(buffer), buffer.clone())
         for p, _, _ in parameters:
             p.grad = None
-        if evaluation:
+        if in_eval_mode:
             module.eval()
         torch.clear_autocast_cache()  # it may hold casts of the old weights
         yield
 
 
 @contextlib.contextmanager
-def random_state_kept(
-    seed: int | None = None, devices: Iterable[Any] = (), others: Iterable[Any] = ()
+def preserving_random_state(
+    seed: int | None = None, devices: Iterable[Any] = (), extra_generators: Iterable[Any] = ()
 ) -> Generator[None]:
     """Run a block after which the global generators of PyTorch, NumPy and Python are as if nothing had been drawn.
 
     With a `seed`, they all start from it. `devices` are those in use, whose accelerators have generators of their own,
-    and `others` are further `torch.Generator`s to restore. Inside the block, `is_measuring()` is true, which marks
+    and `extra_generators` are further `torch.Generator`s to restore. Inside the block, `is_in_library_call()` is true, which marks
     calls of PyTorch as this library's own and no part of the user's training.
     """
-    torch = pytorch()
-    generators = [(g, g.get_state()) for g in (torch.default_generator, *others)]
+    torch = import_torch()
+    generators = [(g, g.get_state()) for g in (torch.default_generator, *extra_generators)]
 
     # Each accelerator's generator is reached through its own module, such as `torch.cuda`.
     accelerators = [(torch.get_device_module(device), device) for device in devices if device.type != "cpu"]
     accelerator_states = [library.get_rng_state(device) for library, device in accelerators]
     python_state = random.getstate()
-    numpy_state = _NUMPY.get_state(legacy=False)
+    numpy_state = _NUMPY_RANDOM.get_state(legacy=False)
 
     def restore() -> None:
         """Put every generator back into the state that it had."""
@@ -118,7 +119,7 @@ def random_state_kept(
         for (library, device), state in zip(accelerators, accelerator_states, strict=True):
             library.set_rng_state(state, device)
         random.setstate(python_state)
-        _NUMPY.set_state(numpy_state)
+        _NUMPY_RANDOM.set_state(numpy_state)
         _MEASURING.set(was_measuring)
 
     was_measuring = _MEASURING.get()
@@ -129,5 +130,8 @@ def random_state_kept(
             for library, device in accelerators:
                 library.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
             random.seed(seed)
-            _NUMPY.seed(seed % 2**32)
+            _NUMPY_RANDOM.seed(seed % 2**32)
         yield
+
+
+serve_old_names(__name__)

@@ -17,13 +17,14 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ..errors import InputError, in_one_line
-from .tensors import Module, Tensor, as_array, first_tensor, is_tensor, pytorch
-from .torch_state import module_kept, random_state_kept
+from ..._deprecated import serve_old_names
+from ..errors import InputError, summarize_error
+from .tensors import Module, Tensor, as_array, first_tensor, import_torch, is_tensor
+from .torch_state import preserving_module, preserving_random_state
 
-__all__ = ["TranslatedModule", "running_layers"]
+__all__ = ["TranslatedModule", "track_running_layer"]
 
-_EXPECTED = (
+_EXPECTED_MODULE = (
     "linear and convolutional layers, batch normalization, pooling, sums of branches and elementwise activations"
 )
 
@@ -49,11 +50,13 @@ class TranslatedModule:
             except Exception as error:
                 failures.append(error)
         got = f"{type(self.module).__name__}, which fails for an input of shape {x.shape} with "
-        raise InputError("model", got + in_one_line(failures[0]), "a module that takes such an input") from failures[0]
+        raise InputError(
+            "model", got=got + summarize_error(failures[0]), expected="a module that takes such an input"
+        ) from failures[0]
 
 
 @contextlib.contextmanager
-def running_layers(module: Module) -> Generator[list[str]]:
+def track_running_layer(module: Module) -> Generator[list[str]]:
     """Yield a list whose last entry names the layer that is running, such as `layers.2 (LayerNorm)`."""
     running = [type(module).__name__]
 
@@ -70,7 +73,7 @@ def running_layers(module: Module) -> Generator[list[str]]:
 
 def _translate(module: Module, x: Array) -> Array:
     """Run a module on zeros shaped like the batch `x`, repeat its operations on `x` in JAX, and return the output."""
-    torch = pytorch()
+    torch = import_torch()
 
     # The zeros get the dtype and the device of the module's weights.
     weight = next((p for p in module.parameters() if p.is_floating_point()), torch.zeros(()))
@@ -78,7 +81,12 @@ def _translate(module: Module, x: Array) -> Array:
     dispatch_mode = importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
 
     # The module and the random generators are restored afterward. `running` names the current layer, for messages.
-    with module_kept(module, evaluation=True), random_state_kept(), running_layers(module) as running, torch.no_grad():
+    with (
+        preserving_module(module, in_eval_mode=True),
+        preserving_random_state(),
+        track_running_layer(module) as running,
+        torch.no_grad(),
+    ):
         translator = _Translator(zeros, x, running)
 
         def dispatch(
@@ -155,7 +163,7 @@ class _Translator:
         return result
 
     def _refuse(self, cause: str) -> InputError:
-        return InputError("model", f"the layer {self._running[-1]}, with {cause}", _EXPECTED)
+        return InputError("model", got=f"the layer {self._running[-1]}, with {cause}", expected=_EXPECTED_MODULE)
 
 
 # ---- the rules: each gets the shape of the result, and ATen's arguments ----------------------------
@@ -175,10 +183,10 @@ def _convert(shape: Shape, x: Array, dtype: Any = None, **_: object) -> Array:
 
 
 def _convolution(
-    shape: Shape, x: Array, kernel: Array, bias: Array | None, stride: Sizes, padding: Sizes, *others: Any
+    shape: Shape, x: Array, kernel: Array, bias: Array | None, stride: Sizes, padding: Sizes, *other_arguments: Any
 ) -> Array:
-    """Translate a convolution. `others` are its dilation, whether it is transposed, its output padding and groups."""
-    dilation, is_transposed, _, groups = others
+    """Translate a convolution. `other_arguments` are its dilation, whether it is transposed, its output padding and groups."""
+    dilation, is_transposed, _, groups = other_arguments
     if is_transposed:
         raise NotImplementedError("a transposed convolution")
     stride, padding, dilation = (_expand_sizes(sizes, x.ndim - 2) for sizes in (stride, padding, dilation))
@@ -186,7 +194,7 @@ def _convolution(
     output = jax.lax.conv_general_dilated(
         x, kernel, stride, margins, rhs_dilation=dilation, feature_group_count=groups, precision="highest"
     )
-    return output if bias is None else output + _by_channel(bias, x)
+    return output if bias is None else output + _broadcast_over_channels(bias, x)
 
 
 def _expand_sizes(numbers: Sizes, count: int) -> tuple[int, ...]:
@@ -194,17 +202,21 @@ def _expand_sizes(numbers: Sizes, count: int) -> tuple[int, ...]:
     return tuple(int(a) for a in np.broadcast_to(numbers, count))
 
 
-def _by_channel(numbers: Any, x: Array) -> Any:
+def _broadcast_over_channels(numbers: Any, x: Array) -> Any:
     """Reshape a number for each channel, so that it broadcasts along the second axis of `x`."""
     return np.reshape(numbers, (1, -1, *[1] * (x.ndim - 2)))
 
 
-def _batch_norm(shape: Shape, x: Array, scale: Any, shift: Any, mean: Any, variance: Any, *others: Any) -> Array:
-    """Translate a batch normalization by running statistics. `others` begin with `training`, and end with epsilon."""
-    if mean is None or others[0] is True:
+def _batch_norm(
+    shape: Shape, x: Array, scale: Any, shift: Any, mean: Any, variance: Any, *other_arguments: Any
+) -> Array:
+    """Translate a batch normalization by running statistics. `other_arguments` begin with `training`, and end with epsilon."""
+    if mean is None or other_arguments[0] is True:
         raise NotImplementedError("statistics of the input")
-    factor = (1 if scale is None else scale) / np.sqrt(variance + others[-1])
-    return x * _by_channel(factor, x) + _by_channel((0 if shift is None else shift) - mean * factor, x)
+    factor = (1 if scale is None else scale) / np.sqrt(variance + other_arguments[-1])
+    return x * _broadcast_over_channels(factor, x) + _broadcast_over_channels(
+        (0 if shift is None else shift) - mean * factor, x
+    )
 
 
 def _pool(
@@ -233,13 +245,15 @@ def _max_pool(
     return _pool(shape, x, size, stride, padding, -math.inf, jax.lax.max)
 
 
-def _average_pool(shape: Shape, x: Array, size: Sizes, stride: Sizes = (), padding: Sizes = 0, *others: Any) -> Array:
+def _average_pool(
+    shape: Shape, x: Array, size: Sizes, stride: Sizes = (), padding: Sizes = 0, *other_arguments: Any
+) -> Array:
     """Translate an average pooling as the sum over each window, times the divisor's inverse at that position."""
-    # The divisors depend on ATen's `others`, so PyTorch pools ones: with these options, and with the divisor 1.
-    torch = pytorch()
+    # The divisors depend on ATen's `other_arguments`, so PyTorch pools ones: with these options, and with the divisor 1.
+    torch = import_torch()
     ones = torch.ones(1, *x.shape[-2:], dtype=torch.float64)
-    divided = torch.ops.aten.avg_pool2d(ones, size, stride, padding, *others)
-    summed = torch.ops.aten.avg_pool2d(ones, size, stride, padding, *(others[:1] or [False]), True, 1)
+    divided = torch.ops.aten.avg_pool2d(ones, size, stride, padding, *other_arguments)
+    summed = torch.ops.aten.avg_pool2d(ones, size, stride, padding, *(other_arguments[:1] or [False]), True, 1)
     factors = as_array(divided / summed).astype(x.dtype).reshape(*[1] * (x.ndim - 2), *shape[-2:])
     return _pool(shape, x, size, stride, padding, 0.0, jax.lax.add) * factors
 
@@ -305,9 +319,9 @@ def _rule_for(function: Callable[..., Array]) -> Callable[..., Array]:
     return lambda shape, *operands: function(*operands)
 
 
-_SAME_ENTRIES = ("view", "_unsafe_view", "squeeze", "unsqueeze", "clone", "detach", "alias")
+_RESHAPE_OPERATIONS = ("view", "_unsafe_view", "squeeze", "unsqueeze", "clone", "detach", "alias")
 _RULES: dict[str, Callable[..., Array]] = {
-    **dict.fromkeys(_SAME_ENTRIES, _reshape),
+    **dict.fromkeys(_RESHAPE_OPERATIONS, _reshape),
     **dict.fromkeys(("native_batch_norm", "_native_batch_norm_legit_no_training", "cudnn_batch_norm"), _batch_norm),
     "_to_copy": _convert,
     "t": _rule_for(jnp.transpose),
@@ -344,3 +358,6 @@ _RULES: dict[str, Callable[..., Array]] = {
     "tanh": _rule_for(jnp.tanh),
     "sigmoid": _rule_for(jax.nn.sigmoid),
 }
+
+
+serve_old_names(__name__)

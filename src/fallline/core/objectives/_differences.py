@@ -13,9 +13,16 @@ from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["EPS", "MAX_RELATIVE_STEP", "Derivative", "distant_noise_level", "noise_level", "partial_derivative"]
+__all__ = [
+    "FLOAT64_EPS",
+    "MAX_RELATIVE_STEP",
+    "DerivativeEstimate",
+    "estimate_noise",
+    "estimate_noise_over_step",
+    "estimate_partial_derivative",
+]
 
-EPS = float(np.finfo(np.float64).eps)
+FLOAT64_EPS = float(np.finfo(np.float64).eps)
 MAX_RELATIVE_STEP = 0.1  # of max(|x|, 1); over a longer distance a difference is no longer local
 
 _MAX_TRIALS = 8  # each trial changes the step by up to 1e3, so that 24 decades are covered
@@ -30,7 +37,7 @@ _DISTANT_STEP = 1e-6  # relative; eight of them reach the usual step of a centra
 VectorFunction = Callable[[np.ndarray], np.ndarray]
 
 
-class Derivative(NamedTuple):
+class DerivativeEstimate(NamedTuple):
     """A derivative, the step recommended for a nearby point, and an estimate of the norm of its error."""
 
     value: np.ndarray
@@ -38,19 +45,19 @@ class Derivative(NamedTuple):
     error: float
 
 
-def noise_level(
-    function: VectorFunction, x: np.ndarray, at_x: np.ndarray, lower: np.ndarray, upper: np.ndarray
+def estimate_noise(
+    function: VectorFunction, x: np.ndarray, value_at_x: np.ndarray, lower: np.ndarray, upper: np.ndarray
 ) -> float:
     """Estimate twice the standard deviation of a function's noise, from fourth differences along a short line from `x`.
 
-    `at_x` is the function's value at `x`. The result is 0 where the function is constant or not finite along the line.
+    `value_at_x` is the function's value at `x`. The result is 0 where the function is constant or not finite along the line.
 
     Source: Moré and Wild, *Estimating Computational Noise*, SIAM J. Sci. Comput. 33 (2011).
     """
     direction = _line_direction(x, lower, upper)
     for step in _NOISE_STEPS:
         points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 7)]
-        values = np.array([at_x, *map(function, points)])
+        values = np.array([value_at_x, *map(function, points)])
 
         # The step is long enough if at least half of the moves change the value.
         num_changes = np.count_nonzero(np.diff(values, axis=0).any(axis=1))
@@ -66,10 +73,10 @@ def _noise_deviation(values: np.ndarray, order: int) -> np.floating:
     return np.sqrt(np.sum(np.diff(values, order, axis=0) ** 2) / (num_differences * variance_gain))
 
 
-def distant_noise_level(
+def estimate_noise_over_step(
     function: VectorFunction,
     x: np.ndarray,
-    at_x: np.ndarray,
+    value_at_x: np.ndarray,
     lower: np.ndarray,
     upper: np.ndarray,
     step: float = _DISTANT_STEP,
@@ -78,12 +85,12 @@ def distant_noise_level(
 
     Where terms cancel, as at an exact fit, the rounding errors beside a minimum are far larger than those at it. So the
     function is sampled at 9 equally spaced points on a line from `x`, within the bounds, and the noise is estimated
-    from differences of higher order, in which its smooth part vanishes. `at_x` is the value at `x`, and `step` the
+    from differences of higher order, in which its smooth part vanishes. `value_at_x` is the value at `x`, and `step` the
     relative spacing. Return 0 if the differences do not look like noise.
     """
     direction = _line_direction(x, lower, upper)
     points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 9)]
-    values = np.array([at_x, *map(function, points)])
+    values = np.array([value_at_x, *map(function, points)])
 
     # The fourth differences give the estimate; the third and the fifth serve as a check.
     estimates = [_noise_deviation(values, order) for order in (3, 4, 5)]
@@ -110,64 +117,64 @@ def _line_direction(x: np.ndarray, lower: np.ndarray, upper: np.ndarray) -> np.n
     return np.where(x != 0, np.abs(x), 1) * inward * uneven
 
 
-def partial_derivative(
+def estimate_partial_derivative(
     function: VectorFunction,
     x: np.ndarray,
-    at_x: np.ndarray,
+    value_at_x: np.ndarray,
     index: int,
     noise: float,
     *,
-    five_points: bool,
+    uses_five_points: bool,
     bounds: tuple[float, float] = (-np.inf, np.inf),
     first_step: float = 0.0,
-) -> Derivative:
+) -> DerivativeEstimate:
     """Differentiate a vector function with respect to `x[index]` by finite differences, with a measured step.
 
     Each trial estimates the rounding error and the truncation error of its step, and proposes a step that would balance
     the two. The trial with the smallest relative error gives the result: the derivative, the step that it proposed, and
     an estimate of the absolute error. The derivative is NaN if no trial had finite values.
 
-    **Arguments:** `at_x` — the function at `x`; `noise` — the norm of its error, above 0; `five_points` — whether the
+    **Arguments:** `value_at_x` — the function at `x`; `noise` — the norm of its error, above 0; `uses_five_points` — whether the
     stencil has five points instead of three, as an objective needs, whose first derivative vanishes at a minimum;
     `bounds` — of that variable; `first_step` — the step to try first, or 0 for the default.
     """
-    half_width = 2 if five_points else 1
-    order = 4 if five_points else 3  # the optimal step is this root of the rounding error
+    half_width = 2 if uses_five_points else 1
+    order = 4 if uses_five_points else 3  # the optimal step is this root of the rounding error
 
     # A step must exceed the spacing of floats at the variable, and be short enough to stay local. A one-sided stencil
     # spans 2·half_width steps, which must fit between the bounds with room to spare.
     magnitude = abs(float(x[index]))
     interval_length = float(x[index] - bounds[0]) + float(bounds[1] - x[index])
 
-    min_step = 4 * EPS * magnitude
+    min_step = 4 * FLOAT64_EPS * magnitude
     max_step = min(MAX_RELATIVE_STEP * max(magnitude, 1), interval_length / (3 * half_width))
 
     # The textbook step. Accuracy alone never shrinks a step below it, since some noise may have gone unmeasured.
-    usual_step = EPS ** (1 / order) * max(magnitude, 1)
-    step = min(first_step or EPS ** (1 / order) * (magnitude or 1), max_step)
+    usual_step = FLOAT64_EPS ** (1 / order) * max(magnitude, 1)
+    step = min(first_step or FLOAT64_EPS ** (1 / order) * (magnitude or 1), max_step)
 
-    best = Derivative(np.full(len(at_x), np.nan), step, np.inf)
+    best = DerivativeEstimate(np.full(len(value_at_x), np.nan), step, np.inf)
     best_error = np.inf
     for _ in range(_MAX_TRIALS):
         # Round the step so that the variable plus the step is exactly representable.
         step = (magnitude + max(step, min_step)) - magnitude
 
         # Row k − 1 is the Taylor term hᵏ f⁽ᵏ⁾(x) / k! for the step h, so that the first row over h is the derivative.
-        terms = _taylor_terms(function, x, at_x, index, step, half_width, bounds)
+        terms = _taylor_terms(function, x, value_at_x, index, step, half_width, bounds)
         term_norms = np.sqrt(np.einsum("ij,ij->i", terms, terms)).tolist()
         if not np.isfinite(sum(term_norms)):  # the stencil has left the function's domain
             max_step = step = step / 100
             continue
 
         # The rounding error is the noise of the values, or the effect of rounding the argument if that is larger.
-        rounding_error = max(noise, EPS * magnitude * term_norms[0] / step)
+        rounding_error = max(noise, FLOAT64_EPS * magnitude * term_norms[0] / step)
         errors = _estimate_errors(term_norms, rounding_error)
-        next_step = min(step * _step_factor(errors, order, five_points, usual_step / step), max_step)
+        next_step = min(step * _step_factor(errors, order, uses_five_points, usual_step / step), max_step)
 
         # Keep the best trial. `taylor_ratio` is the size of the higher terms relative to the leading one.
         if errors.total < best_error or not np.isfinite(best_error):
             truncation = errors.leading_term * errors.taylor_ratio ** (order - 1)
-            best = Derivative(value=terms[0] / step, step=next_step, error=(rounding_error + truncation) / step)
+            best = DerivativeEstimate(value=terms[0] / step, step=next_step, error=(rounding_error + truncation) / step)
             best_error = errors.total
 
         is_nearly_optimal = 0.2 * step <= max(next_step, min_step) <= 5 * step
@@ -180,7 +187,7 @@ def partial_derivative(
 def _taylor_terms(
     function: VectorFunction,
     x: np.ndarray,
-    at_x: np.ndarray,
+    value_at_x: np.ndarray,
     index: int,
     step: float,
     half_width: int,
@@ -189,7 +196,7 @@ def _taylor_terms(
     """Estimate the Taylor terms hᵏ f⁽ᵏ⁾(x) / k! along `x[index]`, for the step h and k = 1, ..., 2·`half_width`.
 
     They are the coefficients of the polynomial through the function's values on a stencil of 2·`half_width` + 1 equally
-    spaced points. `at_x` is the value at `x`. The result has a row for each k.
+    spaced points. `value_at_x` is the value at `x`. The result has a row for each k.
     """
     # The stencil starts `first_offset` steps from `x`. It is central if that fits within the bounds, and otherwise
     # one-sided, away from the nearer bound.
@@ -206,14 +213,14 @@ def _taylor_terms(
     values = []
     for offset in range(first_offset, first_offset + 2 * half_width + 1):
         if offset == 0:
-            values.append(at_x)
+            values.append(value_at_x)
         else:
             point = x.copy()
             point[index] = min(max(x[index] + offset * step, lower), upper)
             values.append(function(point))
 
     # This inverse of a Vandermonde matrix, without its first row, maps the values to the coefficients.
-    return _taylor_matrix(half_width, first_offset) @ (np.array(values) - at_x)
+    return _taylor_matrix(half_width, first_offset) @ (np.array(values) - value_at_x)
 
 
 class _StepErrors(NamedTuple):
@@ -252,12 +259,12 @@ def _estimate_errors(norms: list[float], rounding: float) -> _StepErrors:
     return _StepErrors(leading_term, relative(rounding), relative(higher_term) if shows_truncation else 0.0)
 
 
-def _step_factor(errors: _StepErrors, order: int, five_points: bool, factor_to_usual_step: float) -> float:
+def _step_factor(errors: _StepErrors, order: int, uses_five_points: bool, factor_to_usual_step: float) -> float:
     """Return the factor, between 1e-3 and 1e3, that brings a step toward the balance of rounding and truncation.
 
     The ratio of these two errors changes with the step to the power `order`.
     """
-    if five_points and errors.total < _TARGET_ROUNDING:
+    if uses_five_points and errors.total < _TARGET_ROUNDING:
         # A step that is longer than needed may be exact along its axis, and spoil the mixed second differences.
         factor = min(max((errors.total / _TARGET_ROUNDING) ** 0.5, factor_to_usual_step), 1)
     elif errors.taylor_ratio:

@@ -21,13 +21,13 @@ from jaxtyping import PyTree
 from .._closures import nested_code
 from .host_functions import Flattener
 
-__all__ = ["Disagreement", "disagreement", "may_change_when_traced", "real_vector"]
+__all__ = ["TraceMismatch", "find_trace_mismatch", "may_change_when_traced", "real_vector"]
 
-_OFFSET = 1e-2  # relative distance of the compared point from the start, where terms often vanish or coincide
+_RELATIVE_OFFSET = 1e-2  # relative distance of the compared point from the start, where terms often vanish or coincide
 _GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
 
-class Disagreement(enum.StrEnum):
+class TraceMismatch(enum.StrEnum):
     """How a plain call differs from the traced program."""
 
     NOISE = "returns different values for the same point"
@@ -45,16 +45,16 @@ def real_vector(found: PyTree) -> np.ndarray:
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64, casting="same_kind")
 
 
-def disagreement(
-    plain: Callable[[PyTree], PyTree],
-    traced: Callable[[np.ndarray], np.ndarray],
+def find_trace_mismatch(
+    plain_function: Callable[[PyTree], PyTree],
+    traced_function: Callable[[np.ndarray], np.ndarray],
     start: PyTree,
     lower: np.ndarray | float = -np.inf,
     upper: np.ndarray | float = np.inf,
-) -> Disagreement | None:
+) -> TraceMismatch | None:
     """Compare the user's function with its traced program at a point near `start`.
 
-    **Arguments:** `plain` — takes a point like `start`; `traced` — takes the flat point, and returns a flat vector;
+    **Arguments:** `plain_function` — takes a point like `start`; `traced_function` — takes the flat point, and returns a flat vector;
     `lower`, `upper` — flat bounds, beyond which neither is called.
 
     **Returns:** None where they agree, and where the function cannot be called on numbers.
@@ -65,7 +65,7 @@ def disagreement(
     flat_start = flattener.flatten(start)
     eps = float(jnp.finfo(flat_start.dtype).eps)
     flat_start = flat_start.astype(np.float64)
-    offset = _OFFSET * np.where(flat_start != 0, np.abs(flat_start), 1) * np.cos(np.arange(len(flat_start)))
+    offset = _RELATIVE_OFFSET * np.where(flat_start != 0, np.abs(flat_start), 1) * np.cos(np.arange(len(flat_start)))
     point = np.clip(flat_start + offset, lower, upper)
 
     # Up to `rounding`, two results count as equal, since threads may sum in any order. A difference up to `tolerance`
@@ -76,11 +76,11 @@ def disagreement(
     def call_plain(as_array: Callable[[np.ndarray], np.ndarray | jax.Array]) -> np.ndarray | None:
         """Call the user's function at the point, with its arrays converted by `as_array`. Return None if it fails."""
         with contextlib.suppress(Exception), np.errstate(all="ignore"):
-            return real_vector(plain(jax.tree.map(as_array, flattener.unflatten(point, keeps_dtypes=True))))
+            return real_vector(plain_function(jax.tree.map(as_array, flattener.unflatten(point, keeps_dtypes=True))))
         return None
 
     # Call the function on NumPy arrays, or on JAX arrays if it needs those.
-    traced_value = traced(point)
+    traced_value = traced_function(point)
     plain_value = call_plain(np.asarray)
     takes_numpy = plain_value is not None
     if not takes_numpy:
@@ -95,12 +95,12 @@ def disagreement(
     # The results differ. If two plain calls differ from each other too, the function is random.
     repeated_value = call_plain(np.asarray if takes_numpy else jnp.asarray)
     if repeated_value is not None and _relative_difference(plain_value, repeated_value) > rounding:
-        return Disagreement.NOISE
+        return TraceMismatch.NOISE
     if difference <= tolerance:
         return None
 
     # A chaotic simulation, or a sum with cancellation, magnifies rounding errors: measure by how much.
-    sensitivity = _relative_difference(traced(np.clip(point * (1 + 4 * eps), lower, upper)), traced_value)
+    sensitivity = _relative_difference(traced_function(np.clip(point * (1 + 4 * eps), lower, upper)), traced_value)
     if difference <= 100 * sensitivity:
         return None
 
@@ -110,7 +110,7 @@ def disagreement(
     depends_on_array_type = jax_value is not None and _relative_difference(jax_value, traced_value) <= tolerance
     if depends_on_array_type and not _looks_like_penalty(traced_value, plain_value):
         return None
-    return Disagreement.TRACING
+    return TraceMismatch.TRACING
 
 
 def _looks_like_penalty(value: np.ndarray, reference: np.ndarray) -> bool:

@@ -20,13 +20,13 @@ from ..arrays import trees
 from ..tracing._convolutions import with_fast_convolutions
 
 __all__ = [
-    "block_size",
+    "choose_block_size",
+    "choose_subsample_size",
+    "evenly_spread_rows",
     "gradient_in_blocks",
     "losses_in_blocks",
     "mean_of_blocks",
     "row_count",
-    "scattered_rows",
-    "subsample_size",
 ]
 
 # The activations of a convolutional network are up to a few hundred times its inputs: some 100 MB for such a block.
@@ -48,70 +48,70 @@ def row_count(data: PyTree) -> int:
     return np.shape(jax.tree.leaves(data)[0])[0]
 
 
-def block_size(data: PyTree, x: PyTree, batch_size: int, *, parallel: int = 1) -> int:
-    """Choose the number of rows in a block: a multiple of `batch_size` of which `parallel` blocks fit in memory."""
+def choose_block_size(data: PyTree, x: PyTree, batch_size: int, *, num_parallel_blocks: int = 1) -> int:
+    """Choose the number of rows in a block: a multiple of `batch_size` of which `num_parallel_blocks` blocks fit in memory."""
     row_entries = sum(math.prod(np.shape(a)[1:]) for a in jax.tree.leaves(data))
     rows = min(_BLOCK_ENTRIES // max(row_entries, 1), _BLOCK_WORK // max(trees.flat_size(x), 1))
-    return batch_size * max(1, rows // (parallel * batch_size))
+    return batch_size * max(1, rows // (num_parallel_blocks * batch_size))
 
 
-def subsample_size(rows: int, block: int) -> int | None:
+def choose_subsample_size(num_rows: int, block_rows: int) -> int | None:
     """Choose the number of rows, in whole blocks, from which records are estimated; None if it saves too little."""
-    size = block * math.ceil(max(rows / _SUBSAMPLE_DIVISOR, _MIN_SUBSAMPLE) / block)
-    return size if _MIN_SAVING * size <= rows else None
+    size = block_rows * math.ceil(max(num_rows / _SUBSAMPLE_DIVISOR, _MIN_SUBSAMPLE) / block_rows)
+    return size if _MIN_SAVING * size <= num_rows else None
 
 
-def scattered_rows(count: int, rows: int | Int[Array, "*lead 1"]) -> Int[Array, "*lead count"]:
-    """`count` fixed indices below `rows`, spread evenly by the golden-ratio sequence."""
+def evenly_spread_rows(count: int, num_rows: int | Int[Array, "*lead 1"]) -> Int[Array, "*lead count"]:
+    """`count` fixed indices below `num_rows`, spread evenly by the golden-ratio sequence."""
     fractions = (jnp.arange(1, count + 1, dtype=jnp.uint32) * np.uint32(_GOLDEN_STEP)).astype(jnp.float32) / 2.0**32
-    return jnp.minimum((fractions * rows).astype(jnp.int32), rows - 1)
+    return jnp.minimum((fractions * num_rows).astype(jnp.int32), num_rows - 1)
 
 
-def _stride(rows: int) -> int:
-    """Return a number near `rows` over the golden ratio whose multiples modulo `rows` meet every row once."""
-    return next(n for n in itertools.count(rows * _GOLDEN_STEP // 2**32) if math.gcd(n, rows) == 1)
+def _golden_ratio_stride(num_rows: int) -> int:
+    """Return a number near `num_rows` over the golden ratio whose multiples modulo `num_rows` meet every row once."""
+    return next(n for n in itertools.count(num_rows * _GOLDEN_STEP // 2**32) if math.gcd(n, num_rows) == 1)
 
 
-def _multiples(stride: int, rows: int, block: int) -> Int[Array, "blocks block"]:
-    """Return 0, 1, 2, … times `stride` modulo `rows`, in whole blocks. The last is filled up with the first numbers."""
+def _stride_multiples(stride: int, num_rows: int, block_rows: int) -> Int[Array, "blocks block"]:
+    """Return 0, 1, 2, … times `stride` modulo `num_rows`, in whole blocks. The last is filled up with the first numbers."""
     # The products need 64 bits, so they are taken on the host.
-    block_starts = np.int32(np.arange(0, rows, block) * stride % rows)
-    offsets = np.int32(np.arange(block) * stride % rows)
-    # Subtracting `rows` changes nothing modulo `rows`, and keeps the sum within 32 bits.
-    return jnp.add(jnp.asarray(block_starts)[:, None] - rows, offsets) % rows
+    block_starts = np.int32(np.arange(0, num_rows, block_rows) * stride % num_rows)
+    offsets = np.int32(np.arange(block_rows) * stride % num_rows)
+    # Subtracting `num_rows` changes nothing modulo `num_rows`, and keeps the sum within 32 bits.
+    return jnp.add(jnp.asarray(block_starts)[:, None] - num_rows, offsets) % num_rows
 
 
 def _take_rows(data: PyTree, indices: Int[Array, " block"]) -> PyTree:
     return jax.tree.map(lambda array: jnp.take(array, indices, axis=0, mode="clip"), data)
 
 
-def losses_in_blocks(losses: Callable[[PyTree], Array], data: PyTree, block: int) -> Float[Array, " rows"]:
-    """Compute `losses(data)`, the loss of each row, in blocks of `block` rows, so that the memory is bounded.
+def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, " rows"]:
+    """Compute `compute_losses(data)`, the loss of each row, in blocks of `block_rows` rows, so that the memory is bounded.
 
     In reverse-mode differentiation, each block is recomputed instead of stored.
     """
     rows = row_count(data)
-    if rows <= block:
-        return losses(data)
+    if rows <= block_rows:
+        return compute_losses(data)
 
     # Like a minibatch, each block should have rows from all over the data. So the rows are visited in the order 0,
-    # stride, 2·stride, ... modulo their number, to which the stride is coprime. `_multiples` arranges these indices in
+    # stride, 2·stride, ... modulo their number, to which the stride is coprime. `_stride_multiples` arranges these indices in
     # blocks, and pads the last block with repeated rows.
-    stride = _stride(rows)
-    block_losses = jax.checkpoint(lambda indices: losses(_take_rows(data, indices)), prevent_cse=False)
-    permuted_losses = with_fast_convolutions(jax.lax.map)(block_losses, _multiples(stride, rows, block))
+    stride = _golden_ratio_stride(rows)
+    block_losses = jax.checkpoint(lambda indices: compute_losses(_take_rows(data, indices)), prevent_cse=False)
+    permuted_losses = with_fast_convolutions(jax.lax.map)(block_losses, _stride_multiples(stride, rows, block_rows))
 
     # Row i was visited at the position i · stride⁻¹ modulo the number of rows. This restores the original order.
     inverse_stride = pow(stride, -1, rows)
-    positions = _multiples(inverse_stride, rows, block).ravel()[:rows]
+    positions = _stride_multiples(inverse_stride, rows, block_rows).ravel()[:rows]
     return _take_rows(permuted_losses.ravel(), positions)
 
 
 @with_fast_convolutions
 def gradient_in_blocks(
-    losses: Callable[[PyTree, PyTree], Array], x: PyTree, data: PyTree, block: int
+    compute_losses: Callable[[PyTree, PyTree], Array], x: PyTree, data: PyTree, block_rows: int
 ) -> tuple[Float[Array, ""], PyTree]:
-    """Compute the mean of `losses(x, data)` over all rows and its gradient, in blocks of `block` rows to bound memory.
+    """Compute the mean of `compute_losses(x, data)` over all rows and its gradient, in blocks of `block_rows` rows to bound memory.
 
     For complex leaves the gradient is the conjugate of JAX's, which makes it the direction of steepest ascent.
     """
@@ -120,10 +120,10 @@ def gradient_in_blocks(
     def add_block(gradient_sum: PyTree, indices_and_offset: tuple[Array, Array]) -> tuple[PyTree, Array]:
         """Add the gradient of one block's mean loss to the sum, and return the new sum and that mean."""
         indices, rows_before = indices_and_offset
-        is_new_row = rows_before + jnp.arange(block) < rows  # the last block is padded with repeated rows
+        is_new_row = rows_before + jnp.arange(block_rows) < rows  # the last block is padded with repeated rows
 
         def block_mean(x: PyTree) -> Array:
-            return jnp.mean(jnp.where(is_new_row, losses(x, _take_rows(data, indices)), 0))
+            return jnp.mean(jnp.where(is_new_row, compute_losses(x, _take_rows(data, indices)), 0))
 
         value, gradient = jax.value_and_grad(block_mean)(x)
         return jax.tree.map(jnp.add, gradient_sum, gradient), value
@@ -132,30 +132,30 @@ def gradient_in_blocks(
     zeros = jax.tree.map(lambda leaf: jnp.zeros(jnp.shape(leaf), jnp.promote_types(leaf.dtype, jnp.float32)), x)
 
     # Each block has the indices of rows from all over the data, and together they cover every row.
-    block_indices = _multiples(_stride(rows), rows, block)
-    gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, jnp.arange(0, rows, block)))
+    block_indices = _stride_multiples(_golden_ratio_stride(rows), rows, block_rows)
+    gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, jnp.arange(0, rows, block_rows)))
 
-    # Each block's mean is its sum divided by `block`, also in the padded last one. This turns them into the mean over
+    # Each block's mean is its sum divided by `block_rows`, also in the padded last one. This turns them into the mean over
     # all rows.
-    weight = block / rows
+    weight = block_rows / rows
     gradient = jax.tree.map(lambda total, leaf: jnp.conj(weight * total).astype(leaf.dtype), gradient_sum, x)
     return jnp.sum(weight * block_means), gradient
 
 
-def mean_of_blocks(mean: Callable[[PyTree], Array], data: PyTree, block: int) -> Float[Array, ""]:
-    """Compute `mean(data)`, an average over rows, as the weighted mean of its values on blocks of `block` rows."""
+def mean_of_blocks(mean: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, ""]:
+    """Compute `mean(data)`, an average over rows, as the weighted mean of its values on blocks of `block_rows` rows."""
     rows = row_count(data)
-    if rows <= block:
+    if rows <= block_rows:
         return mean(data)
 
     # Each block has the indices of rows from all over the data, and together they cover every row.
-    num_full_blocks, remaining_rows = divmod(rows, block)
-    block_indices = _multiples(_stride(rows), rows, block)
+    num_full_blocks, remaining_rows = divmod(rows, block_rows)
+    block_indices = _stride_multiples(_golden_ratio_stride(rows), rows, block_rows)
 
     # With `checkpoint`, reverse-mode differentiation recomputes each block instead of storing it.
     block_mean = jax.checkpoint(lambda indices: mean(_take_rows(data, indices)), prevent_cse=False)
 
-    total = block / rows * jnp.sum(jax.lax.map(block_mean, block_indices[:num_full_blocks]))
+    total = block_rows / rows * jnp.sum(jax.lax.map(block_mean, block_indices[:num_full_blocks]))
 
     # The last block is padded with repeated rows, so it is evaluated on its own, without them.
     if remaining_rows:

@@ -17,9 +17,9 @@ from ..models.tensors import as_tensor, is_tensor
 
 __all__ = ["BatchReader"]
 
-_END = object()  # stands for the batch after the last one
+_END_OF_BATCHES = object()  # stands for the batch after the last one
 
-Position = dict[str, Any]
+LoaderPosition = dict[str, Any]
 """A loader's position as JSON, under one key that says how it is restored: "index", "loader" or "iterator"."""
 
 
@@ -37,20 +37,20 @@ class BatchReader:
         self,
         batches: Iterable[Any],
         convert: Callable[[Any], Any],
-        ahead: int,
+        num_prefetched: int,
         *,
-        tracks: bool,
+        tracks_position: bool,
         argument: str = "batches",
     ):
         """Open the loader `batches`, and read its first batch into `first`, without consuming it.
 
-        `convert` is applied to every batch, and a background thread reads `ahead` batches in advance. With `tracks`,
+        `convert` is applied to every batch, and a background thread reads `num_prefetched` batches in advance. With `tracks_position`,
         the loader's position is noted after each batch. `argument` names the loader in an error message.
         """
         self._batches = batches
         self._convert = convert
-        self._ahead = ahead
-        self._tracks = tracks
+        self._num_prefetched = num_prefetched
+        self._tracks_position = tracks_position
         self._iterator = iter(batches)
         self._count = 0  # of the batches read in the current pass
 
@@ -61,17 +61,17 @@ class BatchReader:
         self._ready = collections.deque([self._read()])
         self.position: Any = None
         self.first, self._first_position = self._ready[0]
-        if self.first is _END:  # the marker of an exhausted loader
-            raise InputError(argument, "none", "an iterable with at least one batch")
+        if self.first is _END_OF_BATCHES:  # the marker of an exhausted loader
+            raise InputError(argument, got="none", expected="an iterable with at least one batch")
 
     def peek(self, count: int) -> list[Any]:
         """Return the first `count` batches, or all of a shorter iterator, without consuming them. Call it first."""
-        while len(self._ready) < count and self._ready[-1][0] is not _END:
+        while len(self._ready) < count and self._ready[-1][0] is not _END_OF_BATCHES:
             self._ready.append(self._read())
-        return [batch for batch, _ in self._ready if batch is not _END][:count]
+        return [batch for batch, _ in self._ready if batch is not _END_OF_BATCHES][:count]
 
     def seek(self, position: Any) -> bool:
-        """Move the loader to a position from a checkpoint, and return whether that was possible. Call it before `take`.
+        """Move the loader to a position from a checkpoint, and return whether that was possible. Call it before `next_batch`.
 
         A position is a dictionary with one key, which says how it is restored: "index" into a sequence, the state of
         the "loader", or the state of its "iterator". It is None for a loader that cannot tell its position.
@@ -97,27 +97,27 @@ class BatchReader:
         self.position = position
         return True
 
-    def take(self) -> PyTree:
+    def next_batch(self) -> PyTree:
         """Return the next batch, or None after the last one, and let the background thread read further ahead.
 
         `_ready` has batches that were read before the thread started, and `_queue` has the futures of its reads.
         `position` is set to the loader's position after the returned batch.
         """
-        if self._ahead:
-            # Keep `_ahead` reads queued after this call. If no batch is ready, this call takes one from the queue, so
+        if self._num_prefetched:
+            # Keep `_num_prefetched` reads queued after this call. If no batch is ready, this call takes one from the queue, so
             # one more is requested.
-            queue_length = self._ahead if self._ready else self._ahead + 1
+            queue_length = self._num_prefetched if self._ready else self._num_prefetched + 1
             while len(self._queue) < queue_length:
                 self._queue.append(self._thread.submit(self._read))
 
         if self._ready:
             batch, position = self._ready.popleft()
-        elif self._ahead:
+        elif self._num_prefetched:
             batch, position = self._queue.popleft().result()
         else:
             batch, position = self._read()
 
-        if batch is _END:
+        if batch is _END_OF_BATCHES:
             return None
         self.position = position
         return batch
@@ -126,19 +126,19 @@ class BatchReader:
         """End the thread."""
         self._thread.shutdown(cancel_futures=True)
 
-    def _read(self) -> tuple[PyTree, Position | None]:
+    def _read(self) -> tuple[PyTree, LoaderPosition | None]:
         """Read and convert one batch, and return it with the position after it. An exhausted iterable starts again."""
-        batch = next(self._iterator, _END)
-        if batch is _END and not isinstance(self._batches, Iterator):
+        batch = next(self._iterator, _END_OF_BATCHES)
+        if batch is _END_OF_BATCHES and not isinstance(self._batches, Iterator):
             self._iterator = iter(self._batches)
             self._count = 0
-            batch = next(self._iterator, _END)
-        if batch is _END:
-            return _END, None
+            batch = next(self._iterator, _END_OF_BATCHES)
+        if batch is _END_OF_BATCHES:
+            return _END_OF_BATCHES, None
         self._count += 1
-        return self._convert(batch), self._position() if self._tracks else None
+        return self._convert(batch), self._position() if self._tracks_position else None
 
-    def _position(self) -> Position | None:
+    def _position(self) -> LoaderPosition | None:
         """Ask the loader for its position. Return None if it cannot tell, or not in a form that JSON can hold."""
         loader: Any = self._batches
         try:
@@ -147,12 +147,12 @@ class BatchReader:
             if hasattr(self._iterator, "get_state") and hasattr(self._iterator, "set_state"):
                 state = self._iterator.get_state()  # type: ignore[attr-defined]
                 return None if state is None else {"iterator": _as_json(state)}
-        except _NotPlain:
+        except _NotSerializableError:
             return None
         return {"index": self._count} if isinstance(loader, Sequence) else None
 
 
-class _NotPlain(Exception):
+class _NotSerializableError(Exception):
     """A loader's state has an object that only pickle could store."""
 
 
@@ -160,7 +160,7 @@ def _as_json(value: PyTree) -> PyTree:
     """Encode a loader's state for JSON. Scalars and strings stay as they are; all else becomes `{type: content}`.
 
     A mapping becomes a flat list in which keys and values alternate, since JSON allows only strings as keys. A numeric
-    array or tensor becomes [dtype, shape, bytes]. Any other object raises `_NotPlain`.
+    array or tensor becomes [dtype, shape, bytes]. Any other object raises `_NotSerializableError`.
     """
     if value is None or type(value) in (bool, int, float, str):
         return value
@@ -176,7 +176,7 @@ def _as_json(value: PyTree) -> PyTree:
         if array.dtype.kind in "biuf":
             kind = "tensor" if is_tensor(value) else "array"
             return {kind: [array.dtype.str, _as_json(array.shape), _as_json(array.tobytes())]}
-    raise _NotPlain
+    raise _NotSerializableError
 
 
 def _from_json(value: PyTree) -> PyTree:

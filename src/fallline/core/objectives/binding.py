@@ -17,18 +17,26 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from .._closures import closure_variables, nested_code
 from ..arrays import inputs, trees
-from ..errors import InputError, guard, is_traced, is_transformed
-from ..tracing.program import MIXED_PRECISION, Program, mixes_precisions, trace
+from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
+from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions, trace_to_program
 from ..tracing.sums_of_squares import Term
-from ._plain_calls import disagreement, may_change_when_traced, real_vector
+from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
 from .host_functions import Flattener
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem
 from .residuals import Residuals
 from .squares import LeastSquares
 
-__all__ = ["bind", "check_against_plain_call", "check_needs", "may_differ_from_trace", "traced", "with_arguments"]
+__all__ = [
+    "call_with_converted_args",
+    "check_against_plain_call",
+    "check_required_oracles",
+    "may_differ_from_trace",
+    "trace_problem",
+    "trace_user_function",
+]
 
 _Result = TypeVar("_Result")
 
@@ -53,7 +61,7 @@ class TracedObjective(Problem):
         return self._call(x)[1]
 
     def kinks(self, x: PyTree) -> list[str]:
-        return [] if self.smooth else self.program.kinks()
+        return [] if self.smooth else self.program.nonsmooth_operations()
 
     def _call(self, x: PyTree) -> tuple[Float[Array, ""], Any]:
         output = self.program(self.consts, x, self.args)
@@ -75,7 +83,7 @@ class TracedSquares(TracedObjective, LeastSquares):
 
     def residuals(self, x: PyTree) -> Float[Array, " m"]:
         """Return the residuals r for which the objective is ½‖r‖², from its terms weight · ‖array^power‖²."""
-        arrays = self.program.squared(self.terms, self.consts, x, self.args)
+        arrays = self.program.evaluate_square_bases(self.terms, self.consts, x, self.args)
         parts = [
             jnp.ravel(np.sqrt(2 * term.weight) * array**term.power)
             for term, array in zip(self.terms, arrays, strict=True)
@@ -92,7 +100,7 @@ class TracedFiniteSum(EmpiricalRisk):
     def __init__(self, problem: FiniteSum, programs: dict[int, Program], consts: dict[int, list[Any]]):
         super().__init__(problem.data, problem.batch_size)
         self.declared_bound = problem.declared_bound
-        self.programs = _Frozen(programs)
+        self.programs = _HashableDict(programs)
         self.consts = consts
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
@@ -104,25 +112,25 @@ class TracedFiniteSum(EmpiricalRisk):
         return "FiniteSum"
 
 
-class _Frozen(dict):
+class _HashableDict(dict):
     """A hashable dictionary for static fields."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(tuple(sorted(self.items(), key=lambda item: str(item[0]))))
 
 
-def bind(
+def trace_problem(
     problem: Problem | Callable[..., Any],
     x: PyTree,
     rebuild: Callable[[PyTree], PyTree],
     *,
     args: tuple = (),
     has_aux: bool = False,
-    needs: frozenset[str] = frozenset(),
+    required_oracles: frozenset[str] = frozenset(),
 ) -> Problem:
     """Turn the user's problem or function into a problem of the arrays `x`. Functions are traced once.
 
-    `rebuild(x)` is the point in the user's form, such as a model. `needs` names the oracles that the solver calls.
+    `rebuild(x)` is the point in the user's form, such as a model. `required_oracles` names the oracles that the solver calls.
 
     **Raises:** `InputError` naming the argument where the function fails at these shapes or does not return a real
     scalar, or where data are not finite.
@@ -130,47 +138,47 @@ def bind(
     # A `Problem` has its own data and output. A plain function becomes an `Objective`.
     if isinstance(problem, Problem):
         if args:
-            raise InputError("args", f"{len(args)} arguments", f"none: {problem.label} has its own data")
+            raise InputError("args", got=f"{len(args)} arguments", expected=f"none: {problem.label} has its own data")
         if has_aux and not (isinstance(problem, Objective) and problem.has_aux):
             expected = f"False with {problem.label}; write Objective(fn, has_aux=True) instead"
-            raise InputError("has_aux", True, expected)
+            raise InputError("has_aux", got=True, expected=expected)
     else:
         problem = Objective(problem, args, has_aux=has_aux)
     if isinstance(problem, Objective):
-        # `with_arguments` converts the further arguments to arrays, and passes them to the function that traces.
-        return with_arguments(problem.args, lambda args: _bind_objective(problem, args, x, rebuild))
+        # `call_with_converted_args` converts the further arguments to arrays, and passes them to the function that traces.
+        return call_with_converted_args(problem.args, lambda args: _bind_objective(problem, args, x, rebuild))
 
     # The examples of an empirical risk must be finite. The arrays of other problems may be infinite, but not NaN.
     check_data = inputs.check_finite if isinstance(problem, EmpiricalRisk) else inputs.check_no_nan
-    problem = cast(Problem, inputs.in_run_precision(problem))
+    problem = cast(Problem, inputs.cast_to_run_precision(problem))
     check_data("problem", problem)
     if type(problem) is FiniteSum:  # a subclass may define its own oracles, which tracing the loss would lose
-        return _bind_finite_sum(problem, x, rebuild, needs)
+        return _bind_finite_sum(problem, x, rebuild, required_oracles)
 
     # Any other problem converts itself. Check that its value is a real scalar; `Residuals` has checked its model.
     problem = problem.of_arrays(x, rebuild)
     if not isinstance(problem, Residuals):
-        output = guard("problem", problem.label, lambda: jax.eval_shape(problem.value, x))
+        output = call_or_raise_input_error("problem", problem.label, lambda: jax.eval_shape(problem.value, x))
         _check_scalar(problem.label, output)
     if not is_traced(x):
         problem.check(x)
     return problem
 
 
-def with_arguments(args: tuple, use: Callable[[tuple], _Result]) -> _Result:
+def call_with_converted_args(args: tuple, use: Callable[[tuple], _Result]) -> _Result:
     """Convert the user's further arguments to arrays in the precision of the run, and return `use(args)`.
 
     A function may read a data frame by its column names, or compute with it as an array: both are tried, in this order.
     """
 
     def attempt(*, converts_frames: bool) -> _Result:
-        converted = tuple(inputs.as_arrays(argument, foreign=converts_frames) for argument in args)
+        converted = tuple(inputs.as_arrays(argument, converts_pandas=converts_frames) for argument in args)
         inputs.check_finite("args", converted)
         result = use(converted)
-        inputs.warn_if_wrapped(converted)
+        inputs.warn_if_int32_overflows(converted)
         return result
 
-    if not inputs.has_foreign_arrays(args):
+    if not inputs.has_third_party_arrays(args):
         return attempt(converts_frames=True)
     try:
         return attempt(converts_frames=False)
@@ -180,7 +188,7 @@ def with_arguments(args: tuple, use: Callable[[tuple], _Result]) -> _Result:
         raise
 
 
-def traced(
+def trace_user_function(
     argument: str, label: str, fn: Callable[..., Any], x: PyTree, rebuild: Callable[..., Any], args: tuple
 ) -> tuple[Program, list[Any], list[Any]]:
     """Trace the user's `fn(rebuild(x), *args)`. Return the program, the arrays that it captured, and those of `args`.
@@ -193,10 +201,14 @@ def traced(
     def flat(x: PyTree, leaves: list[Any]) -> Any:
         return fn(rebuild(x), *eqx.combine(jax.tree.unflatten(tree, leaves), static))
 
-    program, consts = guard(argument, label, lambda: trace(flat, x, leaves))
+    program, consts = call_or_raise_input_error(argument, label, lambda: trace_to_program(flat, x, leaves))
     if mixes_precisions(program, consts):
         # This error is not chained to another one. That tells the default solver to try again in float32.
-        raise InputError(argument, f"{label}, which {MIXED_PRECISION}", "one that has it in args, or captures a copy")
+        raise InputError(
+            argument,
+            got=f"{label}, which {MIXED_PRECISION_MESSAGE}",
+            expected="one that has it in args, or captures a copy",
+        )
     return program, consts, leaves
 
 
@@ -210,30 +222,32 @@ def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callabl
     _refresh_captured(problem.fn)
 
     # `consts` are the captured arrays, which become arguments of the program.
-    program, consts, argument_arrays = traced("problem", problem.label, problem.fn, x, rebuild, args)
+    program, consts, argument_arrays = trace_user_function("problem", problem.label, problem.fn, x, rebuild, args)
     inputs.check_no_nan("problem", consts)
 
     # Check the shapes and dtypes of the output, without evaluating it.
-    output = jax.tree.unflatten(program.out_tree, program.results)
+    output = jax.tree.unflatten(program.out_tree, program.output_types)
     if problem.has_aux:
         if not (isinstance(output, tuple) and len(output) == 2):
             got = f"{problem.label} returning {_describe_arrays(output)}"
-            raise InputError("problem", got, "(scalar, aux), for has_aux=True")
+            raise InputError("problem", got, expected="(scalar, aux), for has_aux=True")
         output = output[0]
     _check_scalar(problem.label, output)
 
     fields = (program, consts, argument_arrays, problem.declared_bound, problem.has_aux, problem.smooth)
-    squared_terms = () if problem.has_aux else program.squares()
+    squared_terms = () if problem.has_aux else program.find_square_terms()
     if squared_terms:
         return TracedSquares(*fields, squared_terms)
     return TracedObjective(*fields)
 
 
-def _bind_finite_sum(problem: FiniteSum, x: PyTree, rebuild: Callable[..., Any], needs: frozenset[str]) -> Problem:
+def _bind_finite_sum(
+    problem: FiniteSum, x: PyTree, rebuild: Callable[..., Any], required_oracles: frozenset[str]
+) -> Problem:
     """Trace the loss of a `FiniteSum`, check that it gives one real loss per row, and return the traced problem.
 
     A trace holds for one shape, so there is one for each number of rows that a run may use: all rows, a minibatch, a
-    block of a pass over the data, and one example if the solver `needs` per-example gradients. `rebuild(x)` is the
+    block of a pass over the data, and one example if the solver `required_oracles` per-example gradients. `rebuild(x)` is the
     point in the user's form.
     """
     # Arrays that the loss captures may lose precision in 32 bits, and JAX may hold outdated copies of them.
@@ -243,25 +257,29 @@ def _bind_finite_sum(problem: FiniteSum, x: PyTree, rebuild: Callable[..., Any],
     row_counts = {problem.size}
     if problem.batch_size is not None:
         row_counts |= {problem.batch_size, problem.rows_per_block(x)}
-    if "per_example" in needs:
+    if "per_example" in required_oracles:
         row_counts.add(1)
 
     def flat(x: PyTree, batch: PyTree) -> Array:
         return problem.loss(rebuild(x), batch)
 
-    # For each number of rows, keep the program and the arrays that it captures. `guard` reports a failure of the user's
+    # For each number of rows, keep the program and the arrays that it captures. `call_or_raise_input_error` reports a failure of the user's
     # function as an `InputError`.
     programs = {}
     consts = {}
     for rows in sorted(row_counts):
         batch = _abstract_batch(problem.data, rows)
-        programs[rows], consts[rows] = guard("problem", problem.label, functools.partial(trace, flat, x, batch))
+        programs[rows], consts[rows] = call_or_raise_input_error(
+            "problem", problem.label, functools.partial(trace_to_program, flat, x, batch)
+        )
         inputs.check_no_nan("loss", consts[rows])
 
         outputs = programs[rows].results
         if not _is_one_real_array(outputs, shape=(rows,)):
-            got = ", ".join(map(trees.describe, outputs))
-            raise InputError("loss", f"{got} from {rows} rows", f"one real loss for each row: float[{rows}]")
+            got = ", ".join(map(trees.describe_array, outputs))
+            raise InputError(
+                "loss", got=f"{got} from {rows} rows", expected=f"one real loss for each row: float[{rows}]"
+            )
     return TracedFiniteSum(problem, programs, consts)
 
 
@@ -279,8 +297,8 @@ def _warn_if_captured(fn: Callable[..., Any]) -> None:
         return
     for values in _captured_by_function(fn):
         with contextlib.suppress(RecursionError):  # a dictionary may contain itself
-            inputs.warn_if_wrapped(values)
-            inputs.warn_if_narrowed([leaf for leaf in jax.tree.leaves(values) if type(leaf) is not int])
+            inputs.warn_if_int32_overflows(values)
+            inputs.warn_if_cast_to_32_bits([leaf for leaf in jax.tree.leaves(values) if type(leaf) is not int])
 
 
 def _refresh_captured(fn: Callable[..., Any]) -> None:
@@ -371,22 +389,28 @@ def _is_installed(module: str | None) -> bool:
     return "-packages" in str(location)  # site-packages or dist-packages
 
 
-def check_against_plain_call(declared: Problem, bound: Problem, x: PyTree, rebuild: Callable[..., Any]) -> None:
-    """Refuse an objective whose traced program (`bound`) computes something else than the user's (`declared`).
+def check_against_plain_call(
+    user_problem: Problem, traced_problem: Problem, x: PyTree, rebuild: Callable[..., Any]
+) -> None:
+    """Refuse an objective whose traced program (`traced_problem`) computes something else than the user's (`user_problem`).
 
     JAX compiles each operation of a plain call on its own, so only a function that tracing can change is compared.
     """
-    if not isinstance(declared, Objective) or is_transformed() or not may_differ_from_trace(declared.fn):
+    if (
+        not isinstance(user_problem, Objective)
+        or is_inside_jax_transform()
+        or not may_differ_from_trace(user_problem.fn)
+    ):
         return
     flattener = Flattener(x)
 
     def traced_value(flat: np.ndarray) -> np.ndarray:
-        return real_vector(bound.value(flattener.unflatten(flat, keeps_dtypes=True)))
+        return real_vector(traced_problem.value(flattener.unflatten(flat, keeps_dtypes=True)))
 
-    defect = disagreement(lambda point: declared.value(rebuild(point)), traced_value, x)
+    defect = find_trace_mismatch(lambda point: user_problem.value(rebuild(point)), traced_value, x)
     if defect is not None:
         expected = "a pure JAX function; the default solver, or Oracles(function), calls it on numbers"
-        raise InputError("problem", f"{declared.label}, which {defect}", expected)
+        raise InputError("problem", got=f"{user_problem.label}, which {defect}", expected=expected)
 
 
 def _captured_by_function(fn: Callable[..., Any]) -> Iterator[list[object]]:
@@ -427,7 +451,7 @@ def _captured_values(fn: types.FunctionType) -> list[object]:
 
 
 def _describe_arrays(tree: PyTree) -> str:
-    return ", ".join(map(trees.describe, jax.tree.leaves(tree))) or "nothing"
+    return ", ".join(map(trees.describe_array, jax.tree.leaves(tree))) or "nothing"
 
 
 def _is_one_real_array(arrays: Sequence[PyTree], shape: tuple[int, ...]) -> bool:
@@ -439,13 +463,18 @@ def _check_scalar(label: str, output: PyTree) -> None:
     leaves = jax.tree.leaves(output)
     if not _is_one_real_array(leaves, shape=()):
         hint = "; sum or average it" if leaves and leaves[0].shape else ""
-        raise InputError("problem", f"{label} returning {_describe_arrays(output)}", f"one real scalar{hint}")
+        raise InputError(
+            "problem", got=f"{label} returning {_describe_arrays(output)}", expected=f"one real scalar{hint}"
+        )
 
 
-def check_needs(solver: Any, problem: Problem) -> None:
+def check_required_oracles(solver: Any, problem: Problem) -> None:
     """Refuse a problem that lacks an oracle of the solver, before anything is compiled."""
     missing = solver.needs - problem.oracles
     if missing:
         got = f"{problem.label} without the oracle '{min(missing)}'"
         expected = f"one that offers what {type(solver).__name__} needs: {', '.join(sorted(solver.needs))}"
         raise InputError("problem", got, expected)
+
+
+serve_old_names(__name__)

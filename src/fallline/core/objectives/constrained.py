@@ -15,12 +15,12 @@ from numpy.typing import ArrayLike
 
 from ..arrays import inputs, trees
 from ..errors import InputError, is_traced
-from ..results.calls import COST, Calls
+from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..tracing.program import Program
-from .binding import bind, traced, with_arguments
+from .binding import call_with_converted_args, trace_problem, trace_user_function
 from .problem import Objective, Problem
 
-__all__ = ["Constrained", "dependent", "traced_constraints"]
+__all__ = ["Constrained", "describe_dependent_constraints", "trace_constraints"]
 
 # With rows of norm 1, a Jacobian whose smallest singular value is not above this has dependent rows.
 _MAX_DEPENDENT_SINGULAR_VALUE = 1e-6
@@ -61,12 +61,12 @@ class Constrained(Problem):
         most: ArrayLike = 0.0,
     ):
         if not callable(constraints):
-            raise InputError("constraints", type(constraints).__name__, "a callable c(x, *args)")
+            raise InputError("constraints", got=type(constraints).__name__, expected="a callable c(x, *args)")
         if not isinstance(objective, Problem):
             objective = Objective(objective, args)
         least, most = _broadcast_limits(least, most)
         if (least > most).any():
-            raise InputError("least", least, f"at most `most`, {most}, in each entry")
+            raise InputError("least", got=least, expected=f"at most `most`, {most}, in each entry")
         self.objective = objective
         self.constraints = constraints
         self.args = args
@@ -76,19 +76,19 @@ class Constrained(Problem):
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         """Trace the objective and the constraints at the shapes of `x`, and give each constraint its two limits."""
-        constraints = traced_constraints(self.constraints, x, rebuild, self.args)
-        count = sum(result.size for result in constraints.program.results)
+        constraints = trace_constraints(self.constraints, x, rebuild, self.args)
+        count = sum(result.size for result in constraints.program.output_types)
         try:
             limits = [np.broadcast_to(limit, (count,)) for limit in (self.least, self.most)]
         except ValueError:
             got = f"{np.shape(self.least)[0]} limits for {count} constraints"
-            raise InputError("least and most", got, f"a number, or {count} of them") from None
-        return Constrained(bind(self.objective, x, rebuild), constraints, least=limits[0], most=limits[1])
+            raise InputError("least and most", got, expected=f"a number, or {count} of them") from None
+        return Constrained(trace_problem(self.objective, x, rebuild), constraints, least=limits[0], most=limits[1])
 
     @property
     def prices(self) -> Mapping[str, float]:
         """The common cost weights, and that of `constraint`: all constraints with their Jacobian."""
-        return {**COST, "constraint": 1.0}
+        return {**DEFAULT_ORACLE_COSTS, "constraint": 1.0}
 
     @property
     def has_aux(self) -> bool:
@@ -191,7 +191,9 @@ class Constrained(Problem):
         count = self.least.size - len(self.inequalities)
         n = trees.flat_size(x)
         if count > n:
-            raise InputError("constraints", f"{count} equations for {n} coordinates", "at most as many as variables")
+            raise InputError(
+                "constraints", got=f"{count} equations for {n} coordinates", expected="at most as many as variables"
+            )
 
     @property
     def lower_bound(self) -> Any:
@@ -205,12 +207,14 @@ class Constrained(Problem):
         return f"Constrained({self.objective.label})"
 
 
-def _broadcast_limits(least: ArrayLike, most: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
+def _broadcast_limits(lower_limit: ArrayLike, upper_limit: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
     """Check the lower and upper limits of the constraints, and return them as two numbers or two equal-size vectors."""
-    lower = _as_limit("least", least)
-    upper = _as_limit("most", most)
+    lower = _as_limit("least", lower_limit)
+    upper = _as_limit("most", upper_limit)
     if lower.ndim == upper.ndim == 1 and lower.size != upper.size:
-        raise InputError("most", trees.describe(upper), f"as many numbers as `least`, {lower.size}")
+        raise InputError(
+            "most", got=trees.describe_array(upper), expected=f"as many numbers as `lower_limit`, {lower.size}"
+        )
     lower, upper = np.broadcast_arrays(lower, upper)
     return lower, upper
 
@@ -221,9 +225,9 @@ def _as_limit(name: str, limit: ArrayLike) -> np.ndarray:
     try:
         array = np.asarray(limit, float)
     except (TypeError, ValueError):
-        raise InputError(name, trees.describe(limit), expected) from None
+        raise InputError(name, got=trees.describe_array(limit), expected=expected) from None
     if array.ndim > 1:
-        raise InputError(name, trees.describe(array), expected)
+        raise InputError(name, got=trees.describe_array(array), expected=expected)
     inputs.check_no_nan(name, array)
     return array
 
@@ -239,7 +243,7 @@ class _Traced(eqx.Module):
         return self.program(self.consts, x, self.args)
 
 
-def traced_constraints(
+def trace_constraints(
     constraints: Callable[..., Any], x: PyTree, rebuild: Callable[..., Any], args: tuple, *, is_checked: bool = True
 ) -> _Traced:
     """Trace the user's `constraints(rebuild(x), *args)` at the shapes of `x`, and return it as a function of the point.
@@ -252,19 +256,19 @@ def traced_constraints(
     if isinstance(constraints, _Traced):
         return constraints
 
-    # `with_arguments` converts `args` to arrays and calls `trace` on them. `consts` are the captured arrays.
+    # `call_with_converted_args` converts `args` to arrays and calls `trace` on them. `consts` are the captured arrays.
     name = getattr(constraints, "__name__", type(constraints).__name__)
-    trace = functools.partial(traced, "constraints", name, constraints, x, rebuild)
-    program, consts, argument_arrays = with_arguments(args, trace)
+    trace = functools.partial(trace_user_function, "constraints", name, constraints, x, rebuild)
+    program, consts, argument_arrays = call_with_converted_args(args, trace)
     function = _Traced(program, consts, argument_arrays)
     if not is_checked:
         return function
 
-    outputs = program.results
+    outputs = program.output_types
     are_real = all(jnp.issubdtype(output.dtype, jnp.floating) for output in outputs)
     if not are_real or sum(output.size for output in outputs) == 0:
-        got = ", ".join(map(trees.describe, outputs)) or "nothing"
-        raise InputError("constraints", f"{name} returning {got}", "real floating arrays")
+        got = ", ".join(map(trees.describe_array, outputs)) or "nothing"
+        raise InputError("constraints", got=f"{name} returning {got}", expected="real floating arrays")
 
     # The values can be checked only outside of `jit` and `vmap`.
     if not is_traced((x, consts, argument_arrays)):
@@ -272,7 +276,7 @@ def traced_constraints(
     return function
 
 
-def dependent(jacobian: ArrayLike, violation: ArrayLike, places: ArrayLike | None = None) -> str:
+def describe_dependent_constraints(jacobian: ArrayLike, violation: ArrayLike, places: ArrayLike | None = None) -> str:
     """Say in words which constraints repeat or contradict each other at a point; empty if they are independent.
 
     **Arguments:** `jacobian` — of shape `(m, n)`; `violation` — the constraints' values, of shape `(m,)`; `places` —

@@ -14,11 +14,18 @@ from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
 from ..arrays import trees
-from ..errors import InputError, guard
+from ..errors import InputError, call_or_raise_input_error
 from .constrained import Constrained
 from .problem import Objective, Problem
 
-__all__ = ["ConstraintSpec", "check_rows", "constraint_row", "listed", "parse_constraints", "with_constraints"]
+__all__ = [
+    "ConstraintSpec",
+    "attach_constraints",
+    "check_constraint_output",
+    "list_named_constraints",
+    "parse_constraint",
+    "parse_constraints",
+]
 
 _EXPECTED_FORMS = (
     "a function c(x, *args) that should be 0, SciPy's LinearConstraint or NonlinearConstraint, or a list of these"
@@ -52,7 +59,7 @@ class ConstraintSpec:
         return self.function(x, *args) if self.takes_args else self.function(x)
 
 
-def with_constraints(
+def attach_constraints(
     problem: Problem | Callable[..., Any],
     constraints: object,
     x: PyTree,
@@ -69,7 +76,7 @@ def with_constraints(
     **Raises:** `InputError` for anything else, and for a function that fails at `x`.
     """
     if isinstance(problem, Constrained):
-        raise InputError("constraints", "given twice", f"None with {problem.label}, which has its own")
+        raise InputError("constraints", got="given twice", expected=f"None with {problem.label}, which has its own")
     if not isinstance(problem, Problem):
         problem = Objective(problem, args, has_aux=has_aux)
 
@@ -80,8 +87,8 @@ def with_constraints(
     for spec in specs:
         spec_args = args if spec.takes_args else ()
         trace = functools.partial(jax.eval_shape, spec.evaluate, rebuild(x), *spec_args)
-        outputs = jax.tree.leaves(guard(spec.name, spec.label, trace))
-        limits.append(check_rows(spec.name, spec.function, outputs, spec.lower, spec.upper))
+        outputs = jax.tree.leaves(call_or_raise_input_error(spec.name, spec.label, trace))
+        limits.append(check_constraint_output(spec.name, spec.function, outputs, spec.lower, spec.upper))
 
     def all_rows(x: PyTree, *args: PyTree) -> list[jax.Array]:
         """Evaluate all constraints, and return their arrays in one list."""
@@ -97,10 +104,10 @@ def parse_constraints(constraints: object, n: int) -> list[ConstraintSpec]:
 
     **Raises:** `InputError` for anything but constraints.
     """
-    return [constraint_row(name, item, n) for name, item in listed(constraints)]
+    return [parse_constraint(name, item, n) for name, item in list_named_constraints(constraints)]
 
 
-def listed(constraints: object) -> list[tuple[str, Any]]:
+def list_named_constraints(constraints: object) -> list[tuple[str, Any]]:
     """Return the argument `constraints` as a list of pairs: a name for messages, and one constraint."""
     if constraints is None:
         return []
@@ -110,32 +117,36 @@ def listed(constraints: object) -> list[tuple[str, Any]]:
     return [(f"constraints[{i}]", item) for i, item in enumerate(items)]
 
 
-def check_rows(
-    place: str, function: object, leaves: list[PyTree], low: ArrayLike, high: ArrayLike
+def check_constraint_output(
+    constraint_name: str, function: object, leaves: list[PyTree], low: ArrayLike, high: ArrayLike
 ) -> tuple[np.ndarray, np.ndarray]:
     """Check the result of a constraint `function`, and return its lower and upper limits with one entry for each value.
 
     `leaves` are the arrays that the function returns, and `low` and `high` the limits as the user gave them.
 
-    **Raises:** `InputError`, for the argument named `place`, where it returns no numbers or the limits do not match.
+    **Raises:** `InputError`, for the argument named `constraint_name`, where it returns no numbers or the limits do not match.
     """
     name = _function_name(function)
     count = sum(int(np.prod(leaf.shape)) for leaf in leaves)
     if count == 0:
-        raise InputError(place, f"{name} without a result", _EXPECTED_RESULT)
+        raise InputError(constraint_name, got=f"{name} without a result", expected=_EXPECTED_RESULT)
     if any(leaf.dtype == bool for leaf in leaves):
-        raise InputError(place, f"{name} returning true or false", _EXPECTED_RESULT)
+        raise InputError(constraint_name, got=f"{name} returning true or false", expected=_EXPECTED_RESULT)
     if any(leaf.dtype.kind in "OSU" for leaf in leaves):
-        raise InputError(place, f"{name} returning text or other objects", _EXPECTED_RESULT)
+        raise InputError(constraint_name, got=f"{name} returning text or other objects", expected=_EXPECTED_RESULT)
 
     try:
         lower = np.broadcast_to(np.asarray(low, float), (count,))
         upper = np.broadcast_to(np.asarray(high, float), (count,))
     except (TypeError, ValueError):
         got = f"limits of shapes {np.shape(low)} and {np.shape(high)} for {count} values"
-        raise InputError(place, got, "a number, or one limit for each value") from None
+        raise InputError(constraint_name, got, expected="a number, or one limit for each value") from None
     if not (lower <= upper).all():
-        raise InputError(place, f"the limits {low} and {high}", "numbers, the first at most as large as the second")
+        raise InputError(
+            constraint_name,
+            got=f"the limits {low} and {high}",
+            expected="numbers, the first at most as large as the second",
+        )
     return lower, upper
 
 
@@ -143,17 +154,17 @@ def _function_name(function: object) -> str:
     return getattr(function, "__name__", type(function).__name__)
 
 
-def constraint_row(place: str, item: Any, n: int) -> ConstraintSpec:
-    """Parse one constraint on n variables from any of its forms. `place` names it in messages."""
+def parse_constraint(constraint_name: str, item: Any, n: int) -> ConstraintSpec:
+    """Parse one constraint on n variables from any of its forms. `constraint_name` names it in messages."""
     if isinstance(item, ConstraintSpec):
-        return dataclasses.replace(item, name=place)
+        return dataclasses.replace(item, name=constraint_name)
     if isinstance(item, Mapping):
-        return _parse_dictionary(place, item)
+        return _parse_dictionary(constraint_name, item)
     if hasattr(item, "lb") and hasattr(item, "ub"):
-        return _parse_scipy_object(place, item, n)
+        return _parse_scipy_object(constraint_name, item, n)
     if not callable(item):
-        raise InputError(place, type(item).__name__, _EXPECTED_FORMS)
-    return ConstraintSpec(item, takes_args=True, name=place)
+        raise InputError(constraint_name, got=type(item).__name__, expected=_EXPECTED_FORMS)
+    return ConstraintSpec(item, takes_args=True, name=constraint_name)
 
 
 def _parse_dictionary(name: str, item: Mapping[str, Any]) -> ConstraintSpec:
@@ -162,7 +173,9 @@ def _parse_dictionary(name: str, item: Mapping[str, Any]) -> ConstraintSpec:
     function = item.get("fun")
     jacobian = item.get("jac")
     if kind not in ("eq", "ineq") or not callable(function):
-        raise InputError(name, repr(dict(item)), "a dictionary with type 'eq' or 'ineq' and a function fun")
+        raise InputError(
+            name, got=repr(dict(item)), expected="a dictionary with type 'eq' or 'ineq' and a function fun"
+        )
     args = tuple(item.get("args", ()))
 
     # The lower limit is 0 by default. `wraps` keeps the name of the user's function for messages.
@@ -185,7 +198,9 @@ def _parse_scipy_object(name: str, item: Any, n: int) -> ConstraintSpec:
         # A sparse matrix, which has the method `toarray`, stays sparse in the result.
         matrix: Any = item.A if hasattr(item.A, "toarray") else np.atleast_2d(np.asarray(item.A, float))
         if matrix.shape[1] != n:
-            raise InputError(name, f"a matrix of shape {matrix.shape}", f"{n} columns, one for each variable")
+            raise InputError(
+                name, got=f"a matrix of shape {matrix.shape}", expected=f"{n} columns, one for each variable"
+            )
 
         def product(x: PyTree) -> jax.Array:
             dense = matrix.toarray() if hasattr(matrix, "toarray") else matrix
@@ -194,7 +209,9 @@ def _parse_scipy_object(name: str, item: Any, n: int) -> ConstraintSpec:
         return make_spec(product, matrix=matrix)
 
     if not callable(getattr(item, "fun", None)):
-        raise InputError(name, type(item).__name__, f"{_EXPECTED_FORMS}; bounds are the arguments lower and upper")
+        raise InputError(
+            name, got=type(item).__name__, expected=f"{_EXPECTED_FORMS}; bounds are the arguments lower and upper"
+        )
 
     # In the place of derivatives, SciPy also takes names of difference schemes, and quasi-Newton objects with a method
     # `update`. Only functions are kept.

@@ -12,12 +12,12 @@ from typing import NamedTuple, NoReturn
 import numpy as np
 
 from ..errors import InputError
-from .host_functions import HostObjective, Vector, rounding, size
+from .host_functions import HostObjective, Vector, coordinate_scales, machine_epsilon_of
 
 __all__ = ["check_derivatives"]
 
 _TOLERANCE = 1e-3  # relative error of a derivative along a random direction
-_STEPS = (6e-6, 1e-4, 1e-2)  # relative steps of the differences; the first one nearly always decides
+_DIFFERENCE_STEPS = (6e-6, 1e-4, 1e-2)  # relative steps of the differences; the first one nearly always decides
 _SHORT_STEPS = (1e-8, 1e-10)  # can only confirm a derivative: a function may round its arguments to 32 bits
 _NUM_POINTS = 3  # it is unlikely that all of them lie at kinks
 _POINT_OFFSET = 1e-3  # relative distance of these points from the start, which may be special
@@ -52,7 +52,7 @@ def _check_gradient(objective: HostObjective, x: Vector) -> None:
     def directional_derivative(x: Vector, v: Vector) -> tuple[np.ndarray, float]:
         """Return the derivative along `v`, and its typical size for directions that are scaled like `x`."""
         gradient = objective.gradient(x)
-        return gradient @ v, float(np.linalg.norm(gradient * size(x)))
+        return gradient @ v, float(np.linalg.norm(gradient * coordinate_scales(x)))
 
     # A mismatch is a point near `x`, a direction and a step at which a central difference contradicts the gradient.
     mismatch = _find_mismatch(objective.value, directional_derivative, x)
@@ -73,10 +73,10 @@ def _check_gradient(objective: HostObjective, x: Vector) -> None:
         suspects = max(np.array_split(suspects, 2), key=error_in)
     worst = int(suspects[0])
 
-    # Report the user's partial derivative beside its estimate. `size(x)` is max(|x|, 1), the scale of each coordinate.
+    # Report the user's partial derivative beside its estimate. `coordinate_scales(x)` is max(|x|, 1), the scale of each coordinate.
     unit_vector = np.eye(1, len(x), worst)[0]
-    estimate = _central_difference(objective.value, point, unit_vector, step * size(x)[worst])
-    _refuse(objective, "gradient", worst, gradient, float(estimate))
+    estimate = _central_difference(objective.value, point, unit_vector, step * coordinate_scales(x)[worst])
+    _raise_wrong_derivative(objective, "gradient", worst, gradient, float(estimate))
 
 
 def _check_products(objective: HostObjective, x: Vector) -> None:
@@ -98,14 +98,16 @@ def _check_products(objective: HostObjective, x: Vector) -> None:
     product = objective.product(point, direction)
     estimate = _central_difference(objective.gradient, point, direction, step)
     worst = int(np.argmax(np.abs(estimate - product)))
-    _refuse(objective, "hvp", worst, product, estimate[worst])
+    _raise_wrong_derivative(objective, "hvp", worst, product, estimate[worst])
 
 
-def _refuse(objective: HostObjective, name: str, index: int, derivative: Vector, estimate: float) -> NoReturn:
+def _raise_wrong_derivative(
+    objective: HostObjective, name: str, index: int, derivative: Vector, estimate: float
+) -> NoReturn:
     """Report that the entry `index` of the user's "gradient" or "hvp" differs from its finite-difference estimate."""
-    got = f"{derivative[index]:.6g} for {objective.form.name(index)} near x0, from {objective.functions.label(name)}"
+    got = f"{derivative[index]:.6g} for {objective.flattener.coordinate_name(index)} near x0, from {objective.functions.label(name)}"
     differenced = "value" if name == "gradient" else "gradient"
-    raise InputError(name, got, f"{estimate:.6g}, as differences of the {differenced} show")
+    raise InputError(name, got, expected=f"{estimate:.6g}, as differences of the {differenced} show")
 
 
 def _find_mismatch(
@@ -121,10 +123,10 @@ def _find_mismatch(
     n = len(x)
     mismatch = None
     for _ in range(_NUM_POINTS):
-        # `size(x)` is max(|x|, 1), the scale of each coordinate.
-        point = x + _POINT_OFFSET * size(x) * rng.standard_normal(n)
+        # `coordinate_scales(x)` is max(|x|, 1), the scale of each coordinate.
+        point = x + _POINT_OFFSET * coordinate_scales(x) * rng.standard_normal(n)
         # No entry of the direction is near 0, so that every coordinate is tested.
-        direction = size(x) * rng.uniform(0.5, 1.5, n) * rng.choice((-1, 1), n)
+        direction = coordinate_scales(x) * rng.uniform(0.5, 1.5, n) * rng.choice((-1, 1), n)
         derivative, typical_size = directional_derivative(point, direction)
 
         step = _find_contradicting_step(function, point, direction, derivative, typical_size)
@@ -142,13 +144,13 @@ def _find_contradicting_step(
     The result is None if any step confirms the derivative, or if the differences are too uncertain to tell.
     """
     contradicting_step = None
-    for step in (*_STEPS, *_SHORT_STEPS):
+    for step in (*_DIFFERENCE_STEPS, *_SHORT_STEPS):
         estimate = _central_difference(function, x, v, step)
         error = float(np.linalg.norm(estimate - derivative))
         if error <= _TOLERANCE * max(typical_size, float(np.linalg.norm(estimate))):
             return None
 
-        may_contradict = contradicting_step is None and step in _STEPS
+        may_contradict = contradicting_step is None and step in _DIFFERENCE_STEPS
         if may_contradict and error > _ERROR_MARGIN * _difference_error(function, x, v, step):
             contradicting_step = step
     return contradicting_step
@@ -158,7 +160,7 @@ def _difference_error(function: _Function, x: Vector, v: Vector, step: float) ->
     """Estimate a central difference's error by rounding, noise and kinks, from how much it varies with the step."""
     estimates = [_central_difference(function, x, v, fraction * step) for fraction in np.linspace(0.4, 1, 5)]
     value = function(x)
-    return float(np.max(np.std(estimates, axis=0)) + rounding(value) * np.linalg.norm(value) / step)
+    return float(np.max(np.std(estimates, axis=0)) + machine_epsilon_of(value) * np.linalg.norm(value) / step)
 
 
 def _central_difference(function: _Function, x: Vector, v: Vector, step: float) -> np.ndarray:

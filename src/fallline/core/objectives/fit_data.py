@@ -14,7 +14,7 @@ from ..arrays import trees
 from ..arrays.inputs import as_numpy, as_unrounded_arrays
 from ..errors import InputError, is_traced
 
-__all__ = ["FitData", "as_days", "fit_data", "numbers", "whitener"]
+__all__ = ["FitData", "as_days", "as_numeric_array", "prepare_fit_data", "whitening_matrix"]
 
 _EXPECTED_FINITE = "finite numbers; nan_policy='omit' leaves out the points with missing values"
 _MAX_INSPECTED_ENTRIES = 100  # of an array of objects, to find out whether it holds dates; the first may be missing
@@ -24,7 +24,7 @@ _SYMMETRY_TOLERANCE = 1e-6  # of a correlation matrix, which may have been compu
 class FitData(NamedTuple):
     """The arrays of a fit, without missing values.
 
-    If the errors have a covariance matrix L Lᵀ, then `whitener` is L⁻¹ and `sigma` is None. `kept` has the flat indices
+    If the errors have a covariance matrix L Lᵀ, then `whitening_matrix` is L⁻¹ and `sigma` is None. `kept` has the flat indices
     of the targets that are used, or is None if all are. `omitted` is the number of targets that were left out.
     `integers` says for each array of `inputs` whether the user gave it as integers.
     """
@@ -88,7 +88,7 @@ def _parse_time_objects(array: np.ndarray) -> np.ndarray:
     return array
 
 
-def numbers(argument: str, value: object, expected: str = "numbers") -> Any:
+def as_numeric_array(argument: str, value: object, expected: str = "numbers") -> Any:
     """Convert an array-like to a floating or complex array. Dates become days, and missing or masked entries NaN.
 
     `argument` and `expected` go into the `InputError` for a value that is empty or holds no numbers.
@@ -100,18 +100,18 @@ def numbers(argument: str, value: object, expected: str = "numbers") -> Any:
         days_and_origin = as_days(value)
         array = as_numpy(value) if days_and_origin is None else days_and_origin[0]
     except (ValueError, TypeError):  # rows of different lengths
-        raise InputError(argument, trees.describe(value), expected) from None
+        raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
     if array.dtype.kind not in "biufc" or not array.size:
-        raise InputError(argument, trees.describe(array if array.ndim else value), expected)
+        raise InputError(argument, got=trees.describe_array(array if array.ndim else value), expected=expected)
     return array if array.dtype.kind in "fc" else array.astype(np.float64)
 
 
-def fit_data(inputs: PyTree, targets: object, sigma: object, sigma_x: object, omits: bool) -> FitData:
+def prepare_fit_data(inputs: PyTree, targets: object, sigma: object, sigma_x: object, omits_missing: bool) -> FitData:
     """Check the data of a least-squares fit, and convert them to floating arrays without missing values.
 
     `sigma` has the uncertainties of the targets, or their covariance matrix, and `sigma_x` those of the inputs; both
-    may be None. Masked entries are always left out. NaN is left out with `omits`, and refused without it.
+    may be None. Masked entries are always left out. NaN is left out with `omits_missing`, and refused without it.
     """
     # The conversion turns masked entries into NaN, so count them first, to tell them from the user's own NaN.
     num_masked = _count_masked((inputs, targets, sigma, sigma_x))
@@ -125,13 +125,13 @@ def fit_data(inputs: PyTree, targets: object, sigma: object, sigma_x: object, om
     # Inside `jit` or `vmap` the values are unknown, and only shapes can be checked.
     has_known_values = not is_traced(data.arrays_by_name())
     if has_known_values:
-        if not omits:
+        if not omits_missing:
             _refuse_missing(data, num_masked)
-        data = _without_missing(data, has_covariance)
+        data = _drop_missing(data, has_covariance)
 
     # The whitener L⁻¹ of the covariance L Lᵀ takes the place of `sigma`.
     if has_covariance:
-        return data._replace(sigma=None, whitener=whitener(data.sigma))
+        return data._replace(sigma=None, whitener=whitening_matrix(data.sigma))
     if has_known_values:
         _check_uncertainty_signs(data)
     return data
@@ -147,10 +147,10 @@ def _convert_to_arrays(inputs: PyTree, targets: object, sigma: object, sigma_x: 
     inputs = as_unrounded_arrays(jax.tree.map(_dates_as_days, inputs, is_leaf=_is_list_of_dates))
     dtypes = [np.dtype(getattr(leaf, "dtype", type(leaf))) for leaf in jax.tree.leaves(inputs)]
     return FitData(
-        inputs=jax.tree.map(lambda leaf: numbers("inputs", leaf, "arrays of numbers"), inputs),
-        targets=numbers("targets", targets, "an array of numbers"),
-        sigma=None if sigma is None else numbers("sigma", sigma),
-        sigma_x=None if sigma_x is None else numbers("sigma_x", sigma_x),
+        inputs=jax.tree.map(lambda leaf: as_numeric_array("inputs", leaf, "arrays of numbers"), inputs),
+        targets=as_numeric_array("targets", targets, "an array of numbers"),
+        sigma=None if sigma is None else as_numeric_array("sigma", sigma),
+        sigma_x=None if sigma_x is None else as_numeric_array("sigma_x", sigma_x),
         integers=tuple(dtype.kind in "iub" for dtype in dtypes),
     )
 
@@ -172,7 +172,7 @@ def _check_uncertainty_shapes(data: FitData, has_covariance: bool) -> None:
     shape = np.shape(data.targets)
     if not has_covariance and np.shape(data.sigma) not in ((), shape):
         expected = f"one number, or one for each target: shape {shape}; or their covariance matrix"
-        raise InputError("sigma", f"shape {np.shape(data.sigma)}", expected)
+        raise InputError("sigma", got=f"shape {np.shape(data.sigma)}", expected=expected)
     if data.sigma_x is None:
         return
 
@@ -180,14 +180,18 @@ def _check_uncertainty_shapes(data: FitData, has_covariance: bool) -> None:
     has_one_input_per_target = getattr(data.inputs, "shape", None) == shape
     if not (has_independent_errors and has_one_input_per_target and np.shape(data.sigma_x) in ((), shape)):
         expected = "one number, or one for each point, with one array of inputs and a sigma for each target"
-        raise InputError("sigma_x", f"shape {np.shape(data.sigma_x)}", expected)
+        raise InputError("sigma_x", got=f"shape {np.shape(data.sigma_x)}", expected=expected)
 
 
 def _check_uncertainty_signs(data: FitData) -> None:
     if data.sigma is not None and not np.all(np.asarray(data.sigma) > 0):
-        raise InputError("sigma", f"a smallest entry of {np.min(np.asarray(data.sigma)):g}", "positive numbers")
+        raise InputError(
+            "sigma", got=f"a smallest entry of {np.min(np.asarray(data.sigma)):g}", expected="positive numbers"
+        )
     if data.sigma_x is not None and not np.all(np.asarray(data.sigma_x) >= 0):
-        raise InputError("sigma_x", f"a smallest entry of {np.min(data.sigma_x):g}", "numbers of at least 0")
+        raise InputError(
+            "sigma_x", got=f"a smallest entry of {np.min(data.sigma_x):g}", expected="numbers of at least 0"
+        )
 
 
 def _refuse_missing(data: FitData, num_masked: int) -> None:
@@ -200,11 +204,11 @@ def _refuse_missing(data: FitData, num_masked: int) -> None:
             num_infinite = int(np.isinf(array).sum())
             if num_infinite or num_nan > num_masked:
                 defect = f"{num_infinite} infinite entries" if num_infinite else f"{num_nan} NaN"
-                raise InputError(name, f"{trees.describe(array)} with {defect}", _EXPECTED_FINITE)
+                raise InputError(name, got=f"{trees.describe_array(array)} with {defect}", expected=_EXPECTED_FINITE)
             num_masked -= num_nan
 
 
-def _without_missing(data: FitData, has_covariance: bool) -> FitData:
+def _drop_missing(data: FitData, has_covariance: bool) -> FitData:
     """Return the data of a fit without their missing values, which are the entries that are not finite.
 
     A point that lacks an input is removed. A target that lacks its value or its uncertainty keeps its place, with
@@ -234,7 +238,9 @@ def _without_missing(data: FitData, has_covariance: bool) -> FitData:
     targets = np.where(is_used, targets, 0)[has_input]
     is_used = is_used[has_input]
     if not is_used.any():
-        raise InputError("targets", f"no points after omitting {num_targets} with missing values", "some points")
+        raise InputError(
+            "targets", got=f"no points after omitting {num_targets} with missing values", expected="some points"
+        )
 
     used_indices = None if is_used.all() else np.flatnonzero(is_used)
     num_omitted = num_targets - int(is_used.sum())
@@ -257,7 +263,7 @@ def _drop_incomplete_points(inputs: PyTree, num_points: int) -> tuple[PyTree, np
             is_complete &= np.isfinite(np.moveaxis(array, axis, 0).reshape(num_points, -1)).all(axis=1)
         elif not np.isfinite(array).all():
             expected = f"numbers, or an axis of {num_points} points"
-            raise InputError("inputs", f"{trees.describe(array)} with NaN", expected)
+            raise InputError("inputs", got=f"{trees.describe_array(array)} with NaN", expected=expected)
 
     def keep_complete(array: np.ndarray) -> np.ndarray:
         axis = point_axis(array)
@@ -266,7 +272,7 @@ def _drop_incomplete_points(inputs: PyTree, num_points: int) -> tuple[PyTree, np
     return jax.tree.map(keep_complete, inputs), is_complete
 
 
-def whitener(covariance: Any) -> Any:
+def whitening_matrix(covariance: Any) -> Any:
     """Return L⁻¹ for the covariance matrix L Lᵀ. It turns correlated errors into independent ones of variance 1."""
     if is_traced(covariance):
         return jax.numpy.linalg.inv(jax.numpy.linalg.cholesky(covariance))
@@ -278,11 +284,11 @@ def whitener(covariance: Any) -> Any:
     scales = np.outer(deviations, deviations)
     expected = "a symmetric, positive definite covariance matrix"
     if not np.all(np.abs(covariance - covariance.T) <= _SYMMETRY_TOLERANCE * scales):
-        raise InputError("sigma", "a matrix that is not symmetric", expected)
+        raise InputError("sigma", got="a matrix that is not symmetric", expected=expected)
 
     # The correlation matrix is factored, since it is well scaled also where the targets have different units. If it is
     # C Cᵀ and D = diag(deviations), then L = D C, and L⁻¹ = C⁻¹ D⁻¹.
     if deviations.all():
         with contextlib.suppress(np.linalg.LinAlgError):
             return np.tril(np.linalg.inv(np.linalg.cholesky(covariance / scales))) / deviations
-    raise InputError("sigma", "a matrix that is not positive definite", expected)
+    raise InputError("sigma", got="a matrix that is not positive definite", expected=expected)

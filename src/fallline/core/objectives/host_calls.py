@@ -18,38 +18,40 @@ import numpy as np
 from jax.experimental.buffer_callback import buffer_callback
 from jaxtyping import Array, Float, PyTree
 
-__all__ = ["call_back", "call_host", "host_errors", "reported"]
+__all__ = ["call_on_host", "pure_host_callback", "recording_callback_error", "reraising_callback_errors"]
 
 
-def call_host(
-    function: Callable[..., Any], length: int, *vectors: Float[Array, " n"], written: tuple[Any, ...]
+def call_on_host(
+    function: Callable[..., Any], output_length: int, *vectors: Float[Array, " n"], user_functions: tuple[Any, ...]
 ) -> Float[Array, " length"]:
-    """Call a Python function from compiled code. It gets the vectors as NumPy's float64, and returns `length` numbers.
+    """Call a Python function from compiled code. It gets the vectors as NumPy's float64, and returns `output_length` numbers.
 
-    The result has the vectors' dtype. `written` are the user's functions inside `function`, which a checkpoint's
+    The result has the vectors' dtype. `user_functions` are the user's functions inside `function`, which a checkpoint's
     fingerprint of the run must cover.
     """
     dtype = vectors[0].dtype
     bits = [jax.lax.bitcast_convert_type(vector, jnp.uint32) for vector in vectors]
-    result_shape = jax.ShapeDtypeStruct((length, *bits[0].shape[1:]), jnp.uint32)  # float64 adds an axis of 2 words
+    result_shape = jax.ShapeDtypeStruct(
+        (output_length, *bits[0].shape[1:]), jnp.uint32
+    )  # float64 adds an axis of 2 words
 
-    callback = _Callback(function, np.dtype(dtype), written)
-    result_bits = call_back(callback, result_shape, *bits, vmap_method="expand_dims")
+    callback = _BitwiseCallback(function, np.dtype(dtype), user_functions)
+    result_bits = pure_host_callback(callback, result_shape, *bits, vmap_method="expand_dims")
     return jax.lax.bitcast_convert_type(result_bits, dtype)
 
 
-def call_back(function: Callable[..., PyTree], shapes: PyTree, *arguments: PyTree, vmap_method: str) -> PyTree:
+def pure_host_callback(function: Callable[..., PyTree], shapes: PyTree, *arguments: PyTree, vmap_method: str) -> PyTree:
     """Call a pure function of arrays from compiled code, with the arguments of `jax.pure_callback`.
 
     `pure_callback` leaves the copying of large arguments to XLA's thread pool, so it deadlocks if it occupies the only
     thread, as on one core. A buffer callback needs no second thread, but would run once for each device of a mesh.
     """
     if jax.default_backend() == "cpu" and jax.device_count() == 1:
-        return buffer_callback(_IntoBuffers(function), shapes, vmap_method=vmap_method)(*arguments)
+        return buffer_callback(_BufferCallback(function), shapes, vmap_method=vmap_method)(*arguments)
     return jax.pure_callback(function, shapes, *arguments, vmap_method=vmap_method)
 
 
-class _IntoBuffers:
+class _BufferCallback:
     """A function of arrays as a buffer callback. A checkpoint's fingerprint of the run covers `__wrapped__`."""
 
     def __init__(self, function: Callable[..., PyTree]):
@@ -64,13 +66,13 @@ class _IntoBuffers:
             target[...] = np.reshape(answer, target.shape)
 
 
-class _Callback:
+class _BitwiseCallback:
     """What JAX calls: takes and returns the bits of vectors. Under `vmap` they have further axes in front."""
 
-    def __init__(self, function: Callable[..., Any], dtype: np.dtype, written: tuple[Any, ...]):
+    def __init__(self, function: Callable[..., Any], dtype: np.dtype, user_functions: tuple[Any, ...]):
         self.function = function
         self.dtype = dtype
-        self.__wrapped__ = written
+        self.__wrapped__ = user_functions
 
     def __call__(self, *bits: np.ndarray) -> np.ndarray:
         """Apply the user's function to vectors that arrive as their bits, and return the bits of the results.
@@ -90,7 +92,7 @@ class _Callback:
         matrices = [np.broadcast_to(v, (*batch_shape, v.shape[-1])).reshape(-1, v.shape[-1]) for v in vectors]
 
         # An error of the function is remembered, so that it can be raised again in the place of JAX's report.
-        with reported():
+        with recording_callback_error():
             results = np.stack([np.atleast_1d(self.function(*rows)) for rows in zip(*matrices, strict=True)])
         with np.errstate(over="ignore"):  # a number too large for the dtype of the run becomes infinite
             results = results.astype(self.dtype)
@@ -104,8 +106,8 @@ _host_errors: deque[BaseException] = deque(maxlen=16)
 
 
 @contextmanager
-def reported() -> Generator[None]:
-    """Remember an error that a callback raises in this block, so that `host_errors` can raise it again."""
+def recording_callback_error() -> Generator[None]:
+    """Remember an error that a callback raises in this block, so that `reraising_callback_errors` can raise it again."""
     try:
         yield
     except BaseException as error:
@@ -114,7 +116,7 @@ def reported() -> Generator[None]:
 
 
 @contextmanager
-def host_errors() -> Generator[None]:
+def reraising_callback_errors() -> Generator[None]:
     """Replace JAX's long report of a failed callback in this block by the error that the callback itself raised.
 
     JAX passes on only the text of such an error. So callbacks put their errors in `_host_errors`, where they are found
@@ -135,7 +137,7 @@ def host_errors() -> Generator[None]:
 
 
 def _is_unreported(record: logging.LogRecord) -> bool:
-    """Whether a record of JAX's log is about anything but an error that `host_errors` will raise."""
+    """Whether a record of JAX's log is about anything but an error that `reraising_callback_errors` will raise."""
     return record.exc_info is None or not any(record.exc_info[1] is error for error in tuple(_host_errors))
 
 

@@ -16,13 +16,13 @@ import numpy as np
 from jaxtyping import Float, PyTree
 
 from ..._deprecated import serve_old_names
-from ..errors import FalllineError, InputError, in_one_line
+from ..errors import FalllineError, InputError, summarize_error
 from ..results.calls import Calls
-from ..tracing.program import Identity
-from ._differences import noise_level, partial_derivative
-from .problem import Errors
+from ..tracing.program import IdentityKey
+from ._differences import estimate_noise, estimate_partial_derivative
+from .problem import DerivativeErrors
 
-__all__ = ["Flattener", "HostFunctions", "HostObjective", "rounding", "size"]
+__all__ = ["Flattener", "HostFunctions", "HostObjective", "coordinate_scales", "machine_epsilon_of"]
 
 Vector = Float[np.ndarray, " n"]
 
@@ -37,7 +37,7 @@ class Flattener:
     def __init__(self, x: PyTree):
         leaves, self.tree = jax.tree.flatten(x)
         self.shapes = [np.shape(a) for a in leaves]
-        self.complex = [jnp.iscomplexobj(a) for a in leaves]
+        self.is_complex = [jnp.iscomplexobj(a) for a in leaves]
         self.dtypes = [getattr(a, "dtype", np.float64) for a in leaves]
 
     def flatten(self, x: PyTree) -> Vector:
@@ -46,7 +46,7 @@ class Flattener:
         **Raises:** `ValueError` or `TypeError` where `x` has another structure or other shapes.
         """
         parts: list[np.ndarray] = []
-        for leaf, shape, is_complex in zip(self.tree.flatten_up_to(x), self.shapes, self.complex, strict=True):
+        for leaf, shape, is_complex in zip(self.tree.flatten_up_to(x), self.shapes, self.is_complex, strict=True):
             array = np.asarray(leaf)
             if array.shape != shape:
                 raise ValueError(f"an array of shape {array.shape}, not {shape}")
@@ -61,7 +61,7 @@ class Flattener:
         """
         leaves: list[np.ndarray] = []
         offset = 0
-        for shape, is_complex in zip(self.shapes, self.complex, strict=True):
+        for shape, is_complex in zip(self.shapes, self.is_complex, strict=True):
             entries = math.prod(shape)
             leaf = np.array(vector[offset : offset + entries], np.complex128 if is_complex else np.float64)
             offset += entries
@@ -73,14 +73,14 @@ class Flattener:
             leaves = [leaf.astype(dtype, copy=False) for leaf, dtype in zip(leaves, self.dtypes, strict=True)]
         return self.tree.unflatten(leaves)
 
-    def name(self, coordinate: int) -> str:
+    def coordinate_name(self, coordinate: int) -> str:
         """Name a coordinate of the flat vector by its location in the point, such as `x['w'][3]`."""
         # Only the structure of the point is stored, so get the paths of its leaves from a tree with dummy leaves.
         skeleton = self.tree.unflatten(range(len(self.shapes)))
         paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(skeleton)]
 
         # Skip whole leaves until `coordinate` falls within one. A complex leaf has its real parts first.
-        for path, shape, is_complex in zip(paths, self.shapes, self.complex, strict=True):
+        for path, shape, is_complex in zip(paths, self.shapes, self.is_complex, strict=True):
             entries = math.prod(shape)
             num_coordinates = 2 * entries if is_complex else entries
             if coordinate >= num_coordinates:
@@ -103,7 +103,7 @@ def _as_real(array: np.ndarray) -> np.ndarray:
     return array.astype(np.float64, casting="safe")
 
 
-def rounding(a: np.ndarray) -> float:
+def machine_epsilon_of(a: np.ndarray) -> float:
     """The machine epsilon of an array's dtype."""
     return float(jnp.finfo(a.dtype).eps)
 
@@ -119,8 +119,8 @@ class HostFunctions:
         self.gradient = gradient
         self.hvp = hvp
 
-    def _identities(self) -> tuple[Identity, ...]:
-        return Identity(self.value), Identity(self.gradient), Identity(self.hvp)
+    def _identities(self) -> tuple[IdentityKey, ...]:
+        return IdentityKey(self.value), IdentityKey(self.gradient), IdentityKey(self.hvp)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, HostFunctions) and self._identities() == other._identities()
@@ -128,7 +128,7 @@ class HostFunctions:
     def __hash__(self) -> int:
         return hash(self._identities())
 
-    def ask(self, name: str, *args: PyTree) -> Any:
+    def call_by_name(self, name: str, *args: PyTree) -> Any:
         """Call the user's function "value", "gradient" or "hvp".
 
         **Raises:** `InputError` with the function's name and the error that it raised.
@@ -138,8 +138,8 @@ class HostFunctions:
         except FalllineError:
             raise
         except Exception as error:
-            got = f"{self.label(name)}, which fails with {in_one_line(error)}"
-            raise InputError(name, got, "a function that returns NaN where it is not defined") from error
+            got = f"{self.label(name)}, which fails with {summarize_error(error)}"
+            raise InputError(name, got, expected="a function that returns NaN where it is not defined") from error
 
     def label(self, name: str) -> str:
         """The name that the user gave to one of the functions."""
@@ -148,15 +148,15 @@ class HostFunctions:
 
 
 class HostObjective:
-    """The user's functions, applied to flat vectors that `form` converts to and from the user's pytrees."""
+    """The user's functions, applied to flat vectors that `flattener` converts to and from the user's pytrees."""
 
-    def __init__(self, functions: HostFunctions, form: Flattener):
+    def __init__(self, functions: HostFunctions, flattener: Flattener):
         self.functions = functions
-        self.form = form
+        self.flattener = flattener
 
     def value(self, x: Vector) -> Float[np.ndarray, ""]:
         """The objective, in the dtype that the function returns."""
-        return self.as_value(self.functions.ask("value", self.form.unflatten(x)))
+        return self.as_value(self.functions.call_by_name("value", self.flattener.unflatten(x)))
 
     def as_value(self, returned: object) -> Float[np.ndarray, ""]:
         """Check that the user's function has returned one real number, and convert it to an array without axes."""
@@ -165,7 +165,7 @@ class HostObjective:
             return _as_real(answer).reshape(())
         except (TypeError, ValueError):
             got = f"{self.functions.label('value')} returning {answer.dtype}{list(answer.shape)}"
-            raise InputError("value", got, "one real number") from None
+            raise InputError("value", got, expected="one real number") from None
 
     def gradient(self, x: Vector) -> Vector:
         """The gradient, in the dtype that the function returns; from differences of the value if there is none."""
@@ -184,7 +184,7 @@ class HostObjective:
             return self._call_for_vector("hvp", x, v)
         return self._differenced_product(x, v)[0]
 
-    def errors(self, x: Vector) -> Errors:
+    def estimate_errors(self, x: Vector) -> DerivativeErrors:
         """Estimate the errors at `x` of the derivatives that finite differences supply. The user's own count as exact.
 
         Return the norm of the gradient's error, the error of a Hessian–vector product with a unit vector, and the
@@ -201,7 +201,7 @@ class HostObjective:
                 _, error = self._differenced_product(x, v)
                 product_error = max(product_error, _ERROR_MARGIN * error)
                 calls += Calls(hvp=1)
-        return Errors(gradient_error, product_error, calls)
+        return DerivativeErrors(gradient_error, product_error, calls)
 
     def _differenced_gradient(self, x: Vector) -> tuple[Vector, float]:
         """Estimate the gradient by five-point differences of the value. Return it with the norm of its error."""
@@ -215,11 +215,13 @@ class HostObjective:
         unbounded = np.full(len(x), np.inf)
 
         # The steps are chosen from the noise of the value: as measured near `x`, but at least one rounding error.
-        # `rounding` gives the machine epsilon of the dtype that the user's function returns.
+        # `machine_epsilon_of` gives the machine epsilon of the dtype that the user's function returns.
         with np.errstate(all="ignore"):
-            measured_noise = noise_level(function, x, at_x, -unbounded, unbounded)
-            noise = max(measured_noise, rounding(value) * abs(at_x[0]), _TINY)
-            partials = [partial_derivative(function, x, at_x, i, noise, five_points=True) for i in range(len(x))]
+            measured_noise = estimate_noise(function, x, at_x, -unbounded, unbounded)
+            noise = max(measured_noise, machine_epsilon_of(value) * abs(at_x[0]), _TINY)
+            partials = [
+                estimate_partial_derivative(function, x, at_x, i, noise, uses_five_points=True) for i in range(len(x))
+            ]
 
         gradient = np.concatenate([partial.value for partial in partials]).astype(value.dtype)
         return gradient, math.hypot(*(partial.error for partial in partials))
@@ -229,8 +231,8 @@ class HostObjective:
 
         The product is the derivative of the gradient along the line x + t · v / length at t = 0, times that length.
         """
-        # Scale the line so that t = 1 moves no coordinate by more than `size(x)`, which is max(|x|, 1).
-        length = float(np.max(np.abs(v) / size(x)))
+        # Scale the line so that t = 1 moves no coordinate by more than `coordinate_scales(x)`, which is max(|x|, 1).
+        length = float(np.max(np.abs(v) / coordinate_scales(x)))
         if length == 0:
             return np.zeros_like(x), 0.0
 
@@ -244,15 +246,15 @@ class HostObjective:
             gradient_error = 0.0
 
         # The noise of the gradient is its own error of differences, but at least a rounding error in its dtype.
-        eps = rounding(gradient)
+        eps = machine_epsilon_of(gradient)
         gradient = gradient.astype(np.float64)
 
         with np.errstate(all="ignore"):
             noise = max(gradient_error, eps * float(np.linalg.norm(gradient)), _TINY)
 
             # t is the only variable, and ε^(1/3) is the usual step of a central difference.
-            derivative = partial_derivative(
-                gradient_on_line, np.zeros(1), gradient, 0, noise, five_points=False, first_step=eps ** (1 / 3)
+            derivative = estimate_partial_derivative(
+                gradient_on_line, np.zeros(1), gradient, 0, noise, uses_five_points=False, first_step=eps ** (1 / 3)
             )
 
         # Add the rounding error of the result, since the noise above says nothing where the gradient at `x` is 0.
@@ -261,15 +263,15 @@ class HostObjective:
 
     def _call_for_vector(self, name: str, *vectors: Vector) -> Vector:
         """Call the user's "gradient" or "hvp" on flat vectors, and flatten the pytree that it returns."""
-        answer = self.functions.ask(name, *map(self.form.unflatten, vectors))
+        answer = self.functions.call_by_name(name, *map(self.flattener.unflatten, vectors))
         try:
-            return self.form.flatten(answer)
+            return self.flattener.flatten(answer)
         except (TypeError, ValueError) as error:
-            got = f"{self.functions.label(name)} returning {in_one_line(error).partition(': ')[2]}"
-            raise InputError(name, got, "real numbers in the form of x") from None
+            got = f"{self.functions.label(name)} returning {summarize_error(error).partition(': ')[2]}"
+            raise InputError(name, got, expected="real numbers in the form of x") from None
 
 
-def size(x: Vector) -> Vector:
+def coordinate_scales(x: Vector) -> Vector:
     """Return the scale of each coordinate, to which steps are relative: its magnitude, but at least 1."""
     return np.maximum(np.abs(x), 1)
 

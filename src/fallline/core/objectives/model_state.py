@@ -36,14 +36,14 @@ from .problem import FiniteSum
 __all__ = [
     "Buffers",
     "Statistics",
+    "accepts_training_mode",
     "call_loss",
-    "draws",
     "estimate_statistics",
-    "has_statistics",
-    "may_train",
+    "get_running_statistics",
+    "has_running_statistics",
     "mean_statistics",
-    "split",
-    "statistics_of",
+    "split_model_state",
+    "uses_randomness",
     "with_statistics",
 ]
 
@@ -75,15 +75,15 @@ class Rebuild(eqx.Module):
         return rebuild(x)
 
 
-def split(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
+def split_model_state(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
     """Separate a model's parameters from the rest. Return them, and `rebuild`, which makes a model of parameters.
 
     With `training`, the model may use dropout and running statistics, which are then not among the parameters. For a
-    model, `rebuild` also records whether it draws random numbers (`draws`) and updates such statistics.
+    model, `rebuild` also records whether it draws random numbers (`uses_randomness`) and updates such statistics.
     """
     if inputs.is_nnx_module(x0):
         # In a Flax model, each layer's own flags tell whether it is in training mode.
-        x, rebuild = inputs.split(x0, training=training)
+        x, rebuild = inputs.split_parameters(x0, training=training)
         modules = [module for _, module in _nnx().iter_modules(x0)]
         uses_dropout = any(getattr(module, "deterministic", None) is False for module in modules)
         updates_statistics = any(getattr(module, "use_running_average", None) is False for module in modules)
@@ -94,7 +94,7 @@ def split(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTre
         uses_dropout = False  # an Equinox model gets its key from the loss
         updates_statistics = has_states and not _is_frozen(x0)
 
-        x, rebuild = inputs.split(without_states if has_states else x0)
+        x, rebuild = inputs.split_parameters(without_states if has_states else x0)
         if has_states:
             rebuild = jax.tree_util.Partial(_with_states, states, rebuild)
         elif not isinstance(rebuild, jax.tree_util.Partial):  # plain arrays, not a model
@@ -107,22 +107,22 @@ def split(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTre
     return x, Rebuild(arrays, (tuple(static_leaves), structure), draws=uses_dropout, has_statistics=updates_statistics)
 
 
-def may_train(problem: object) -> bool:
+def accepts_training_mode(problem: object) -> bool:
     """Whether a problem takes a model in training mode."""
     return type(problem) is FiniteSum or "workers" in getattr(problem, "oracles", ())
 
 
-def draws(loss: Callable[..., Any], rebuild: object) -> bool:
+def uses_randomness(loss: Callable[..., Any], rebuild: object) -> bool:
     """Whether the loss of this model uses random numbers in training."""
     return getattr(rebuild, "draws", False) or _key_parameter(loss) is not None
 
 
-def has_statistics(rebuild: object) -> bool:
+def has_running_statistics(rebuild: object) -> bool:
     """Whether training changes running statistics of this model."""
     return getattr(rebuild, "has_statistics", False)
 
 
-def statistics_of(model: PyTree) -> Statistics:
+def get_running_statistics(model: PyTree) -> Statistics:
     """The running statistics of a model."""
     if inputs.is_nnx_module(model):
         return jax.tree.leaves(_nnx().state(model, _nnx().BatchStat))
@@ -157,8 +157,8 @@ def call_loss(
     running statistics. `rebuild` may be None if `x` is the model itself.
     """
     model = with_statistics(x if rebuild is None else rebuild(x), statistics)
-    if draws(loss, rebuild) or has_statistics(rebuild):
-        model = _in_mode(model, key, is_testing)
+    if uses_randomness(loss, rebuild) or has_running_statistics(rebuild):
+        model = _set_model_mode(model, key, is_testing)
 
     # The loss may take a key as its third argument. If it requires one and there is none, it gets a fixed key.
     key_parameter = _key_parameter(loss)
@@ -175,11 +175,13 @@ def call_loss(
     if returns_state:
         losses, state = output
         return losses, jax.tree.leaves(state)
-    if not has_statistics(rebuild):
+    if not has_running_statistics(rebuild):
         return output, None
     if not inputs.is_nnx_module(model):
-        raise InputError("loss", "one that returns no state", "(losses, state), since x0 has an equinox.nn.State")
-    return output, statistics_of(model)
+        raise InputError(
+            "loss", got="one that returns no state", expected="(losses, state), since x0 has an equinox.nn.State"
+        )
+    return output, get_running_statistics(model)
 
 
 def estimate_statistics(advance: Callable[[Statistics, Array], Any], start: Statistics, key: Array) -> Statistics:
@@ -196,7 +198,7 @@ def estimate_statistics(advance: Callable[[Statistics, Array], Any], start: Stat
 
     # Measure m: take the second pass twice on the same batch, once from statistics that are shifted by 1. The two
     # results differ by m.
-    after_first = step(jnp.int32(0), trees.strongly_typed(start))
+    after_first = step(jnp.int32(0), trees.drop_weak_types(start))
     shifted = [array + 1 if trees.is_floating(array) else array for array in after_first]
     second_shifted = step(jnp.int32(1), shifted)
     after_second = step(jnp.int32(1), after_first)
@@ -229,7 +231,7 @@ def mean_statistics(stacked: Statistics, weights: Any) -> Statistics:
     return [mean(jnp.asarray(array)) for array in stacked]
 
 
-def _in_mode(model: PyTree, key: Array | None, is_testing: bool) -> PyTree:
+def _set_model_mode(model: PyTree, key: Array | None, is_testing: bool) -> PyTree:
     """Return a Flax or Equinox model in the mode that a call of the loss needs.
 
     With `is_testing`, dropout is off and batch normalization uses its running statistics. Otherwise a `key` means

@@ -34,7 +34,7 @@ class NetworkSum(EmpiricalRisk):
 
     @property
     def random(self) -> bool:
-        return self.batch_size is not None or model_state.draws(self.loss, self.rebuild)
+        return self.batch_size is not None or model_state.uses_randomness(self.loss, self.rebuild)
 
     @property
     def label(self) -> str:
@@ -45,7 +45,7 @@ class NetworkSum(EmpiricalRisk):
         rows = len(jax.tree.leaves(batch)[0])
         if getattr(losses, "shape", None) != (rows,) or not jnp.issubdtype(losses.dtype, jnp.floating):
             expected = f"one real loss for each row: float[{rows}]"
-            raise InputError("loss", f"{trees.describe(losses)} from {rows} rows", expected)
+            raise InputError("loss", got=f"{trees.describe_array(losses)} from {rows} rows", expected=expected)
         return losses
 
     def sample(self, key: Array) -> PyTree:
@@ -64,4 +64,6 @@ class NetworkSum(EmpiricalRisk):
         def advance(statistics: model_state.Statistics, key: Array) -> Any:
             return model_state.call_loss(self.loss, self.rebuild, x, self.sample(key), None, statistics)[1]
 
-        return model_state.estimate_statistics(advance, model_state.statistics_of(self.rebuild(x)), jax.random.key(0))
+        return model_state.estimate_statistics(
+            advance, model_state.get_running_statistics(self.rebuild(x)), jax.random.key(0)
+        )

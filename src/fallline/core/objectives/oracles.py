@@ -18,9 +18,9 @@ from jaxtyping import Array, Float, PyTree
 from ..arrays import trees
 from ..errors import InputError
 from .derivative_check import check_derivatives
-from .host_calls import call_host
+from .host_calls import call_on_host
 from .host_functions import Flattener, HostFunctions, HostObjective
-from .problem import Declared, Errors, as_lower_bound, check_symmetry
+from .problem import Declared, DerivativeErrors, as_lower_bound, check_symmetry
 
 __all__ = ["Oracles"]
 
@@ -59,10 +59,10 @@ class Oracles(Declared):
         symmetry: Callable[..., Any] | None = None,
     ):
         if not callable(value):
-            raise InputError("value", repr(value), "a function of NumPy arrays")
+            raise InputError("value", got=repr(value), expected="a function of NumPy arrays")
         for name, derivative in (("gradient", gradient), ("hvp", hvp)):
             if derivative is not None and not callable(derivative):
-                raise InputError(name, repr(derivative), "a function of NumPy arrays, or None")
+                raise InputError(name, got=repr(derivative), expected="a function of NumPy arrays, or None")
         check_symmetry(symmetry)
         self.functions = HostFunctions(value, gradient, hvp)
         self.declared_bound = as_lower_bound(lower_bound)
@@ -84,9 +84,9 @@ class Oracles(Declared):
         form = Flattener(x)
         check_derivatives(HostObjective(self.functions, form), form.flatten(x).astype(np.float64))
 
-    def errors(self, x: PyTree) -> Errors:
+    def errors(self, x: PyTree) -> DerivativeErrors:
         form = Flattener(x)
-        return HostObjective(self.functions, form).errors(form.flatten(x).astype(np.float64))
+        return HostObjective(self.functions, form).estimate_errors(form.flatten(x).astype(np.float64))
 
     @property
     def label(self) -> str:
@@ -139,4 +139,6 @@ def _call_on_host(
     """Call a method of `HostObjective` from compiled code on the flattened points. It returns `length` numbers."""
     objective = HostObjective(functions, Flattener(points[0]))
     user_functions = functions.value, functions.gradient, functions.hvp
-    return call_host(functools.partial(method, objective), length, *map(trees.flatten, points), written=user_functions)
+    return call_on_host(
+        functools.partial(method, objective), length, *map(trees.flatten, points), user_functions=user_functions
+    )

@@ -19,14 +19,20 @@ from jaxtyping import Array, Float, PyTree
 from ..._deprecated import accepts_rebuild_alone, adapt_old_problem, serve_old_names
 from ..arrays import inputs, trees
 from ..errors import InputError, check_count, check_finite_number, check_flag
-from ..results.calls import COST, Calls
-from ..tracing.smoothness import kinks_of
-from ._row_blocks import block_size, gradient_in_blocks, losses_in_blocks, scattered_rows, subsample_size
+from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
+from ..tracing.smoothness import find_nonsmooth_operations
+from ._row_blocks import (
+    choose_block_size,
+    choose_subsample_size,
+    evenly_spread_rows,
+    gradient_in_blocks,
+    losses_in_blocks,
+)
 
 __all__ = [
     "Declared",
+    "DerivativeErrors",
     "EmpiricalRisk",
-    "Errors",
     "FiniteSum",
     "Objective",
     "Problem",
@@ -35,7 +41,7 @@ __all__ = [
 ]
 
 
-class Errors(NamedTuple):
+class DerivativeErrors(NamedTuple):
     """The errors of finite differences: in the `gradient`, and in the Hessian's `product` with a unit vector.
 
     `calls` are the oracle calls that it took to measure them.
@@ -80,7 +86,7 @@ class Problem(eqx.Module):
     @property
     def prices(self) -> Mapping[str, float]:
         """What one call of each oracle costs, in gradients of the whole objective. Races and call budgets use it."""
-        return COST
+        return DEFAULT_ORACLE_COSTS
 
     @property
     def random(self) -> bool:
@@ -129,14 +135,14 @@ class Problem(eqx.Module):
 
     def kinks(self, x: PyTree) -> list[str]:
         """Name the primitives because of which the objective may not be twice differentiable in `x`."""
-        return kinks_of(self.value, x)
+        return find_nonsmooth_operations(self.value, x)
 
-    def errors(self, x: PyTree) -> Errors:
+    def errors(self, x: PyTree) -> DerivativeErrors:
         """The errors of gradient and Hessian–vector products at `x`, if they are finite differences.
 
         Not called by compiled code.
         """
-        return Errors()
+        return DerivativeErrors()
 
     def check(self, x: PyTree) -> None:
         """Raise `InputError`, before a run is compiled, where the problem cannot be used from `x`."""
@@ -171,7 +177,7 @@ def as_lower_bound(lower_bound: Any) -> Any:
 def check_symmetry(symmetry: object) -> None:
     """Refuse a symmetry that is neither a function nor None."""
     if symmetry is not None and not callable(symmetry):
-        raise InputError("symmetry", repr(symmetry), "a function x -> tangents, or None")
+        raise InputError("symmetry", got=repr(symmetry), expected="a function x -> tangents, or None")
 
 
 class Declared(Problem):
@@ -220,9 +226,9 @@ class Objective(Declared):
         is_likelihood: bool = False,
     ):
         if not callable(fn):
-            raise InputError("problem", f"{type(fn).__name__}", "a callable fn(x, *args) or a Problem")
+            raise InputError("problem", got=f"{type(fn).__name__}", expected="a callable fn(x, *args) or a Problem")
         if not isinstance(args, tuple):
-            raise InputError("args", type(args).__name__, "a tuple: args=(data,) even for one argument")
+            raise InputError("args", got=type(args).__name__, expected="a tuple: args=(data,) even for one argument")
         check_symmetry(symmetry)
         check_flag("has_aux", has_aux)
         check_flag("smooth", smooth)
@@ -273,19 +279,21 @@ class EmpiricalRisk(Declared):
         data = inputs.as_arrays(data)
         leaves = jax.tree.leaves(data)
         if not leaves:
-            raise InputError("data", "a pytree without leaves", "arrays with a leading axis of examples")
+            raise InputError("data", got="a pytree without leaves", expected="arrays with a leading axis of examples")
 
         # A scalar counts as length 0, and so is refused.
         lengths = {np.shape(leaf)[0] if np.ndim(leaf) else 0 for leaf in leaves}
         if len(lengths) != 1 or 0 in lengths:
-            shapes = ", ".join(dict.fromkeys(map(trees.describe, leaves)))
-            raise InputError("data", shapes, "arrays that share one leading axis of at least one example")
+            shapes = ", ".join(dict.fromkeys(map(trees.describe_array, leaves)))
+            raise InputError("data", got=shapes, expected="arrays that share one leading axis of at least one example")
 
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
             num_examples = len(leaves[0])
             if batch_size > num_examples:
-                raise InputError("batch_size", batch_size, f"at most the number of examples, {num_examples}")
+                raise InputError(
+                    "batch_size", got=batch_size, expected=f"at most the number of examples, {num_examples}"
+                )
             batch_size = int(batch_size)
         check_symmetry(symmetry)
 
@@ -310,7 +318,7 @@ class EmpiricalRisk(Declared):
     @property
     def prices(self) -> Mapping[str, float]:
         """The common cost weights, and that of `component`, the gradient of one example."""
-        return {**COST, "component": 1 / self.size}
+        return {**DEFAULT_ORACLE_COSTS, "component": 1 / self.size}
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         return jnp.mean(losses_in_blocks(lambda rows: self.losses(x, rows), self.data, self.rows_per_block(x)))
@@ -327,7 +335,9 @@ class EmpiricalRisk(Declared):
 
     def rows_per_block(self, x: PyTree) -> int:
         """Number of rows that a pass over all data evaluates at once."""
-        return self.size if self.batch_size is None else min(self.size, block_size(self.data, x, self.batch_size))
+        return (
+            self.size if self.batch_size is None else min(self.size, choose_block_size(self.data, x, self.batch_size))
+        )
 
     def _is_in_blocks(self, x: PyTree) -> bool:
         """Whether the objective is the plain mean of the losses, and these take several blocks."""
@@ -345,12 +355,14 @@ class EmpiricalRisk(Declared):
         )
         if self.batch_size is None or has_own_metrics or not self._is_in_blocks(x):
             return None
-        num_rows = subsample_size(self.size, self.rows_per_block(x))
+        num_rows = choose_subsample_size(self.size, self.rows_per_block(x))
         if num_rows is None:
             return None
 
-        # `scattered_rows` gives fixed indices that are spread evenly over the data.
-        subsample = jax.tree.map(lambda array: jnp.take(array, scattered_rows(num_rows, self.size), axis=0), self.data)
+        # `evenly_spread_rows` gives fixed indices that are spread evenly over the data.
+        subsample = jax.tree.map(
+            lambda array: jnp.take(array, evenly_spread_rows(num_rows, self.size), axis=0), self.data
+        )
         problem = eqx.tree_at(lambda problem: problem.data, self, subsample)
         return problem, Calls(minibatch=num_rows // self.batch_size)
 
@@ -399,7 +411,9 @@ class FiniteSum(EmpiricalRisk):
         symmetry: Callable[..., Any] | None = None,
     ):
         if not callable(loss):
-            raise InputError("loss", type(loss).__name__, "a callable loss(x, batch) -> per-example losses")
+            raise InputError(
+                "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
+            )
         super().__init__(data, batch_size, lower_bound=lower_bound, symmetry=symmetry)
         self.loss = loss
 

@@ -17,9 +17,9 @@ from numpy.typing import ArrayLike
 
 from ..arrays import trees
 from ..arrays.inputs import check_no_nan
-from ..errors import InputError, check_choice, check_flag, check_positive, guard, is_traced
-from ..tracing.program import MIXED_PRECISION, mixes_precisions, trace
-from .fit_data import FitData, fit_data, numbers
+from ..errors import InputError, call_or_raise_input_error, check_choice, check_flag, check_positive, is_traced
+from ..tracing.program import MIXED_PRECISION_MESSAGE, mixes_precisions, trace_to_program
+from .fit_data import FitData, as_numeric_array, prepare_fit_data
 from .losses import LOSSES, deviance_residuals, loss_derivatives, orthogonal_residuals
 from .squares import LeastSquares
 
@@ -81,22 +81,24 @@ class Residuals(LeastSquares):
     ):
         """Check the arguments, which the class describes, and store the data as arrays without missing values."""
         if not callable(model):
-            raise InputError("model", type(model).__name__, "a callable model(parameters, inputs) -> predictions")
+            raise InputError(
+                "model", got=type(model).__name__, expected="a callable model(parameters, inputs) -> predictions"
+            )
         if (inputs is None) != (targets is None):
             missing = "inputs" if inputs is None else "targets"
-            raise InputError(missing, None, "data: inputs and targets are given together, or neither")
+            raise InputError(missing, got=None, expected="data: inputs and targets are given together, or neither")
         check_flag("absolute_sigma", absolute_sigma)
         check_choice("loss", loss, (*LOSSES, "poisson"))
         check_positive("loss_scale", loss_scale)
         check_choice("nan_policy", nan_policy, ("raise", "omit"))
         if absolute_sigma and sigma is None:
-            raise InputError("absolute_sigma", True, "False without sigma")
+            raise InputError("absolute_sigma", got=True, expected="False without sigma")
 
         # Without data, the model returns the residuals itself.
         if targets is None:
             data = FitData(inputs=None, targets=None, sigma=_scalar_sigma(sigma, sigma_x))
         else:
-            data = fit_data(inputs, targets, sigma, sigma_x, omits=nan_policy == "omit")
+            data = prepare_fit_data(inputs, targets, sigma, sigma_x, omits_missing=nan_policy == "omit")
         self.inputs = data.inputs
         self.targets = data.targets
         self.sigma = data.sigma
@@ -253,14 +255,14 @@ class Residuals(LeastSquares):
             return self.model(rebuild(x), *inputs)
 
         inputs = () if self.inputs is None else (self.inputs,)
-        program, consts = guard("model", self.label, lambda: trace(flat, x, *inputs))
+        program, consts = call_or_raise_input_error("model", self.label, lambda: trace_to_program(flat, x, *inputs))
         if mixes_precisions(program, consts):
             # The model captures a NumPy array that JAX has already compiled in another precision. This error is not
             # chained to another one, since a call of the model on numbers would fail too.
-            got = f"{self.label}, which {MIXED_PRECISION}"
-            raise InputError("model", got, "one that captures a copy of it")
+            got = f"{self.label}, which {MIXED_PRECISION_MESSAGE}"
+            raise InputError("model", got, expected="one that captures a copy of it")
         check_no_nan("model", consts)
-        self.check_predictions(program.results, x)
+        self.check_predictions(program.output_types, x)
 
         # The constructor would check the data again, so the fields are copied directly.
         traced = object.__new__(_Traced)
@@ -272,12 +274,12 @@ class Residuals(LeastSquares):
 
         `leaves` are the model's output arrays, or their shapes and dtypes, and `x` has the parameters.
         """
-        got = f"{self.label} returning {', '.join(map(trees.describe, leaves)) or 'nothing'}"
+        got = f"{self.label} returning {', '.join(map(trees.describe_array, leaves)) or 'nothing'}"
         target_shape = np.shape(self.targets)
         if self.targets is not None and [leaf.shape for leaf in leaves] != [target_shape]:
-            raise InputError("model", got, f"the shape of targets, {target_shape}")
+            raise InputError("model", got, expected=f"the shape of targets, {target_shape}")
         if not leaves or not all(jnp.issubdtype(leaf.dtype, jnp.inexact) for leaf in leaves):
-            raise InputError("model", got, "real or complex numbers")
+            raise InputError("model", got, expected="real or complex numbers")
 
         if self.targets is None or self.is_part:  # one part of a global fit may have fewer points than parameters
             return
@@ -292,7 +294,7 @@ class Residuals(LeastSquares):
             got = f"{num_residuals} numbers"
             if self.omitted:
                 got += f" after omitting {self.omitted}"
-            raise InputError("targets", got, f"at least as many as the model has parameters, {num_parameters}")
+            raise InputError("targets", got, expected=f"at least as many as the model has parameters, {num_parameters}")
 
 
 class _Traced(Residuals):
@@ -318,12 +320,12 @@ class _Traced(Residuals):
 def _scalar_sigma(sigma: Any, sigma_x: object) -> Any:
     """Check and return `sigma` for a model that returns its residuals: it must be one positive number, or None."""
     if sigma_x is not None:
-        raise InputError("sigma_x", trees.describe(sigma_x), "None without inputs")
+        raise InputError("sigma_x", got=trees.describe_array(sigma_x), expected="None without inputs")
     if sigma is None:
         return None
-    sigma = numbers("sigma", sigma, "a positive number")
+    sigma = as_numeric_array("sigma", sigma, "a positive number")
     if np.ndim(sigma):
-        raise InputError("sigma", f"shape {np.shape(sigma)}", "one number, or one for each target: none")
+        raise InputError("sigma", got=f"shape {np.shape(sigma)}", expected="one number, or one for each target: none")
     check_positive("sigma", sigma)
     return sigma
 
@@ -331,9 +333,13 @@ def _scalar_sigma(sigma: Any, sigma_x: object) -> Any:
 def _check_counts(targets: Any, sigma: Any) -> None:
     """Check the data of a Poisson fit: the targets must be real and not negative, and have no `sigma`."""
     if sigma is not None:
-        raise InputError("sigma", trees.describe(sigma), "None with loss='poisson': counts have errors of their own")
+        raise InputError(
+            "sigma",
+            got=trees.describe_array(sigma),
+            expected="None with loss='poisson': counts have errors of their own",
+        )
     if targets is None or np.iscomplexobj(targets) or (not is_traced(targets) and np.min(targets) < 0):
-        raise InputError("targets", "no counts", "numbers of at least 0, for loss='poisson'")
+        raise InputError("targets", got="no counts", expected="numbers of at least 0, for loss='poisson'")
 
 
 def _check_squares(targets: Any, sigma: Any) -> None:
@@ -350,4 +356,6 @@ def _check_squares(targets: Any, sigma: Any) -> None:
         expected = "units in which they are nearer to 1"
         if limits.bits < 64:
             expected += ", or data and a start in float64"
-        raise InputError("targets", f"numbers up to {largest:.1e}, whose squares {targets.dtype} cannot hold", expected)
+        raise InputError(
+            "targets", got=f"numbers up to {largest:.1e}, whose squares {targets.dtype} cannot hold", expected=expected
+        )

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
 from ..._deprecated import serve_old_names
-from ..results.calls import COST
+from ..results.calls import DEFAULT_ORACLE_COSTS
 from .problem import Problem
 
 __all__ = ["LeastSquares"]
@@ -31,7 +31,7 @@ class LeastSquares(Problem):
     @property
     def prices(self) -> Mapping[str, float]:
         """The common cost weights, and that of `tangent`, the derivative of all residuals along one direction."""
-        return {**COST, "tangent": 1.0}
+        return {**DEFAULT_ORACLE_COSTS, "tangent": 1.0}
 
 
 serve_old_names(__name__)

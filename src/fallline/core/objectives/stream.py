@@ -53,12 +53,14 @@ class Stream(Problem):
 
     def __init__(self, loss: Callable[..., Any], batches: Iterable[Any], *, prefetch: int = 2):
         if not callable(loss):
-            raise InputError("loss", type(loss).__name__, "a callable loss(x, batch)")
+            raise InputError("loss", got=type(loss).__name__, expected="a callable loss(x, batch)")
         is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__getitem__")
         if not is_iterable or isinstance(batches, str | Mapping | np.ndarray | jax.Array):
-            raise InputError("batches", type(batches).__name__, "an iterable of batches; for arrays use FiniteSum")
+            raise InputError(
+                "batches", got=type(batches).__name__, expected="an iterable of batches; for arrays use FiniteSum"
+            )
         if isinstance(batches, list | tuple) and not batches:
-            raise InputError("batches", "none", "an iterable with at least one batch")
+            raise InputError("batches", got="none", expected="an iterable with at least one batch")
         check_count("prefetch", prefetch, 0)
         self.loss = loss
         self.source = lambda: batches
@@ -69,12 +71,14 @@ class Stream(Problem):
         return f"{type(self).__name__}({getattr(self.loss, '__name__', type(self.loss).__name__)})"
 
     def value(self, x: PyTree) -> Float[Array, ""]:
-        raise InputError("problem", self.label, "one with all its data; a stream works in minimize, with a solver")
+        raise InputError(
+            "problem", got=self.label, expected="one with all its data; a stream works in minimize, with a solver"
+        )
 
     def check_solver(self, solver: Solver) -> None:
         """Raise `InputError` for a solver that relies on seeing the same data again."""
         if not isinstance(solver, Optimizer):
-            raise InputError("solver", solver.name, "an optimizer(...), for a Stream")
+            raise InputError("solver", got=solver.name, expected="an optimizer(...), for a Stream")
 
     def placed(self, batch: PyTree) -> PyTree:
         """Prepare a batch as the `data` of a compiled step: on an accelerator, or as a private copy on a CPU."""

@@ -14,9 +14,18 @@ from jaxtyping import Array, ArrayLike, Int
 from ..._deprecated import accepts_counts_by_position, accepts_weights
 from ..errors import InputError, check_choice, check_nonnegative, is_traced
 
-__all__ = ["COST", "Calls", "cost_vector", "exact", "laps_between", "saturated", "strong", "with_laps"]
+__all__ = [
+    "DEFAULT_ORACLE_COSTS",
+    "Calls",
+    "complete_oracle_costs",
+    "count_overflows",
+    "counts_as_int32",
+    "saturate_overflowed_counts",
+    "true_counts_as_floats",
+    "true_counts_as_integers",
+]
 
-COST: Mapping[str, float] = {"gradient": 1.0, "value": 0.5, "hvp": 2.0, "minibatch": 1.0}
+DEFAULT_ORACLE_COSTS: Mapping[str, float] = {"gradient": 1.0, "value": 0.5, "hvp": 2.0, "minibatch": 1.0}
 """What one call of each common oracle costs, in gradients; a minibatch is scaled by its fraction of the data."""
 
 _MAX_INT32 = np.iinfo(np.int32).max
@@ -26,7 +35,7 @@ class Calls(eqx.Module):
     """Oracle calls of a run, by the oracle's name: `calls.gradient` is an integer scalar. `+` adds.
 
     A gradient includes the value at the same point: both together count as one `gradient`. A `minibatch` is one
-    value and gradient over a sample of a finite sum. The four names of `COST` are always there. Other oracles of a
+    value and gradient over a sample of a finite sum. The four names of `DEFAULT_ORACLE_COSTS` are always there. Other oracles of a
     problem are counted under their own names, `Calls(component=1)`; the problem's `prices` say what a call costs.
     """
 
@@ -34,7 +43,7 @@ class Calls(eqx.Module):
 
     @accepts_counts_by_position
     def __init__(self, **counts: Any):
-        self.counts = {**dict.fromkeys(COST, 0), **counts}
+        self.counts = {**dict.fromkeys(DEFAULT_ORACLE_COSTS, 0), **counts}
 
     def __getattr__(self, name: str) -> Any:
         counts = self.__dict__.get("counts", {})
@@ -52,11 +61,11 @@ class Calls(eqx.Module):
 
     @property
     def oracles(self) -> tuple[str, ...]:
-        """The names of the counted oracles: those of `COST`, then others. (JAX sorts the keys of a dictionary.)"""
-        return (*COST, *(name for name in self.counts if name not in COST))
+        """The names of the counted oracles: those of `DEFAULT_ORACLE_COSTS`, then others. (JAX sorts the keys of a dictionary.)"""
+        return (*DEFAULT_ORACLE_COSTS, *(name for name in self.counts if name not in DEFAULT_ORACLE_COSTS))
 
     @accepts_weights
-    def cost(self, prices: Mapping[str, float] = COST, minibatch_share: float = 1.0) -> Any:
+    def cost(self, prices: Mapping[str, float] = DEFAULT_ORACLE_COSTS, minibatch_share: float = 1.0) -> Any:
         """Return the cost of all calls, in gradients of the full objective.
 
         `prices` has the cost of one call of each oracle. That of a minibatch is multiplied by `minibatch_share`, the
@@ -66,7 +75,7 @@ class Calls(eqx.Module):
         """
         unpriced = self.counts.keys() - prices.keys()
         if unpriced:
-            raise InputError("prices", ", ".join(prices), f"also {', '.join(sorted(unpriced))}")
+            raise InputError("prices", got=", ".join(prices), expected=f"also {', '.join(sorted(unpriced))}")
         fractions = {"minibatch": minibatch_share}
         return sum(prices[name] * fractions.get(name, 1.0) * count for name, count in self.counts.items())
 
@@ -95,7 +104,7 @@ def _to_int32_if_possible(count: np.ndarray) -> np.ndarray:
 # each oracle, in the order of their sorted names.
 
 
-def laps_between(before: Calls, after: Calls) -> Int[Array, " oracles"]:
+def count_overflows(before: Calls, after: Calls) -> Int[Array, " oracles"]:
     """Return 1 for each oracle whose int32 count has overflowed in one step, and 0 for the others."""
     names = sorted(before.counts)
     old = jnp.stack([before.counts[name] for name in names])
@@ -103,24 +112,24 @@ def laps_between(before: Calls, after: Calls) -> Int[Array, " oracles"]:
     return ((old >= 0) & (new < 0)).astype(jnp.int32)
 
 
-def with_laps(calls: Calls, laps: Int[Array, " oracles"], dtype: DTypeLike) -> Calls:
-    """Return the true counts as floats, for compiled code, by adding 2³² for each overflow in `laps`."""
+def true_counts_as_floats(calls: Calls, overflows: Int[Array, " oracles"], dtype: DTypeLike) -> Calls:
+    """Return the true counts as floats, for compiled code, by adding 2³² for each overflow in `overflows`."""
     totals = {}
     for i, name in enumerate(sorted(calls.counts)):
-        totals[name] = jnp.asarray(calls.counts[name], dtype) + 2.0**32 * laps[i].astype(dtype)
+        totals[name] = jnp.asarray(calls.counts[name], dtype) + 2.0**32 * overflows[i].astype(dtype)
     return Calls(**totals)
 
 
-def saturated(calls: Calls, own: Calls, laps: Int[Array, " oracles"]) -> Calls:
-    """Replace each count that has overflowed by the largest int32. `laps` counts the overflows of the calls `own`."""
-    has_overflowed = {name: laps[i] > 0 for i, name in enumerate(sorted(own.counts))}
+def saturate_overflowed_counts(calls: Calls, solver_calls: Calls, overflows: Int[Array, " oracles"]) -> Calls:
+    """Replace each count that has overflowed by the largest int32. `overflows` counts the overflows of the calls `solver_calls`."""
+    has_overflowed = {name: overflows[i] > 0 for i, name in enumerate(sorted(solver_calls.counts))}
     capped = {}
     for name, count in calls.counts.items():
         capped[name] = jnp.where(has_overflowed.get(name, False) | (count < 0), _MAX_INT32, count)
     return Calls(**capped)
 
 
-def exact(calls: Calls, laps: Int[ArrayLike, "*runs oracles"]) -> Calls:
+def true_counts_as_integers(calls: Calls, laps: Int[ArrayLike, "*runs oracles"]) -> Calls:
     """Return the true counts as NumPy integers, by adding 2³² for each overflow in `laps`."""
     overflows_by_oracle = np.moveaxis(np.asarray(laps, np.int64), -1, 0)
     totals = {}
@@ -129,19 +138,21 @@ def exact(calls: Calls, laps: Int[ArrayLike, "*runs oracles"]) -> Calls:
     return Calls(**totals)
 
 
-def cost_vector(weights: Mapping[str, float], known: Mapping[str, float] = COST) -> dict[str, float]:
-    """Check the user's `weights`, the costs of one call by oracle, and complete them with the defaults in `known`.
+def complete_oracle_costs(
+    weights: Mapping[str, float], default_costs: Mapping[str, float] = DEFAULT_ORACLE_COSTS
+) -> dict[str, float]:
+    """Check the user's `weights`, the costs of one call by oracle, and complete them with the defaults in `default_costs`.
 
     **Raises:** `InputError` for a name that is no oracle, or a weight that is not a number of at least 0.
     """
     if not isinstance(weights, Mapping):
-        raise InputError("weights", repr(weights), "costs by the names of oracles, such as {'hvp': 2.0}")
+        raise InputError("weights", got=repr(weights), expected="costs by the names of oracles, such as {'hvp': 2.0}")
     for name, price in weights.items():
-        check_choice("weights", name, known)
+        check_choice("weights", name, default_costs)
         check_nonnegative(name, price)
-    return {**known, **weights}
+    return {**default_costs, **weights}
 
 
-def strong(calls: Calls) -> Calls:
+def counts_as_int32(calls: Calls) -> Calls:
     """The same counts as int32 arrays, as the compiled loop needs them."""
     return Calls(**{name: jnp.asarray(n, jnp.int32) for name, n in calls.counts.items()})

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from jaxtyping import PyTree
 
-from ..errors import first_names
+from ..errors import join_first_names
 from .calls import Calls
 
 __all__ = ["Certificate", "Verdict"]
@@ -109,7 +109,7 @@ class Certificate:
     def held(self) -> str:
         """The active bounds and constraints, with their multipliers, in words."""
         entries = [f"{name} (multiplier {value:.2g})" for name, value in self.multipliers.items()]
-        return first_names(entries, _MAX_LISTED_MULTIPLIERS)
+        return join_first_names(entries, _MAX_LISTED_MULTIPLIERS)
 
     def evidence(self) -> dict[str, Any]:
         """The numbers as a flat dictionary of plain Python values, without the point and the direction."""

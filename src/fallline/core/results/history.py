@@ -6,9 +6,9 @@ import math
 
 import numpy as np
 
-__all__ = ["MOST_RECORDS", "History"]
+__all__ = ["MAX_RECORDS", "History"]
 
-MOST_RECORDS = 100_000
+MAX_RECORDS = 100_000
 
 
 class History:
@@ -19,37 +19,39 @@ class History:
     What is kept does not depend on the chunks in which records arrive: a resumed run has the same history.
     """
 
-    def __init__(self, first: np.ndarray, best: int | None = None, most: int = MOST_RECORDS):
-        """Start a history with the records `first`, of shape (records, quantities) or (records, runs, quantities).
+    def __init__(self, first_records: np.ndarray, best_column: int | None = None, max_records: int = MAX_RECORDS):
+        """Start a history with the records `first_records`, of shape (records, quantities) or (records, runs, quantities).
 
-        At most `most` evenly spaced records are kept. `best` is the index of a quantity whose lowest record is kept in
+        At most `max_records` evenly spaced records are kept. `best_column` is the index of a quantity whose lowest record is kept in
         any case, for each run, or None.
         """
-        self._best_column = best
-        self._max_records = most
+        self._best_column = best_column
+        self._max_records = max_records
 
         # The grid holds the records number 0, spacing, 2·spacing, ..., in blocks as they arrived. It starts with an
         # empty block of the right shape.
-        self._blocks = [first[:0]]
+        self._blocks = [first_records[:0]]
         self._grid_size = 0
         self._spacing = 1
         self._num_received = 0
 
         # Records that are kept also if they are off the grid, each as (number, row).
-        self._last = (0, first[0])
+        self._last = (0, first_records[0])
         self._best_by_run: dict[int, tuple[int, np.ndarray]] = {}
-        num_runs = first[0, ..., 0].size if best is not None else 0
+        num_runs = first_records[0, ..., 0].size if best_column is not None else 0
         self._best_values = np.full(num_runs, np.inf)
 
-        self.extend(first)
+        self.extend(first_records)
 
     @staticmethod
-    def restored(numbers: np.ndarray, rows: np.ndarray, best: int | None = None, most: int = MOST_RECORDS) -> History:
-        """Rebuild a history from the record numbers and rows that its method `table` has returned.
+    def from_table(
+        numbers: np.ndarray, rows: np.ndarray, best_column: int | None = None, max_records: int = MAX_RECORDS
+    ) -> History:
+        """Rebuild a history from the record numbers and rows that its method `numbers_and_rows` has returned.
 
-        `best` is the column whose lowest record is always kept, and `most` the limit on the evenly spaced records.
+        `best_column` is the column whose lowest record is always kept, and `max_records` the limit on the evenly spaced records.
         """
-        history = History(rows[:1], best, most)
+        history = History(rows[:1], best_column, max_records)
         history._num_received = int(numbers[-1]) + 1
 
         # Only records whose number is a multiple of the spacing are on the grid. Double the spacing as often as
@@ -107,7 +109,7 @@ class History:
             self._best_by_run[run] = records[best_indices[run]]
         self._best_values = np.minimum(self._best_values, best_values)
 
-    def table(self) -> tuple[np.ndarray, np.ndarray]:
+    def numbers_and_rows(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the numbers and the rows of all stored records, in ascending order.
 
         These are the evenly spaced records of the grid, each run's best record, and the last one.

@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from ..errors import is_traced, warn
+from ..errors import is_traced, warn_user
 from .status import Ending, Status
 
-__all__ = ["Quality", "Result", "trial_runs", "warn_if_diverged"]
+__all__ = ["Quality", "Result", "suppress_divergence_warnings", "warn_if_diverged"]
 
 _is_trial = contextvars.ContextVar("is_trial", default=False)
 
@@ -84,7 +84,7 @@ class Result:
 
 
 def warn_if_diverged(status: Status) -> None:
-    """Warn if a run, or any run of a batch, has diverged. Runs inside a block `trial_runs()` give no warning."""
+    """Warn if a run, or any run of a batch, has diverged. Runs inside a block `suppress_divergence_warnings()` give no warning."""
     if _is_trial.get() or is_traced(status):
         return
 
@@ -94,13 +94,13 @@ def warn_if_diverged(status: Status) -> None:
         if has_diverged.any():
             count = f"{has_diverged.sum()} of {has_diverged.size}"
             first_step = int(np.asarray(status.step)[has_diverged].min())
-            warn(f"{count} runs diverged, the first at step {first_step} ({status.solver}): `status` says which")
+            warn_user(f"{count} runs diverged, the first at step {first_step} ({status.solver}): `status` says which")
     elif status.ending is Ending.DIVERGED:
-        warn(f"the run diverged at step {int(status.step)} ({status.solver}): {status.cause or status.advice}")
+        warn_user(f"the run diverged at step {int(status.step)} ({status.solver}): {status.cause or status.advice}")
 
 
 @contextmanager
-def trial_runs() -> Generator[None]:
+def suppress_divergence_warnings() -> Generator[None]:
     """Runs in this block may diverge without a warning: the caller tries again, or reports that itself."""
     token = _is_trial.set(True)
     try:

@@ -13,7 +13,7 @@ from ..._deprecated import accepts_measures_as_fields
 from ..errors import InputError, RunError, is_traced
 from ._proof import Proof
 from .calls import Calls
-from .records import aligned, in_words
+from .records import format_metrics, format_table
 from .result import Quality, Result
 from .status import Status
 
@@ -127,7 +127,7 @@ class Solution(eqx.Module, Result):
         """
         if self.uncertainty is None:
             expected = "a converged run of the default solver on Residuals, or on Objective(fn, is_likelihood=True)"
-            raise InputError("solution", "one without standard errors", expected)
+            raise InputError("solution", got="one without standard errors", expected=expected)
         return self.uncertainty.interval(name, level, method=method)
 
     def raise_for_status(self) -> Solution:
@@ -156,7 +156,7 @@ class Solution(eqx.Module, Result):
         first_metric = next(iter(self.measures.values()))
         is_single_run = not is_traced(first_metric) and np.ndim(first_metric) == 0
         if is_single_run:
-            lines.append(in_words(self.measures, digits=10))
+            lines.append(format_metrics(self.measures, digits=10))
             lines.append(f"calls: {self.calls}")
         if self.derivatives not in ("", "automatic differentiation"):
             lines.append(f"derivatives: {self.derivatives}")
@@ -192,7 +192,7 @@ class Solution(eqx.Module, Result):
             rows.append([f"{mark} {label}", *statistics, num_converged, f"{np.median(steps[i]):.0f}"])
 
         # Column 0 holds text, and is aligned left.
-        return aligned(rows, words=(0,))
+        return format_table(rows, text_columns=(0,))
 
     def __repr__(self) -> str:
         return f"<Solution: {'; '.join(str(self).splitlines())}>"

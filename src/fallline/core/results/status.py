@@ -40,7 +40,7 @@ _ADVICE = {
     Ending.INFEASIBLE: "no point that meets the constraints was found; another initial point may find one",
 }
 
-OWN_TEST = -1  # stands in the place of a stopping rule's index where the solver itself has ended the run
+SOLVER_TEST_INDEX = -1  # stands in the place of a stopping rule's index where the solver itself has ended the run
 
 
 def _ending_name(ending: Ending) -> str:
@@ -83,9 +83,9 @@ class Status(eqx.Module):
         if self.ending not in (Ending.CONVERGED, Ending.BUDGET):
             return None
         index = int(self.test)
-        if index == OWN_TEST and self.ending is Ending.BUDGET:
+        if index == SOLVER_TEST_INDEX and self.ending is Ending.BUDGET:
             return "the time limit"
-        return f"{self.solver}'s own test" if index == OWN_TEST else self.tests[index]
+        return f"{self.solver}'s own test" if index == SOLVER_TEST_INDEX else self.tests[index]
 
     @property
     def advice(self) -> str:
@@ -101,8 +101,8 @@ class Status(eqx.Module):
 
         step = int(self.step)
 
-        # `test` is `OWN_TEST` if the solver itself ended the run. `met` describes the stopping rule that did, if any.
-        if self.ending is Ending.CONVERGED and int(self.test) == OWN_TEST:
+        # `test` is `SOLVER_TEST_INDEX` if the solver itself ended the run. `met` describes the stopping rule that did, if any.
+        if self.ending is Ending.CONVERGED and int(self.test) == SOLVER_TEST_INDEX:
             text = f"converged at step {step} ({self.solver})"
         elif self.met:
             text = f"{self.name} by {self.met} at step {step}"

@@ -1,7 +1,7 @@
 """The host loop: progress, records, callbacks, time limits, Ctrl-C and checkpoints for every iteration.
 
 A step may compute in NumPy or PyTorch, or be a compiled chunk of JAX steps. Nothing here depends on which, and nothing
-here changes a step, so that no option can change an answer. A method with a state and a step calls `iterate`.
+here changes a step, so that no option can change an answer. A method with a state and a step calls `run_host_loop`.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..arrays._arrays import is_finite
-from ..checkpoints._state_files import call_header, copy_arrays, pack_state, run_tree, unpack_state
-from ..checkpoints.checkpoint import Keeper, remove_stages_after
-from ..checkpoints.saved_run import CODE, SavedRun
+from ..checkpoints._state_files import build_call_header, build_checkpoint_tree, copy_arrays, pack_state, unpack_state
+from ..checkpoints.checkpoint import CheckpointManager, remove_stages_after
+from ..checkpoints.saved_run import STATUS_CODE_PATH, SavedRun
 from ..errors import InputError
-from ..results.records import in_words
+from ..results.records import format_metrics
 from ..results.status import Ending
 from . import pacing
 from ._job import current_job, set_job
-from .hosts import Hosts
+from .hosts import ProcessTeam
 from .options import WatchOptions
-from .progress import Bar, Progress
+from .progress import Progress, ProgressBar
 
-__all__ = ["HostLoop", "StateLoop", "View", "iterate"]
+__all__ = ["HostLoop", "ProgressView", "StateLoop", "run_host_loop"]
 
 _S = TypeVar("_S")
 
 
-class View(NamedTuple):
+class ProgressView(NamedTuple):
     """What the bar and the callback see of an iteration: the fields of `Progress`, and a `note` for the bar."""
 
     step: int
@@ -47,7 +47,7 @@ class View(NamedTuple):
 class HostLoop:
     """A context for one iteration of the current job. `view` describes the iteration as it is now.
 
-    `run` takes the steps. An algorithm that keeps its own control flow calls `poll` after each step instead. `shown`
+    `run` takes the steps. An algorithm that keeps its own control flow calls `report_and_check_stop` after each step instead. `shown`
     replaces the job's options `callback` and `progress`. A loop inside a step of another one only obeys requests to
     stop: it shows and saves nothing.
     """
@@ -56,18 +56,18 @@ class HostLoop:
         self,
         label: str,
         steps: int | None,
-        view: Callable[[], View],
+        get_view: Callable[[], ProgressView],
         *,
-        shown: WatchOptions | None = None,
-        hosts: Hosts | None = None,
+        display_options: WatchOptions | None = None,
+        hosts: ProcessTeam | None = None,
     ):
         self.label = label
         self.steps = steps
-        self.stopped: Ending | None = None
-        self._view = view
-        self._shown = shown
-        self._hosts = hosts or Hosts(None)
-        self._keeper: Keeper | None = None
+        self.stop_reason: Ending | None = None
+        self._get_view = get_view
+        self._display_options = display_options
+        self._hosts = hosts or ProcessTeam(None)
+        self._checkpoint_manager: CheckpointManager | None = None
         self._reported_step = -1
         self._save: Callable[[], None] = lambda: None
 
@@ -76,8 +76,8 @@ class HostLoop:
 
         The job holds the options and the clock of one call of the library, which all loops of that call share.
         """
-        self._exits = ExitStack()
-        self.job = self._exits.enter_context(current_job())
+        self._exit_stack = ExitStack()
+        self.job = self._exit_stack.enter_context(current_job())
 
         # A loop that runs inside a step of another loop shows nothing by default, and records no metrics.
         self._is_inner = self.job.is_in_loop
@@ -85,110 +85,114 @@ class HostLoop:
 
         default_options: WatchOptions = {"progress": False} if self._is_inner else self.job.options
 
-        # `_shown` has the options that this loop was given in place of the job's, if any. Of several processes, only
+        # `_display_options` has the options that this loop was given in place of the job's, if any. Of several processes, only
         # the primary one shows a bar.
-        options = self._shown or default_options
+        options = self._display_options or default_options
         shows_bar = options.get("progress", "auto") if self._hosts.is_primary else False
-        self._bar = self._exits.enter_context(closing(Bar(self.label, self.steps, shows_bar, self.job.began)))
+        self._bar = self._exit_stack.enter_context(
+            closing(ProgressBar(self.label, self.steps, shows_bar, self.job.start_time))
+        )
 
-        self._callback = None if self.job.stopped else options.get("callback")
+        self._callback = None if self.job.stop_reason else options.get("callback")
         self.metrics = None if self._is_inner else self.job.metrics
         self._last_shown = time.perf_counter()
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         self.job.is_in_loop = self._is_inner
-        if self._keeper is not None and error_type is None:
+        if self._checkpoint_manager is not None and error_type is None:
             self.job.stage += 1
-        self._exits.close()
+        self._exit_stack.close()
 
-    def keep(self, identify: Callable[[], Mapping[str, object]], save: Callable[[], None]) -> Keeper | None:
+    def enable_checkpoints(
+        self, build_header: Callable[[], Mapping[str, object]], save: Callable[[], None]
+    ) -> CheckpointManager | None:
         """Make this loop the next stage of the job's checkpoints, and return their keeper; None if the job has none.
 
-        `identify()` returns the header that identifies the run. `save()` is called when a checkpoint is due, and must
+        `build_header()` returns the header that identifies the run. `save()` is called when a checkpoint is due, and must
         call `write`.
         """
         checkpoint = None if self._is_inner else self.job.next_checkpoint()
         if checkpoint is not None:
-            self._keeper = Keeper(checkpoint, identify())
+            self._checkpoint_manager = CheckpointManager(checkpoint, build_header())
             self._save = save
-        return self._keeper
+        return self._checkpoint_manager
 
     def write(self, step: int, tree: PyTree, header: Mapping[str, object] = {}, point: PyTree = None) -> None:
         """Write a checkpoint. Those of later stages are removed, since they began from an earlier end of this one."""
-        assert self._keeper is not None and self.job.checkpoint is not None
+        assert self._checkpoint_manager is not None and self.job.checkpoint is not None
         if self._hosts.is_primary:
             remove_stages_after(self.job.checkpoint, self.job.stage)
         if self.metrics is not None:
             header = {**header, **self.metrics.as_header()}
-        self._keeper.save(step, tree, write=self._hosts.is_primary, header=header, point=point)
+        self._checkpoint_manager.save(step, tree, is_writer=self._hosts.is_primary, header=header, point=point)
         self.job.has_advanced = True
 
     def run(self, advance: Callable[[], None], is_running: Callable[[], bool]) -> None:
         """Call `advance` until `is_running()` is false, or until Ctrl-C, the callback or the time limit stops the loop.
 
-        After each call, the user's metrics are recorded, and `poll` shows progress and saves checkpoints. If the loop
-        is stopped early, `self.stopped` holds the reason.
+        After each call, the user's metrics are recorded, and `report_and_check_stop` shows progress and saves checkpoints. If the loop
+        is stopped early, `self.stop_reason` holds the reason.
         """
         self._record_metrics()
         has_ended = not is_running()
 
         # Check for a request to stop before the first step only if the job has already made progress or been stopped.
         # Otherwise take at least one step, so that a run that is resumed again and again gets ahead.
-        may_stop_at_once = self.job.has_advanced or self.job.stopped
+        may_stop_at_once = self.job.has_advanced or self.job.stop_reason
         if not has_ended and may_stop_at_once:
             self._synchronize(is_last=False)
 
-        while not (has_ended or self.stopped):
+        while not (has_ended or self.stop_reason):
             advance()
             self._record_metrics()
             has_ended = not is_running()
-            self.poll(is_last=has_ended)
+            self.report_and_check_stop(is_last=has_ended)
 
-    def poll(self, *, is_last: bool = False) -> bool:
+    def report_and_check_stop(self, *, is_last: bool = False) -> bool:
         """After a step, update the bar, call the callback and save a checkpoint if one is due. Return whether to stop.
 
         `is_last` says that the iteration has ended by itself with this step, which is then always saved if the loop has
-        checkpoints. `_keeper` manages these, and is None without them.
+        checkpoints. `_checkpoint_manager` manages these, and is None without them.
         """
         # If the job was stopped during the step, a part of the step was skipped, and its state must not be saved.
-        is_step_complete = not self.job.stopped
+        is_step_complete = not self.job.stop_reason
 
         # The bar and the callback are served at most a few times a second.
         if not is_last and time.perf_counter() - self._last_shown >= pacing.CHUNK_SECONDS:
-            view = self._view()
+            view = self._get_view()
             self._last_shown = time.perf_counter()
-            self._bar.update(view.step, view.note + in_words(view.measures))
+            self._bar.update(view.step, view.note + format_metrics(view.measures))
             self._call_back(view)
 
-        # All processes agree on whether to stop, which sets `self.stopped`, and on whether to save.
+        # All processes agree on whether to stop, which sets `self.stop_reason`, and on whether to save.
         is_checkpoint_due = self._synchronize(is_last=is_last and is_step_complete)
-        if self._keeper is None:
+        if self._checkpoint_manager is None:
             # `has_advanced` allows the job to stop. In a job with checkpoints, only saving one sets it.
             if self.job.checkpoint is None:
                 self.job.has_advanced = True
-        elif is_step_complete and (is_checkpoint_due or is_last or self.stopped):
+        elif is_step_complete and (is_checkpoint_due or is_last or self.stop_reason):
             self._save()
-        return self.stopped is not None
+        return self.stop_reason is not None
 
-    def finish(self) -> None:
+    def report_final_progress(self) -> None:
         """Show the end of the iteration to the callback."""
         if self._callback is not None:
-            self._call_back(self._view())
+            self._call_back(self._get_view())
 
     def _synchronize(self, *, is_last: bool) -> bool:
-        """Agree with the other processes whether to stop, setting `stopped`, and return whether a checkpoint is due."""
-        is_due = self._keeper is not None and self._keeper.is_due()
-        reason, is_due = self._hosts.agree(int(self.job.reason_to_stop() or 0), is_due)
+        """Agree with the other processes whether to stop, setting `stop_reason`, and return whether a checkpoint is due."""
+        is_due = self._checkpoint_manager is not None and self._checkpoint_manager.is_due()
+        reason, is_due = self._hosts.max_over_processes(int(self.job.reason_to_stop() or 0), is_due)
         if reason and not is_last:
-            self.stopped = self.job.stopped = Ending(int(reason))
+            self.stop_reason = self.job.stop_reason = Ending(int(reason))
         return bool(is_due)
 
     def _record_metrics(self) -> None:
         """Evaluate the user's metrics if they are due, unless the run has diverged."""
         if self.metrics is None:
             return
-        view = self._view()
+        view = self._get_view()
         if not self.metrics.is_due(view.step):
             return
         point = view.point()
@@ -199,7 +203,7 @@ class HostLoop:
         with set_job(None):  # a metric may call the library itself
             self.metrics.record(view.step, model)
 
-    def _call_back(self, view: View) -> None:
+    def _call_back(self, view: ProgressView) -> None:
         """Call the user's callback, at most once for each step. If it returns a true value, the job is canceled."""
         if self._callback is None or self.job.is_canceled or view.step == self._reported_step:
             return
@@ -212,7 +216,7 @@ class HostLoop:
             step=view.step,
             steps=view.step if self.steps is None else self.steps,
             measures=dict(view.measures),
-            seconds=time.perf_counter() - self.job.began,
+            seconds=time.perf_counter() - self.job.start_time,
             point=lambda: self.job.export_model(export(view.point())),
             state=view.state,
             problem=view.problem,
@@ -227,7 +231,7 @@ class HostLoop:
 class StateLoop(HostLoop, Generic[_S]):
     """A host loop that holds the `state` of its iteration after `step` steps, records it, and resumes it.
 
-    The arguments are those of `iterate`.
+    The arguments are those of `run_host_loop`.
     """
 
     def __init__(
@@ -235,16 +239,16 @@ class StateLoop(HostLoop, Generic[_S]):
         label: str,
         state: _S,
         steps: int | None,
-        measures: Callable[[_S], Mapping[str, float]],
-        point: Callable[[_S], PyTree],
+        compute_metrics: Callable[[_S], Mapping[str, float]],
+        get_point: Callable[[_S], PyTree],
     ):
         super().__init__(label, steps, self._view_state)
         self.state = state
         self.step = 0
         self.has_ended = False
-        self._measures = measures
-        self._point = point
-        self.records: dict[int, Mapping[str, float]] = {0: measures(state)}
+        self._compute_metrics = compute_metrics
+        self._get_point = get_point
+        self.records: dict[int, Mapping[str, float]] = {0: compute_metrics(state)}
         self._seconds_before = 0.0
 
     @property
@@ -253,11 +257,13 @@ class StateLoop(HostLoop, Generic[_S]):
         columns = {name: np.array([row[name] for row in self.records.values()], float) for name in self.records[0]}
         return columns | {"step": np.array(list(self.records))}
 
-    def resume(self, identity: Mapping[str, object] | None = None, like: Callable[[], _S] | None = None) -> None:
+    def resume_from_checkpoint(
+        self, identity: Mapping[str, object] | None = None, template: Callable[[], _S] | None = None
+    ) -> None:
         """Turn on checkpoints if the job has a folder for them, and continue from the latest one that is there.
 
         A checkpoint replaces the loop's state, step, records and metrics. Its header identifies the run by the
-        arguments of the user's call; entries of `identity` replace arguments of the same name. `like()` returns a
+        arguments of the user's call; entries of `identity` replace arguments of the same name. `template()` returns a
         template with the structure of the stored state, for a loop whose current state has another structure.
 
         **Raises:** `InputError` where the checkpoint belongs to another call.
@@ -267,17 +273,17 @@ class StateLoop(HostLoop, Generic[_S]):
             """Build the header of this run from its label, its arguments and the names of its recorded measures."""
             # Each loop of a job is a stage. Only stage 0 stores the arguments, since a resumed call passes it first.
             arguments = {} if self.job.stage else self.job.read_arguments()
-            return call_header(self.label, {**arguments, **(identity or {})}, list(self.records[0]))
+            return build_call_header(self.label, {**arguments, **(identity or {})}, list(self.records[0]))
 
-        # The keeper reads and writes this loop's checkpoints, and has the header as `about`.
-        keeper = self.keep(identify, self._save_state)
+        # The keeper reads and writes this loop's checkpoints, and has the header as `run_header`.
+        keeper = self.enable_checkpoints(identify, self._save_state)
         if keeper is None:
             return
         saved = keeper.load()
         if saved is None:
             return
 
-        self.state = unpack_state(saved, keeper.about, self.state if like is None else like())
+        self.state = unpack_state(saved, keeper.run_header, self.state if template is None else template())
         self._restore_records(saved)
         if self.metrics is not None:
             self.metrics.restore(saved.about)
@@ -286,33 +292,37 @@ class StateLoop(HostLoop, Generic[_S]):
         """Set the state after a step, and add its measures to the history."""
         self.state = state
         self.step = step
-        self.records[step] = self._measures(state)
+        self.records[step] = self._compute_metrics(state)
 
-    def _view_state(self) -> View:
+    def _view_state(self) -> ProgressView:
         state = self.state
         measures = self.records[self.step]
-        return View(self.step, measures, lambda: copy_arrays(self._point(state)), lambda: copy_arrays(state))
+        return ProgressView(
+            self.step, measures, lambda: copy_arrays(self._get_point(state)), lambda: copy_arrays(state)
+        )
 
     def _save_state(self) -> None:
         arrays, header = pack_state(self.state)
-        point = self.job.point_exporter()(self._point(self.state))
-        seconds = self._seconds_before + time.perf_counter() - self.job.began
+        point = self.job.point_exporter()(self._get_point(self.state))
+        seconds = self._seconds_before + time.perf_counter() - self.job.start_time
         code = Ending.CONVERGED if self.has_ended else Ending.RUNNING
-        self.write(self.step, run_tree(self.step, point, code, arrays, self.history, seconds), header)
+        self.write(self.step, build_checkpoint_tree(self.step, point, code, arrays, self.history, seconds), header)
 
     def _restore_records(self, saved: SavedRun) -> None:
         """Take the step count, the run time and the history from a checkpoint."""
         if self.steps is not None and saved.steps > self.steps:
-            raise InputError("steps", self.steps, f"at least {saved.steps}, the steps already taken in the checkpoint")
+            raise InputError(
+                "steps", got=self.steps, expected=f"at least {saved.steps}, the steps already taken in the checkpoint"
+            )
         self.step = saved.steps
-        self.has_ended = int(saved.arrays[CODE]) != Ending.RUNNING
+        self.has_ended = int(saved.arrays[STATUS_CODE_PATH]) != Ending.RUNNING
         self._seconds_before = saved.seconds
         names = list(self.records[0])
         steps = saved.history["step"].tolist()
         self.records = {t: {name: float(saved.history[name][i]) for name in names} for i, t in enumerate(steps)}
 
 
-def iterate(
+def run_host_loop(
     label: str,
     state: _S,
     advance: Callable[[_S, int], _S],
@@ -321,10 +331,10 @@ def iterate(
     chunk: int = 1,
     count: Callable[[_S], int] | None = None,
     is_done: Callable[[_S], bool] = lambda state: False,
-    measures: Callable[[_S], Mapping[str, float]] = lambda state: {},
-    point: Callable[[_S], PyTree] = lambda state: state,
+    compute_metrics: Callable[[_S], Mapping[str, float]] = lambda state: {},
+    get_point: Callable[[_S], PyTree] = lambda state: state,
     identity: Mapping[str, object] | None = None,
-    like: Callable[[], _S] | None = None,
+    template: Callable[[], _S] | None = None,
 ) -> StateLoop[_S]:
     """Iterate from a state, under the options of the enclosing `driver`.
 
@@ -335,11 +345,11 @@ def iterate(
     - `steps`: the step limit, or None.
     - `count(state)`: the number of steps taken, for a chunk that can end the iteration before `t`.
     - `is_done(state)`: the method's own test.
-    - `measures(state)`: cheap numbers for the bar, the callback and the history; `point(state)`: the answer so far.
+    - `compute_metrics(state)`: cheap numbers for the bar, the callback and the history; `get_point(state)`: the answer so far.
     - `identity`: what stands for some of the driver's arguments in a checkpoint, such as the batches of a loader.
-    - `like()`: the structure of the state after a step, where the first step also makes the state.
+    - `template()`: the structure of the state after a step, where the first step also makes the state.
 
-    **Returns:** the loop, with its last `state`, `step`, `history`, and the reason for which it `stopped`, if any.
+    **Returns:** the loop, with its last `state`, `step`, `history`, and the reason for which it `stop_reason`, if any.
     """
 
     def take_chunk() -> None:
@@ -352,13 +362,13 @@ def iterate(
     def is_running() -> bool:
         return not (loop.has_ended or loop.step == steps or is_done(loop.state))
 
-    with StateLoop(label, state, steps, measures, point) as loop:
-        loop.resume(identity, like)
+    with StateLoop(label, state, steps, compute_metrics, get_point) as loop:
+        loop.resume_from_checkpoint(identity, template)
         loop.run(take_chunk, is_running)
-        loop.finish()
+        loop.report_final_progress()
 
     # A job without options was not started by a `driver`. Then no result would tell the user that the work is
     # unfinished, so the interrupt is raised.
-    if loop.stopped and not loop.job.options:
+    if loop.stop_reason and not loop.job.options:
         raise KeyboardInterrupt
     return loop

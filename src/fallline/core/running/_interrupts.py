@@ -10,15 +10,15 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from types import FrameType
 
-__all__ = ["interruptible", "raising_interrupts"]
+__all__ = ["deferring_interrupts", "raising_interrupts"]
 
 # A call that is interrupted sooner has little to lose, and is probably one of many in a loop that should end.
-MIN_SECONDS_TO_KEEP = 1.0
+MIN_SECONDS_FOR_PARTIAL_RESULT = 1.0
 
 _raises_at_once = contextvars.ContextVar("raises_at_once", default=False)
 
 
-class _Handler:
+class _InterruptHandler:
     """The signal handler of one block. It notes the first Ctrl-C, and raises at the second."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class _Handler:
 
 
 @contextmanager
-def interruptible(
+def deferring_interrupts(
     has_stopped: Callable[[], bool] | None = None, *, may_raise: bool = True
 ) -> Generator[Callable[[], bool]]:
     """Turn the first Ctrl-C in this block into a flag, and yield the function that reads the flag.
@@ -49,7 +49,7 @@ def interruptible(
     it has stopped work; by default, that is assumed if the flag was read after Ctrl-C. `may_raise=False` suppresses the
     exception, for a command-line program that reports its result in any case.
     """
-    handler = _Handler()
+    handler = _InterruptHandler()
     is_main_thread = threading.current_thread() is threading.main_thread()
     previous_handler = signal.getsignal(signal.SIGINT) if is_main_thread else None
 
@@ -71,13 +71,13 @@ def interruptible(
     has_stopped_work = handler.has_stopped_inner_block or (has_stopped() if has_stopped else handler.was_noticed)
 
     # In a nested block, pass the Ctrl-C on to the enclosing block's handler, and let that block decide.
-    if isinstance(previous_handler, _Handler):
+    if isinstance(previous_handler, _InterruptHandler):
         previous_handler(signal.SIGINT, None)
         previous_handler.pressed_at = handler.pressed_at
         previous_handler.has_stopped_inner_block = has_stopped_work
         return
 
-    came_early = handler.pressed_at - began < MIN_SECONDS_TO_KEEP
+    came_early = handler.pressed_at - began < MIN_SECONDS_FOR_PARTIAL_RESULT
     if may_raise and (came_early or not has_stopped_work):
         previous_handler(signal.SIGINT, None)  # Python's own handler raises KeyboardInterrupt
 

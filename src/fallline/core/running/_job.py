@@ -21,26 +21,26 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..checkpoints.checkpoint import Checkpoint, stage_of
-from ..errors import InputError, check_positive, is_transformed
+from ..checkpoints.checkpoint import Checkpoint, checkpoint_for_stage
+from ..errors import InputError, check_positive, is_inside_jax_transform
 from ..results.solution import Solution
-from ..results.status import OWN_TEST, Ending
-from ._interrupts import interruptible
+from ..results.status import SOLVER_TEST_INDEX, Ending
+from ._interrupts import deferring_interrupts
 from ._metric_log import MetricLog
 from .options import WatchOptions
-from .progress import check_progress
+from .progress import check_progress_option
 
 __all__ = [
     "Job",
+    "accepts_run_options",
     "current_job",
-    "driver",
-    "early_ending",
-    "map_points",
+    "current_stop_reason",
+    "is_stop_requested",
     "mark_if_stopped",
-    "must_stop",
     "set_job",
     "stop_flags",
-    "stopped_by",
+    "termination_from_flags",
+    "using_point_transform",
 ]
 
 _P = ParamSpec("_P")
@@ -48,7 +48,7 @@ _T = TypeVar("_T")
 _Solution = TypeVar("_Solution", bound=Solution)
 
 _DEFAULT_OPTIONS = {"callback": None, "checkpoint": None, "progress": "auto", "seconds": None}
-_current = contextvars.ContextVar["Job | None"]("job", default=None)
+_current_job = contextvars.ContextVar["Job | None"]("job", default=None)
 
 
 class Job:
@@ -61,12 +61,12 @@ class Job:
         """
         self.options = options
         self.read_arguments = read_arguments
-        self.began = time.perf_counter()
+        self.start_time = time.perf_counter()
 
         # Whether and why the call must stop.
         self.is_interrupted: Callable[[], bool] = lambda: False  # reads the flag that Ctrl-C sets
         self.is_canceled = False  # by the callback
-        self.stopped: Ending | None = None  # the reason for which work was left undone
+        self.stop_reason: Ending | None = None  # the reason for which work was left undone
         self.has_advanced = False  # whether this call has done work that a resumed one would not repeat
         self.is_in_loop = False  # whether one of its host loops is running
         self.stage = 0  # the number of its loops with checkpoints that have finished
@@ -74,25 +74,25 @@ class Job:
         # These turn the point of a loop into the user's variables, and those into the user's model.
         self.point_maps: list[Callable[[PyTree], PyTree]] = []
         self.export_model: Callable[[PyTree], PyTree] = lambda point: point
-        self.metrics: MetricLog | None = None  # of the exported model, while `map_points` has set them
+        self.metrics: MetricLog | None = None  # of the exported model, while `using_point_transform` has set them
 
         callback = options.get("callback")
         if callback is not None and not callable(callback):
-            raise InputError("callback", repr(callback), "a function of a Progress, or None")
-        check_progress(options.get("progress", "auto"))
+            raise InputError("callback", got=repr(callback), expected="a function of a Progress, or None")
+        check_progress_option(options.get("progress", "auto"))
 
         seconds = options.get("seconds")
         self._deadline = math.inf
         is_unlimited = isinstance(seconds, float) and seconds == math.inf
         if seconds is not None and not is_unlimited:
             check_positive("seconds", seconds)
-            self._deadline = self.began + float(seconds)
+            self._deadline = self.start_time + float(seconds)
 
     def reason_to_stop(self) -> Ending | None:
         """Return `INTERRUPTED` after Ctrl-C or a callback's true answer, `BUDGET` after the time limit, else None."""
         is_interrupted = self.is_canceled or self.is_interrupted()  # reading the flag marks Ctrl-C as noticed
-        if self.stopped:
-            return self.stopped
+        if self.stop_reason:
+            return self.stop_reason
         if is_interrupted:
             return Ending.INTERRUPTED
         return Ending.BUDGET if time.perf_counter() >= self._deadline else None
@@ -105,7 +105,9 @@ class Job:
 
     def next_checkpoint(self) -> Checkpoint | None:
         """Folder of the next stage. After a stop there is none, since later stages start from unfinished work."""
-        return None if self.checkpoint is None or self.stopped else stage_of(self.checkpoint, self.stage)
+        return (
+            None if self.checkpoint is None or self.stop_reason else checkpoint_for_stage(self.checkpoint, self.stage)
+        )
 
     def point_exporter(self) -> Callable[[PyTree], PyTree]:
         """Return the map from a point of the current loop to the user's variables."""
@@ -124,31 +126,31 @@ class Job:
             value = self.options.get(name)
             if value is not None:
                 got = "a function" if callable(value) else value
-                raise InputError(name, got, "None inside jit or vmap, which run without the host")
+                raise InputError(name, got, expected="None inside jit or vmap, which run without the host")
 
 
 @contextmanager
 def set_job(job: Job | None) -> Generator[None]:
     """Make this the job of the loops in a block; with None each of them has its own."""
-    token = _current.set(job)
+    token = _current_job.set(job)
     try:
         yield
     finally:
-        _current.reset(token)
+        _current_job.reset(token)
 
 
 @contextmanager
 def _start(job: Job) -> Generator[Job]:
     """Make this the current job for a block, in which Ctrl-C asks it to stop."""
-    with set_job(job), interruptible(lambda: job.stopped is Ending.INTERRUPTED) as is_interrupted:
+    with set_job(job), deferring_interrupts(lambda: job.stop_reason is Ending.INTERRUPTED) as is_interrupted:
         job.is_interrupted = is_interrupted
         yield job
 
 
 @contextmanager
 def current_job() -> Generator[Job]:
-    """The job of the enclosing `driver`, or else a new one with the default options."""
-    job = _current.get()
+    """The job of the enclosing `accepts_run_options`, or else a new one with the default options."""
+    job = _current_job.get()
     if job is not None:
         yield job
         return
@@ -156,7 +158,7 @@ def current_job() -> Generator[Job]:
         yield job
 
 
-def driver(function: Callable[_P, _T]) -> Callable[_P, _T]:
+def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
     """Decorate a function so that its keywords `progress`, `callback`, `checkpoint` and `seconds` govern all its loops.
 
     Each call runs as a `Job`, which holds these options in a context variable, where the loops find them.
@@ -167,7 +169,7 @@ def driver(function: Callable[_P, _T]) -> Callable[_P, _T]:
         options = {name: kwargs.get(name, default) for name, default in _DEFAULT_OPTIONS.items()}
 
         # If another driver has passed on its own options, outside of its loops, this call is a part of that job.
-        outer_job = _current.get()
+        outer_job = _current_job.get()
         if outer_job is not None and not outer_job.is_in_loop:
             shares_options = all(outer_job.options.get(name) is options[name] for name in options)
             if shares_options:
@@ -183,7 +185,7 @@ def driver(function: Callable[_P, _T]) -> Callable[_P, _T]:
         job = Job(cast(WatchOptions, options), read_arguments)
 
         # Inside `jit` or `vmap` no Python runs between the steps, so callbacks and the like are impossible.
-        if is_transformed():
+        if is_inside_jax_transform():
             job.refuse_host_options()
 
         # Steps mix integer counters with real numbers, which JAX's strict promotion would refuse.
@@ -194,7 +196,7 @@ def driver(function: Callable[_P, _T]) -> Callable[_P, _T]:
 
 
 @contextmanager
-def map_points(
+def using_point_transform(
     transform: Callable[[PyTree], PyTree],
     export: Callable[[PyTree], PyTree] | None = None,
     metrics: MetricLog | None = None,
@@ -216,27 +218,27 @@ def map_points(
             job.metrics = outer_metrics
 
 
-def stopped_by() -> Ending | None:
+def current_stop_reason() -> Ending | None:
     """The reason for which the current call has left work undone, `INTERRUPTED` or `BUDGET`; else None."""
-    job = _current.get()
-    return None if job is None else job.stopped
+    job = _current_job.get()
+    return None if job is None else job.stop_reason
 
 
 def mark_if_stopped(solution: _Solution) -> _Solution:
     """Give a solution the status of the whole call if that was stopped, so that it left some attempt unfinished."""
-    stopped = stopped_by()
+    stopped = current_stop_reason()
     if stopped is None:
         return solution
-    status = dataclasses.replace(solution.status, code=np.int32(stopped), test=np.int32(OWN_TEST))
+    status = dataclasses.replace(solution.status, code=np.int32(stopped), test=np.int32(SOLVER_TEST_INDEX))
     return dataclasses.replace(solution, status=status)
 
 
-def must_stop() -> bool:
+def is_stop_requested() -> bool:
     """Whether work outside the loops is to be skipped, after Ctrl-C or the time limit. The call is then stopped."""
-    job = _current.get()
+    job = _current_job.get()
     if job is not None and (job.has_advanced or job.checkpoint is None):
-        job.stopped = job.reason_to_stop()
-    return stopped_by() is not None
+        job.stop_reason = job.reason_to_stop()
+    return current_stop_reason() is not None
 
 
 class _StopFlags(TypedDict):
@@ -245,11 +247,11 @@ class _StopFlags(TypedDict):
 
 
 def stop_flags() -> _StopFlags:
-    """`stopped_by` as fields of a result: whether the call was stopped, and whether its time limit did that."""
-    return {"interrupted": stopped_by() is not None, "out_of_time": stopped_by() is Ending.BUDGET}
+    """`current_stop_reason` as fields of a result: whether the call was stopped, and whether its time limit did that."""
+    return {"interrupted": current_stop_reason() is not None, "out_of_time": current_stop_reason() is Ending.BUDGET}
 
 
-def early_ending(interrupted: bool, out_of_time: bool) -> Ending | None:
+def termination_from_flags(interrupted: bool, out_of_time: bool) -> Ending | None:
     """Return the ending that the two flags of `stop_flags` stand for, or None if the call was not stopped."""
     if out_of_time:
         return Ending.BUDGET

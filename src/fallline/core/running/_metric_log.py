@@ -8,7 +8,7 @@ from typing import SupportsFloat
 import numpy as np
 from jaxtyping import PyTree
 
-from ..errors import InputError, check_count, in_one_line
+from ..errors import InputError, check_count, summarize_error
 from ..models.tensors import as_array, is_tensor
 
 __all__ = ["MetricLog", "Metrics"]
@@ -27,10 +27,12 @@ class MetricLog:
     def __init__(self, metrics: Metrics, every: int, reserved: Iterable[str] = ()):
         is_mapping = isinstance(metrics, Mapping)
         if not is_mapping or not all(isinstance(name, str) and callable(metrics[name]) for name in metrics):
-            raise InputError("metrics", repr(metrics), "a dictionary of functions of the model, by name")
+            raise InputError("metrics", got=repr(metrics), expected="a dictionary of functions of the model, by name")
         clashes = metrics.keys() & {"step", *reserved}
         if clashes:
-            raise InputError("metrics", f"the name {min(clashes)!r}", "another one, since the history has that column")
+            raise InputError(
+                "metrics", got=f"the name {min(clashes)!r}", expected="another one, since the history has that column"
+            )
         check_count("every", every, 1)
         self.every = every
         self._metrics = dict(metrics)
@@ -50,10 +52,14 @@ class MetricLog:
         try:
             value = self._metrics[name](model)
         except Exception as error:
-            raise InputError("metrics", f"{name!r}, which fails with {in_one_line(error)}", expected) from error
+            raise InputError(
+                "metrics", got=f"{name!r}, which fails with {summarize_error(error)}", expected=expected
+            ) from error
         number = np.asarray(as_array(value) if is_tensor(value) else value)
         if number.size != 1 or number.dtype.kind not in "biuf":
-            raise InputError("metrics", f"{name!r}, which returns {type(value).__name__}{list(number.shape)}", expected)
+            raise InputError(
+                "metrics", got=f"{name!r}, which returns {type(value).__name__}{list(number.shape)}", expected=expected
+            )
         return float(number.item())
 
     def columns(self, steps: Iterable[int]) -> dict[str, np.ndarray]:

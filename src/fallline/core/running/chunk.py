@@ -20,53 +20,53 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, ArrayLike, PyTree
 
 from ..._deprecated import serve_old_names
-from ..algorithms.solver import Solver, State, begin
+from ..algorithms.solver import Solver, State, init_solver_state
 from ..arrays import trees
-from ..compilation._bounded_jit import BoundedProgram
-from ..compilation.compiling import ProductProgram, QuickProgram, SizedProgram
+from ..compilation._bounded_jit import BoundedCacheJit
+from ..compilation.compiling import AdaptiveEffortJit, MatmulHeavyJit, QuickCompileJit
 from ..objectives.problem import Problem
-from ..results.calls import Calls, laps_between, strong, with_laps
-from ..results.status import OWN_TEST, Ending
+from ..results.calls import Calls, count_overflows, counts_as_int32, true_counts_as_floats
+from ..results.status import SOLVER_TEST_INDEX, Ending
 from ..tracing._convolutions import with_fast_convolutions
-from ..tracing.program import Static
-from .placement import Shardings, with_shardings
-from .stopping import Seen, StoppingRule
+from ..tracing.program import StaticPart
+from .placement import Shardings, constrain_shardings
+from .stopping import RunObservation, StoppingRule
 
 __all__ = [
     "Carry",
-    "Settings",
     "Plan",
-    "advance",
-    "advance_program",
+    "Settings",
     "compile_in_parallel",
-    "compiled_advance",
-    "compiled_confirm",
-    "compiled_estimate",
-    "compiled_finish",
-    "compiled_pause",
+    "compiled_check_pause",
+    "compiled_confirm_convergence",
+    "compiled_final_metrics",
+    "compiled_init_carry",
     "compiled_run",
-    "compiled_start",
-    "decode",
-    "encode",
-    "finish",
+    "compiled_run_chunk",
+    "compiled_subsample_metrics",
+    "decode_status",
+    "encode_status",
+    "evaluate_final_point",
+    "evaluate_metrics",
+    "finalize_run",
     "has_aux",
-    "measure",
-    "rule_memory",
-    "settle",
-    "start",
-    "state_measures",
+    "init_carry",
+    "init_rule_state",
+    "run_chunk",
+    "select_chunk_program",
+    "state_has_metrics",
     "take_step",
     "traced_programs",
 ]
 
-_STALL_CHECKS = 100  # after so many checks in a row with exactly the same metrics, a run counts as stalled
+_MAX_UNCHANGED_CHECKS = 100  # after so many checks in a row with exactly the same metrics, a run counts as stalled
 _CODE_BASE = 16  # above every `Ending`: a run that ended has the code `ending + _CODE_BASE * (rule index + 1)`
 
 
 class Monitor(eqx.Module):
     """What decides whether a run continues. `measures` are the last metrics, or None if the solver's state has them.
 
-    `code` is positive once the run has ended, see `encode`. Until then it is minus the number of checks since the
+    `code` is positive once the run has ended, see `encode_status`. Until then it is minus the number of checks since the
     metrics last changed. Both are in one integer because XLA runs a separate kernel for each scalar of a loop.
     """
 
@@ -112,7 +112,7 @@ class Plan(eqx.Module):
     estimates: bool = eqx.field(static=True, default=False)
     estimates_result: bool = eqx.field(static=True, default=False)
 
-    def best(self, problem: Problem) -> int | None:
+    def best_metric_column(self, problem: Problem) -> int | None:
         """The column of the records in which the lowest value is the best: the problem's first measure, if recorded."""
         first = problem.measures[0]
         return self.record.index(first) if first in self.record else None
@@ -126,15 +126,15 @@ class Settings(eqx.Module):
     rules: tuple[StoppingRule, ...]
 
 
-def encode(ending: Ending, test: int = OWN_TEST) -> int:
+def encode_status(ending: Ending, rule_index: int = SOLVER_TEST_INDEX) -> int:
     """Pack an ending and the index of the stopping rule that caused it into one integer."""
-    return int(ending) + _CODE_BASE * (test - OWN_TEST)
+    return int(ending) + _CODE_BASE * (rule_index - SOLVER_TEST_INDEX)
 
 
-def decode(code: Any) -> tuple[Any, Any]:
+def decode_status(code: Any) -> tuple[Any, Any]:
     """Unpack a code into the ending and the index of the stopping rule. A run that has not ended gives `RUNNING`."""
     code = np.maximum(code, 0) if isinstance(code, int) else jnp.maximum(code, 0)
-    return code % _CODE_BASE, code // _CODE_BASE + OWN_TEST
+    return code % _CODE_BASE, code // _CODE_BASE + SOLVER_TEST_INDEX
 
 
 def has_aux(problem: Problem) -> bool:
@@ -142,22 +142,22 @@ def has_aux(problem: Problem) -> bool:
     return getattr(problem, "has_aux", False)
 
 
-def state_measures(problem: Problem, state: State) -> bool:
+def state_has_metrics(problem: Problem, state: State) -> bool:
     """Whether the state holds all of the problem's metrics at its point, so that they cost no oracle call."""
     return all(getattr(state, name, None) is not None for name in problem.measures)
 
 
-def measure(
-    problem: Problem, state: State, dtype: DTypeLike, *, estimates: bool = False
+def evaluate_metrics(
+    problem: Problem, state: State, dtype: DTypeLike, *, uses_subsample: bool = False
 ) -> tuple[dict[str, Array], Calls]:
     """Return the problem's metrics at the state's point, and the oracle calls for them: none if the state has them.
 
-    With `estimates`, a large problem is evaluated on a subsample of its data.
+    With `uses_subsample`, a large problem is evaluated on a subsample of its data.
     """
-    if state_measures(problem, state):
+    if state_has_metrics(problem, state):
         return {name: getattr(state, name).astype(dtype) for name in problem.measures}, Calls()
 
-    subsample = problem.subsample_for_records(state.x) if estimates else None
+    subsample = problem.subsample_for_records(state.x) if uses_subsample else None
     if subsample is None:
         return _compute_metrics(problem, state.x, dtype), problem.measuring
     small_problem, calls = subsample
@@ -196,7 +196,7 @@ def _check_termination(
 ) -> Monitor:
     """Decide whether the run ends at this state, and return a new monitor with the resulting status code.
 
-    A positive code, made by `encode`, says why the run has ended. While it continues, the code is minus the number of
+    A positive code, made by `encode_status`, says why the run has ended. While it continues, the code is minus the number of
     consecutive checks at which the metrics have not changed at all. Four tests follow, each overriding those before it:
     a stall, the stopping rules, the solver's own flag `done`, and divergence.
 
@@ -207,33 +207,33 @@ def _check_termination(
     code = jnp.int32(Ending.RUNNING)
     if state.done is None and may_stall:
         is_unchanged = functools.reduce(jnp.logical_and, [metrics[name] == previous_metrics[name] for name in metrics])
-        code = jnp.where(is_unchanged, monitor.code - 1, encode(Ending.RUNNING))
-        code = jnp.where(code <= -_STALL_CHECKS, encode(Ending.STALLED), code)
+        code = jnp.where(is_unchanged, monitor.code - 1, encode_status(Ending.RUNNING))
+        code = jnp.where(code <= -_MAX_UNCHANGED_CHECKS, encode_status(Ending.STALLED), code)
 
-    # `Seen` is all that a stopping rule may look at. `monitor.memory` has the state of each rule.
+    # `RunObservation` is all that a stopping rule may look at. `monitor.memory` has the state of each rule.
     lower_bound = problem.lower_bound
-    observation = Seen(
+    observation = RunObservation(
         measures=metrics,
         lower_bound=None if lower_bound is None else jnp.asarray(lower_bound),
         calls=solver_calls + loop_calls,
-        own=solver_calls,
+        solver_calls=solver_calls,
         prices=problem.prices,
         seconds=seconds,
     )
     code, rule_states = _apply_rules(settings.rules, observation, monitor.memory, code)
 
     if state.done is not None:
-        solver_code = jnp.where(state.has_given_up, encode(Ending.UNCERTIFIED), encode(Ending.CONVERGED))
+        solver_code = jnp.where(state.has_given_up, encode_status(Ending.UNCERTIFIED), encode_status(Ending.CONVERGED))
         code = jnp.where(state.done, solver_code, code)
-    code = jnp.where(_all_finite(metrics), code, encode(Ending.DIVERGED))
+    code = jnp.where(_all_finite(metrics), code, encode_status(Ending.DIVERGED))
 
     # The next check compares with these metrics. They need no copy if the solver's state holds them.
-    stored_metrics = None if state_measures(problem, state) else metrics
+    stored_metrics = None if state_has_metrics(problem, state) else metrics
     return Monitor(code=code.astype(jnp.int32), memory=rule_states, measures=stored_metrics)
 
 
 def _apply_rules(
-    rules: tuple[StoppingRule, ...], observation: Seen, rule_states: tuple[PyTree, ...], code: Array
+    rules: tuple[StoppingRule, ...], observation: RunObservation, rule_states: tuple[PyTree, ...], code: Array
 ) -> tuple[Array, tuple[PyTree, ...]]:
     """Evaluate the stopping rules. Return the status code of the first that is met, or else `code`, and new states."""
     new_states = list(rule_states)
@@ -241,17 +241,17 @@ def _apply_rules(
         rule = rules[index]
         is_met, new_state = rule(observation, rule_states[index])
         ending = Ending.CONVERGED if rule.converges else Ending.BUDGET
-        code = jnp.where(is_met, encode(ending, index), code)
+        code = jnp.where(is_met, encode_status(ending, index), code)
         new_states[index] = trees.cast_like(new_state, rule_states[index])
     return code, tuple(new_states)
 
 
-def rule_memory(rule: StoppingRule, dtype: DTypeLike) -> PyTree:
+def init_rule_state(rule: StoppingRule, dtype: DTypeLike) -> PyTree:
     """Return the initial state of a stopping rule, with floats in the dtype of the run and integers in int32."""
     return jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype if trees.is_floating(leaf) else jnp.int32), rule.init())
 
 
-def start(
+def init_carry(
     problem: Problem, solver: Solver, settings: Settings, x: PyTree, plan: Plan, capacity: int
 ) -> tuple[Carry, Array]:
     """Initialize the solver at `x`, and return the carry of the compiled loop and the record of step 0.
@@ -263,13 +263,13 @@ def start(
     key = jax.random.fold_in(settings.key, 0) if plan.random else None
 
     # The carry is donated to the compiled loop, so without the copy the caller's own arrays would be deleted.
-    solver_state = begin(solver, problem, trees.copy_tree(x), key)
-    state = with_shardings(solver_state, plan.shardings)
-    metrics, calls = measure(problem, state, dtype, estimates=plan.estimates)
-    loop_calls = strong(calls)  # as arrays of a fixed dtype, which a loop can carry
+    solver_state = init_solver_state(solver, problem, trees.copy_tree(x), key)
+    state = constrain_shardings(solver_state, plan.shardings)
+    metrics, calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
+    loop_calls = counts_as_int32(calls)  # as arrays of a fixed dtype, which a loop can carry
 
     # The initial point may meet a stopping rule already. NaN as the previous metrics never counts as unchanged.
-    rule_states = tuple(rule_memory(rule, dtype) for rule in settings.rules)
+    rule_states = tuple(init_rule_state(rule, dtype) for rule in settings.rules)
     nan_metrics = {name: jnp.asarray(jnp.nan, dtype) for name in metrics}
     monitor = _check_termination(
         problem,
@@ -310,11 +310,11 @@ def take_step(
     _check_same_oracles(solver, carry.state, state)
 
     # A compiled loop needs the same dtypes and shardings after every step.
-    state = with_shardings(trees.cast_like(state, carry.state), plan.shardings)
+    state = constrain_shardings(trees.cast_like(state, carry.state), plan.shardings)
 
     # The counts of oracle calls have 32 bits. `laps` counts their overflows, from which the true totals follow.
-    laps = carry.laps + laps_between(carry.state.calls, state.calls)
-    solver_calls = with_laps(state.calls, laps, dtype)
+    laps = carry.laps + count_overflows(carry.state.calls, state.calls)
+    solver_calls = true_counts_as_floats(state.calls, laps, dtype)
 
     is_record_due = None if plan.record_each_step else jax.lax.rem(step, settings.every) == 0
     monitor, loop_calls, metrics = _monitor_step(
@@ -327,19 +327,19 @@ def take_step(
         # `batch_value` is the minibatch loss at the point that the step began from. If it is not finite, the run has
         # diverged, and this step is neither counted nor recorded.
         began_finite = jnp.isfinite(state.batch_value)
-        code = jnp.where(began_finite, monitor.code, encode(Ending.DIVERGED)).astype(jnp.int32)
+        code = jnp.where(began_finite, monitor.code, encode_status(Ending.DIVERGED)).astype(jnp.int32)
         monitor = dataclasses.replace(monitor, code=code)
         step = jnp.where(began_finite, step, carry.step)
         keeps_record = began_finite if is_record_due is None else began_finite & is_record_due
-        last_finite = choose(began_finite, carry.state.x, last_finite) if plan.keep_last_finite else None
+        last_finite = select_tree(began_finite, carry.state.x, last_finite) if plan.keep_last_finite else None
 
     # Remember the new point as the fallback after a divergence, if it is known to be finite. Unless the state holds the
     # metrics, that is known only at recorded steps.
     if plan.keep_last_finite:
-        is_known_finite = monitor.code != encode(Ending.DIVERGED)
-        if is_record_due is not None and not state_measures(problem, state):
+        is_known_finite = monitor.code != encode_status(Ending.DIVERGED)
+        if is_record_due is not None and not state_has_metrics(problem, state):
             is_known_finite = is_known_finite & is_record_due
-        last_finite = choose(is_known_finite, state.x, last_finite)
+        last_finite = select_tree(is_known_finite, state.x, last_finite)
 
     new_carry = Carry(state, step, monitor, loop_calls, carry.rows, last_finite, laps)
     return new_carry, _make_record(plan, state, solver_calls, metrics, dtype), keeps_record
@@ -377,7 +377,7 @@ def _monitor_step(
     may_stall = not (plan.keep_last_finite and solver.may_pause(state))
     previous_metrics = carry.monitor.measures
     if previous_metrics is None:  # the previous state holds them, so this costs no oracle call
-        previous_metrics, _ = measure(problem, carry.state, dtype)
+        previous_metrics, _ = evaluate_metrics(problem, carry.state, dtype)
 
     check = functools.partial(
         _check_termination,
@@ -390,13 +390,13 @@ def _monitor_step(
         seconds=seconds,
         may_stall=may_stall,
     )
-    if state_measures(problem, state):
-        metrics, _ = measure(problem, state, dtype)
+    if state_has_metrics(problem, state):
+        metrics, _ = evaluate_metrics(problem, state, dtype)
         return check(metrics=metrics, loop_calls=carry.loop_calls), carry.loop_calls, metrics
 
     def measure_and_check() -> tuple[Monitor, Calls]:
-        metrics, calls = measure(problem, state, dtype, estimates=plan.estimates)
-        loop_calls = strong(carry.loop_calls + calls)
+        metrics, calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
+        loop_calls = counts_as_int32(carry.loop_calls + calls)
         return check(metrics=metrics, loop_calls=loop_calls), loop_calls
 
     if is_due is None:
@@ -408,24 +408,24 @@ def _monitor_step(
     # (is_met, state).
     if plan.estimates:
         all_calls = solver_calls + carry.loop_calls
-        observation = Seen(previous_metrics, None, all_calls, solver_calls, problem.prices, seconds)
+        observation = RunObservation(previous_metrics, None, all_calls, solver_calls, problem.prices, seconds)
         for rule in settings.rules:
             is_due |= rule.counts_calls and rule(observation, ())[0]
     monitor, loop_calls = jax.lax.cond(is_due, measure_and_check, lambda: (carry.monitor, carry.loop_calls))
     return monitor, loop_calls, monitor.measures or {}
 
 
-def advance(
+def run_chunk(
     carry: Carry,
     problem: Problem,
     solver: Solver,
     settings: Settings,
     plan: Plan,
-    until: Array,
+    last_step: Array,
     first_row: Array,
     seconds: Array,
 ) -> Carry:
-    """Run steps in one `while_loop` until step number `until`, or until the run ends, and return the new carry.
+    """Run steps in one `while_loop` until step number `last_step`, or until the run ends, and return the new carry.
 
     Every `settings.every` steps, a record is written to the table `carry.rows`. Record number t / every, that of step
     t, goes to row t / every − `first_row`. A positive `monitor.code` means that the run has ended.
@@ -433,7 +433,7 @@ def advance(
     scratch_row = carry.rows.shape[0] - 1  # takes the records that are not kept, which is cheaper than a branch
 
     def is_running(carry: Carry) -> Array:
-        return (carry.step < until) & (carry.monitor.code <= Ending.RUNNING)
+        return (carry.step < last_step) & (carry.monitor.code <= Ending.RUNNING)
 
     def body(carry: Carry) -> Carry:
         step = carry.step + 1
@@ -449,87 +449,87 @@ def advance(
     return jax.lax.while_loop(is_running, body, carry)
 
 
-def choose(which: Array, a: PyTree, b: PyTree) -> PyTree:
-    """Return the pytree `a` where the scalar `which` is true, else `b`."""
-    return jax.tree.map(lambda a, b: jnp.where(which, a, b), a, b)
+def select_tree(condition: Array, a: PyTree, b: PyTree) -> PyTree:
+    """Return the pytree `a` where the scalar `condition` is true, else `b`."""
+    return jax.tree.map(lambda a, b: jnp.where(condition, a, b), a, b)
 
 
-def finish(problem: Problem, state: State) -> tuple[dict[str, Array], PyTree, Calls]:
+def evaluate_final_point(problem: Problem, state: State) -> tuple[dict[str, Array], PyTree, Calls]:
     """Return the problem's metrics at the final point, the user's `aux` there, and the oracle calls for both."""
-    metrics, calls = measure(problem, state, trees.real_dtype(state.x))
+    metrics, calls = evaluate_metrics(problem, state, trees.real_dtype(state.x))
     if has_aux(problem):
         calls = calls + Calls(value=1)
-    return metrics, problem.aux(state.x), strong(calls)
+    return metrics, problem.aux(state.x), counts_as_int32(calls)
 
 
-class Outcome(NamedTuple):
-    """The result of a run without the host. `test` is the index of the stopping rule, and `laps` as in `Carry`."""
+class RunOutcome(NamedTuple):
+    """The result of a run without the host. `rule_index` is the index of the stopping rule, and `overflows` as in `Carry`."""
 
     state: PyTree
-    measures: dict[str, Array]
+    metrics: dict[str, Array]
     aux: PyTree
     calls: Calls
     ending: Array
-    test: Array
-    laps: Array
+    rule_index: Array
+    overflows: Array
 
 
-def settle(problem: Problem, carry: Carry) -> Outcome:
+def finalize_run(problem: Problem, carry: Carry) -> RunOutcome:
     """Turn the carry of a finished loop into the run's outcome: its final state, metrics, oracle calls and ending.
 
     If the run has diverged, the final point is replaced by the last finite one, which the carry has kept. `aux` is the
     auxiliary output of the user's function.
     """
-    final_metrics, final_aux, final_calls = finish(problem, carry.state)
+    final_metrics, final_aux, final_calls = evaluate_final_point(problem, carry.state)
 
     # Add zero counts for the oracles that measuring uses, since both branches of `cond` need the same structure.
     final_calls = final_calls + Calls(**dict.fromkeys(problem.measuring.counts, 0))
 
     # A loop that has finished while its status is still RUNNING has reached the step limit.
-    ending, rule_index = decode(carry.monitor.code)
+    ending, rule_index = decode_status(carry.monitor.code)
     ending = jnp.where(ending == Ending.RUNNING, Ending.STEP_LIMIT, ending)
     has_diverged = (ending == Ending.DIVERGED) | ~_all_finite(final_metrics)
-    x = choose(has_diverged, carry.last_finite, carry.state.x)
+    x = select_tree(has_diverged, carry.last_finite, carry.state.x)
 
     def evaluate_last_finite() -> tuple[dict[str, Array], PyTree, Calls]:
         # Compute the metrics anew, since any that the state holds belong to the point that is not finite.
         metrics = _compute_metrics(problem, x, trees.real_dtype(x))
-        return metrics, problem.aux(x), strong(final_calls + problem.measuring)
+        return metrics, problem.aux(x), counts_as_int32(final_calls + problem.measuring)
 
     def keep_final() -> tuple[dict[str, Array], PyTree, Calls]:
-        return final_metrics, final_aux, strong(final_calls)
+        return final_metrics, final_aux, counts_as_int32(final_calls)
 
     metrics, aux, evaluation_calls = jax.lax.cond(has_diverged, evaluate_last_finite, keep_final)
-    return Outcome(
+    return RunOutcome(
         state=eqx.tree_at(lambda state: state.x, carry.state, x),
-        measures=metrics,
+        metrics=metrics,
         aux=aux,
         calls=carry.state.calls + carry.loop_calls + evaluation_calls,
         ending=jnp.where(has_diverged, Ending.DIVERGED, ending),
-        test=rule_index,
-        laps=carry.laps,
+        rule_index=rule_index,
+        overflows=carry.laps,
     )
 
 
-@functools.partial(BoundedProgram, static=("static", "plan", "steps", "rows"))
+@functools.partial(BoundedCacheJit, static=("static", "plan", "steps", "rows"))
 @with_fast_convolutions
 def compiled_run(
-    leaves: list[PyTree], x: PyTree, *, static: Static, plan: Plan, steps: int, rows: int
-) -> tuple[Outcome, Array, Array]:
+    leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, steps: int, rows: int
+) -> tuple[RunOutcome, Array, Array]:
     """Run the whole loop without the host. Return its outcome, its last step, and record 0 with `rows` further ones.
 
     It is compiled as one program. Under `vmap` alone, JAX would otherwise compile every operation separately.
     """
     problem, solver, settings = static.join(leaves)
-    carry, first_record = start(problem, solver, settings, x, plan, rows)
+    carry, first_record = init_carry(problem, solver, settings, x, plan, rows)
     no_time = jnp.zeros((), trees.real_dtype(x))
-    carry = advance(
-        carry, problem, solver, settings, plan, until=jnp.int32(steps), first_row=jnp.int32(1), seconds=no_time
+    carry = run_chunk(
+        carry, problem, solver, settings, plan, last_step=jnp.int32(steps), first_row=jnp.int32(1), seconds=no_time
     )
-    return settle(problem, carry), carry.step, jnp.concatenate([first_record[None], carry.rows[:rows]])
+    return finalize_run(problem, carry), carry.step, jnp.concatenate([first_record[None], carry.rows[:rows]])
 
 
-def compile_in_parallel(leaves: list[PyTree], x: PyTree, *, static: Static, plan: Plan, capacity: int) -> None:
+def compile_in_parallel(leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, capacity: int) -> None:
     """Compile a run's initialization in a thread while its loop is traced. Later calls find both in JAX's cache.
 
     Nothing is done if an input is committed to a device: then shapes and dtypes do not determine the compiled code.
@@ -537,32 +537,32 @@ def compile_in_parallel(leaves: list[PyTree], x: PyTree, *, static: Static, plan
     if any(isinstance(leaf, jax.Array) and leaf.committed for leaf in jax.tree.leaves((leaves, x))):
         return
 
-    lowered_start = compiled_start.lower(leaves, x, static=static, plan=plan, capacity=capacity)
+    lowered_start = compiled_init_carry.lower(leaves, x, static=static, plan=plan, capacity=capacity)
     with ThreadPoolExecutor(1) as thread:
         # An error of the compiler is ignored here: the call itself raises it again.
         thread.submit(lowered_start.compile).add_done_callback(Future.exception)
 
         carry, _ = lowered_start.out_info
         carry = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), carry)
-        advance_program(plan).lower(carry, leaves, *_dummy_chunk_arguments(x), static=static, plan=plan).compile()
+        select_chunk_program(plan).lower(carry, leaves, *_dummy_chunk_arguments(x), static=static, plan=plan).compile()
 
 
-def traced_programs(leaves: list[PyTree], x: PyTree, *, static: Static, plan: Plan, capacity: int) -> list[PyTree]:
+def traced_programs(leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, capacity: int) -> list[PyTree]:
     """Return the jaxprs of a run's initialization, loop and final evaluation. Later calls find them in JAX's cache."""
-    traced_start = compiled_start.trace(leaves, x, static=static, plan=plan, capacity=capacity)
+    traced_start = compiled_init_carry.trace(leaves, x, static=static, plan=plan, capacity=capacity)
     carry = jax.tree.map(_abstract_array, traced_start.out_info[0])
-    traced_loop = advance_program(plan).trace(carry, leaves, *_dummy_chunk_arguments(x), static=static, plan=plan)
+    traced_loop = select_chunk_program(plan).trace(carry, leaves, *_dummy_chunk_arguments(x), static=static, plan=plan)
     programs = [traced_start, traced_loop]
 
     problem, _, _ = static.join(leaves)
-    needs_final_evaluation = not state_measures(problem, carry.state) or has_aux(problem)
+    needs_final_evaluation = not state_has_metrics(problem, carry.state) or has_aux(problem)
     if needs_final_evaluation:
-        programs.append(compiled_finish.trace(leaves, carry.state, static=static))
+        programs.append(compiled_final_metrics.trace(leaves, carry.state, static=static))
     return [program.jaxpr for program in programs]
 
 
 def _dummy_chunk_arguments(x: PyTree) -> tuple[ArrayLike, ArrayLike, ArrayLike]:
-    """Return zeros with the types of the arguments `until`, `first_row` and `seconds` of `advance`, for tracing."""
+    """Return zeros with the types of the arguments `until`, `first_row` and `seconds` of `run_chunk`, for tracing."""
     return np.int32(0), np.int32(0), np.zeros((), trees.real_dtype(x))
 
 
@@ -573,38 +573,47 @@ def _abstract_array(a: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
 
 
 @with_fast_convolutions
-def _begin(leaves: list[PyTree], x: PyTree, *, static: Static, plan: Plan, capacity: int) -> tuple[Carry, Array]:
-    """`start`, where problem, solver and settings come as array leaves and a static part."""
+def _init_carry_from_leaves(
+    leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, capacity: int
+) -> tuple[Carry, Array]:
+    """`init_carry`, where problem, solver and settings come as array leaves and a static part."""
     problem, solver, settings = static.join(leaves)
-    return start(problem, solver, settings, x, plan, capacity)
+    return init_carry(problem, solver, settings, x, plan, capacity)
 
 
-compiled_start = SizedProgram(_begin, ("static", "plan", "capacity"), runs_once=True)
+compiled_init_carry = AdaptiveEffortJit(_init_carry_from_leaves, ("static", "plan", "capacity"), runs_once=True)
 
 
 @with_fast_convolutions
-def _advance(
-    carry: Carry, leaves: list[PyTree], until: Array, first_row: Array, seconds: Array, *, static: Static, plan: Plan
+def _run_chunk_from_leaves(
+    carry: Carry,
+    leaves: list[PyTree],
+    last_step: Array,
+    first_row: Array,
+    seconds: Array,
+    *,
+    static: StaticPart,
+    plan: Plan,
 ) -> Carry:
-    """`advance`, where problem, solver and settings come as array leaves and a static part."""
+    """`run_chunk`, where problem, solver and settings come as array leaves and a static part."""
     problem, solver, settings = static.join(leaves)
-    return advance(carry, problem, solver, settings, plan, until, first_row, seconds)
+    return run_chunk(carry, problem, solver, settings, plan, last_step, first_row, seconds)
 
 
-compiled_advance = SizedProgram(_advance, ("static", "plan"), donate="carry")
-_advance_of_products = ProductProgram(_advance, ("static", "plan"), donate="carry")
-_quick_advance = QuickProgram(_advance, ("static", "plan"), donate="carry")
+compiled_run_chunk = AdaptiveEffortJit(_run_chunk_from_leaves, ("static", "plan"), donate="carry")
+_matmul_heavy_run_chunk = MatmulHeavyJit(_run_chunk_from_leaves, ("static", "plan"), donate="carry")
+_quick_run_chunk = QuickCompileJit(_run_chunk_from_leaves, ("static", "plan"), donate="carry")
 
 
-def advance_program(plan: Plan) -> BoundedProgram:
-    """Return the compiled form of `advance` whose compiler options suit the plan. It donates the carry."""
+def select_chunk_program(plan: Plan) -> BoundedCacheJit:
+    """Return the compiled form of `run_chunk` whose compiler options suit the plan. It donates the carry."""
     if plan.is_mostly_products:
-        return _advance_of_products
-    return _quick_advance if plan.compile_quickly else compiled_advance
+        return _matmul_heavy_run_chunk
+    return _quick_run_chunk if plan.compile_quickly else compiled_run_chunk
 
 
-@functools.partial(BoundedProgram, static=("static", "plan"))
-def compiled_pause(leaves: list[PyTree], state: State, step: Array, *, static: Static, plan: Plan) -> Array:
+@functools.partial(BoundedCacheJit, static=("static", "plan"))
+def compiled_check_pause(leaves: list[PyTree], state: State, step: Array, *, static: StaticPart, plan: Plan) -> Array:
     """Ask the solver whether a run that seems stalled after `step` only pauses, and return the new status code.
 
     If it pauses, the count of checks with unchanged metrics starts again. If not, one more check follows before the
@@ -613,13 +622,15 @@ def compiled_pause(leaves: list[PyTree], state: State, step: Array, *, static: S
     problem, solver, settings = static.join(leaves)
     key = jax.random.fold_in(settings.key, step + 1) if plan.random else None
     is_paused = solver.is_paused(problem, state, key=key)
-    one_check_left = 1 - _STALL_CHECKS
-    return jnp.where(is_paused, encode(Ending.RUNNING), one_check_left).astype(jnp.int32)
+    one_check_left = 1 - _MAX_UNCHANGED_CHECKS
+    return jnp.where(is_paused, encode_status(Ending.RUNNING), one_check_left).astype(jnp.int32)
 
 
-@functools.partial(BoundedProgram, static=("static",))
+@functools.partial(BoundedCacheJit, static=("static",))
 @with_fast_convolutions
-def compiled_confirm(leaves: list[PyTree], carry: Carry, seconds: Array, *, static: Static) -> tuple[Array, Calls]:
+def compiled_confirm_convergence(
+    leaves: list[PyTree], carry: Carry, seconds: Array, *, static: StaticPart
+) -> tuple[Array, Calls]:
     """Repeat the stopping test on all data, for a run that has converged by metrics estimated on a subsample.
 
     `static.join(leaves)` rebuilds the problem, the solver and the settings. Return the new status code, and the oracle
@@ -628,11 +639,11 @@ def compiled_confirm(leaves: list[PyTree], carry: Carry, seconds: Array, *, stat
     problem, _, settings = static.join(leaves)
     state = carry.state
     dtype = trees.real_dtype(state.x)
-    metrics, calls = measure(problem, state, dtype)
+    metrics, calls = evaluate_metrics(problem, state, dtype)
 
-    # `laps` counts the overflows of the solver's 32-bit counts, which `with_laps` adds back.
-    solver_calls = with_laps(state.calls, carry.laps, dtype)
-    loop_calls = strong(carry.loop_calls + calls)
+    # `laps` counts the overflows of the solver's 32-bit counts, which `true_counts_as_floats` adds back.
+    solver_calls = true_counts_as_floats(state.calls, carry.laps, dtype)
+    loop_calls = counts_as_int32(carry.loop_calls + calls)
 
     # No step was taken, so there are no previous metrics to compare with, and the test for a stall is off.
     monitor = _check_termination(
@@ -650,19 +661,23 @@ def compiled_confirm(leaves: list[PyTree], carry: Carry, seconds: Array, *, stat
     return monitor.code, loop_calls
 
 
-@functools.partial(SizedProgram, static=("static",), runs_once=True)
+@functools.partial(AdaptiveEffortJit, static=("static",), runs_once=True)
 @with_fast_convolutions
-def compiled_finish(leaves: list[PyTree], state: PyTree, *, static: Static) -> tuple[dict[str, Array], PyTree, Calls]:
-    """`finish`, where the problem comes as array leaves and a static part."""
-    return finish(static.join(leaves)[0], state)
+def compiled_final_metrics(
+    leaves: list[PyTree], state: PyTree, *, static: StaticPart
+) -> tuple[dict[str, Array], PyTree, Calls]:
+    """`evaluate_final_point`, where the problem comes as array leaves and a static part."""
+    return evaluate_final_point(static.join(leaves)[0], state)
 
 
-@functools.partial(SizedProgram, static=("static",), runs_once=True)
+@functools.partial(AdaptiveEffortJit, static=("static",), runs_once=True)
 @with_fast_convolutions
-def compiled_estimate(leaves: list[PyTree], state: PyTree, *, static: Static) -> tuple[dict[str, Array], None, Calls]:
-    """`finish` on the subsample of the records, for a problem without `aux`."""
-    measures, calls = measure(static.join(leaves)[0], state, trees.real_dtype(state.x), estimates=True)
-    return measures, None, strong(calls)
+def compiled_subsample_metrics(
+    leaves: list[PyTree], state: PyTree, *, static: StaticPart
+) -> tuple[dict[str, Array], None, Calls]:
+    """`evaluate_final_point` on the subsample of the records, for a problem without `aux`."""
+    measures, calls = evaluate_metrics(static.join(leaves)[0], state, trees.real_dtype(state.x), uses_subsample=True)
+    return measures, None, counts_as_int32(calls)
 
 
 serve_old_names(__name__)

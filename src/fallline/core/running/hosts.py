@@ -15,10 +15,10 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jaxtyping import PyTree
 
-__all__ = ["Hosts", "is_sharded", "is_spread", "whole"]
+__all__ = ["ProcessTeam", "gather_full_array", "is_multiprocess_array", "is_sharded"]
 
 
-def is_spread(leaf: object) -> bool:
+def is_multiprocess_array(leaf: object) -> bool:
     """Whether an array is on devices of several processes."""
     return isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
 
@@ -28,35 +28,35 @@ def is_sharded(leaf: object) -> bool:
     return isinstance(leaf, jax.Array) and len(leaf.sharding.device_set) > 1
 
 
-def whole(leaf: Any) -> Any:
+def gather_full_array(leaf: Any) -> Any:
     """Return the whole array, readable on this host. If other processes hold shards of it, all of them must call."""
-    if not is_spread(leaf) or leaf.is_fully_replicated:
+    if not is_multiprocess_array(leaf) or leaf.is_fully_replicated:
         return leaf
     return multihost_utils.process_allgather(leaf, tiled=True)
 
 
-class Hosts:
+class ProcessTeam:
     """The processes of a run: all of them if an array of `parts` is spread over processes, else this one alone."""
 
     def __init__(self, parts: PyTree):
-        self.many = any(is_spread(leaf) for leaf in jax.tree.leaves(parts))
+        self.is_multiprocess = any(is_multiprocess_array(leaf) for leaf in jax.tree.leaves(parts))
 
     @property
     def is_primary(self) -> bool:
         """Whether this process is the one that writes files and shows progress."""
-        return not self.many or jax.process_index() == 0
+        return not self.is_multiprocess or jax.process_index() == 0
 
-    def agree(self, *numbers: Any) -> tuple[Any, ...]:
+    def max_over_processes(self, *numbers: Any) -> tuple[Any, ...]:
         """Return the maximum of each number over all processes, so that they all decide alike."""
-        if not self.many:
+        if not self.is_multiprocess:
             return numbers
         by_process = multihost_utils.process_allgather(np.asarray(numbers, np.float32))
         return tuple(np.max(by_process, axis=0).tolist())
 
 
-def placed(array: np.ndarray, like: jax.Array) -> jax.Array:
-    """Place a host's array on the devices of `like`, with its sharding. Every process must have the whole array."""
-    if is_sharded(like):
+def place_like(array: np.ndarray, template: jax.Array) -> jax.Array:
+    """Place a host's array on the devices of `template`, with its sharding. Every process must have the whole array."""
+    if is_sharded(template):
         host = np.asarray(array)
-        return jax.make_array_from_callback(like.shape, like.sharding, lambda index: host[index])
+        return jax.make_array_from_callback(template.shape, template.sharding, lambda index: host[index])
     return jnp.array(array)

@@ -13,30 +13,30 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver
-from ..arrays.secret_keys import secret_key
+from ..arrays.secret_keys import load_or_create_secret_key
 from ..checkpoints.checkpoint import Checkpoint
 from ..compilation.debugging import allows_nonfinite
 from ..errors import InputError, check_flag
-from ..objectives.host_calls import host_errors
-from ..objectives.prepared import Prepared, prepare_problem
+from ..objectives.host_calls import reraising_callback_errors
+from ..objectives.prepared import PreparedProblem, prepare_problem
 from ..objectives.problem import Problem
 from ..objectives.stream import Stream
 from ..results.result import warn_if_diverged
 from ..results.solution import Solution
-from ._job import current_job, driver
-from .execution import Run
+from ._job import accepts_run_options, current_job
+from .execution import RunExecutor
 from .progress import Progress
-from .setup import Setup, prepare, with_estimates
+from .setup import RunSetup, prepare_run, with_subsampled_records
 from .stopping import StoppingRule
-from .stream_run import StreamRun, opened
+from .stream_run import StreamRun, open_stream
 
 __all__ = ["run"]
 
 
-@driver
+@accepts_run_options
 @allows_nonfinite
 def run(
-    problem: Problem | Prepared | Callable[..., Any],
+    problem: Problem | PreparedProblem | Callable[..., Any],
     x0: PyTree,
     solver: Solver,
     *,
@@ -65,27 +65,27 @@ def run(
     check_flag("throw", throw)
     if key is None and isinstance(solver, Solver) and solver.is_private:
         # The noise of a private method must not be predictable, and records would reveal the data.
-        key = secret_key(checkpoint)
+        key = load_or_create_secret_key(checkpoint)
         record = () if record is None else record
     interval = default_every if every is None else every  # the steps between two records
 
     # `declared` is the problem as the user gave it. A stream of batches needs a loop of its own, in which the host
     # hands each step its batch; by default every step is recorded.
-    declared = problem.declared if isinstance(problem, Prepared) else problem
+    declared = problem.declared if isinstance(problem, PreparedProblem) else problem
 
     if isinstance(declared, Stream):
-        if not isinstance(problem, Prepared):
-            problem = prepare_problem(declared, x0, args=args, has_aux=has_aux, needs=solver.needs)
+        if not isinstance(problem, PreparedProblem):
+            problem = prepare_problem(declared, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
             x0 = problem.x
-        problem, solver, reader = opened(problem, solver, tracks=checkpoint is not None)
+        problem, solver, reader = open_stream(problem, solver, tracks_position=checkpoint is not None)
         with closing(reader):
             interval = 1 if interval is None else interval
 
             # The prepared problem has bound `args` and `has_aux` already.
-            setup = prepare(problem, x0, solver, (), False, steps, stop, key, record, interval)
+            setup = prepare_run(problem, x0, solver, (), False, steps, stop, key, record, interval)
             return _execute(StreamRun(setup, reader), clock, throw)
 
-    setup = prepare(problem, x0, solver, args, has_aux, steps, stop, key, record, interval)
+    setup = prepare_run(problem, x0, solver, args, has_aux, steps, stop, key, record, interval)
 
     # By default, the records of a large problem are estimated on a subsample of its data.
     if every is None:
@@ -98,14 +98,14 @@ def run(
         point = setup.rebuild(x)
         return declared.value(point) if isinstance(declared, Problem) else declared(point, *args)
 
-    return _execute(Run(setup, untraced_objective), clock, throw)
+    return _execute(RunExecutor(setup, untraced_objective), clock, throw)
 
 
 def _with_default_records(
-    setup: Setup, stop: StoppingRule | None | str, checkpoint: Checkpoint | str | Path | None
-) -> Setup:
+    setup: RunSetup, stop: StoppingRule | None | str, checkpoint: Checkpoint | str | Path | None
+) -> RunSetup:
     """Estimate the records of a large problem on a subsample, unless the run continues one with exact records."""
-    estimating = with_estimates(setup, has_own_rule=not isinstance(stop, str))
+    estimating = with_subsampled_records(setup, has_user_rule=not isinstance(stop, str))
     if estimating.plan.estimates and checkpoint is not None:
         saved = Checkpoint.of(checkpoint).load()
         if saved is not None and not saved.about.get("estimates"):
@@ -113,10 +113,10 @@ def _with_default_records(
     return estimating
 
 
-def _execute(prepared_run: Run, clock: float, throw: bool) -> Solution:
+def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solution:
     """Execute a prepared run, and return its solution. With `throw`, a run that does not converge raises `RunError`.
 
-    `clock` is the value of `time.perf_counter()` at the start of the user's call.
+    `start_time` is the value of `time.perf_counter()` at the start of the user's call.
     """
     setup = prepared_run.setup
 
@@ -127,19 +127,19 @@ def _execute(prepared_run: Run, clock: float, throw: bool) -> Solution:
         with current_job() as job:
             job.refuse_host_options()
         if throw:
-            raise InputError("throw", True, "False inside jit or vmap; check the status outside")
-        return prepared_run.traced()
+            raise InputError("throw", got=True, expected="False inside jit or vmap; check the status outside")
+        return prepared_run.run_inside_jit()
 
     setup.solver.check(setup.problem, setup.x)
     try:
-        with host_errors():
-            solution = prepared_run.hosted(clock)
+        with reraising_callback_errors():
+            solution = prepared_run.run_in_chunks(start_time)
     except ValueError as error:
         # Reword JAX's error for a `while_loop` in the objective; any other error passes unchanged.
         if "Reverse-mode differentiation" not in str(error):
             raise
         expected = "one that JAX can differentiate: with lax.scan, or fori_loop between fixed numbers"
-        raise InputError("problem", f"{setup.problem.label} with a while_loop", expected) from error
+        raise InputError("problem", got=f"{setup.problem.label} with a while_loop", expected=expected) from error
 
     if throw:
         return solution.raise_for_status()

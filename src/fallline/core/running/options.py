@@ -44,7 +44,7 @@ class LoopOptions(StopOptions, total=False):
     every: int | None
 
 
-def check_options(options: Mapping[str, Any], known: Any = LoopOptions, argument: str = "option") -> None:
-    """Refuse an option that the `TypedDict` `known` does not have, naming the nearest one."""
+def check_options(options: Mapping[str, Any], options_type: Any = LoopOptions, argument: str = "option") -> None:
+    """Refuse an option that the `TypedDict` `options_type` does not have, naming the nearest one."""
     for name in options:
-        check_choice(argument, name, known.__optional_keys__)
+        check_choice(argument, name, options_type.__optional_keys__)

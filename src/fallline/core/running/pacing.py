@@ -9,59 +9,60 @@ from typing import Any
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ..results.history import History
 from .progress import compile_clock
 
-__all__ = ["CHUNK_SECONDS", "ROWS", "Pace", "in_chunks", "pace_of"]
+__all__ = ["CHUNK_SECONDS", "MAX_RECORDS_PER_CHUNK", "ChunkPace", "get_chunk_pace", "iterate_chunks"]
 
 CHUNK_SECONDS = 0.35  # short enough for Ctrl-C and a progress bar, and long enough to hide the cost of a call
-ROWS = 1024  # records that one chunk can hold
+MAX_RECORDS_PER_CHUNK = 1024  # records that one chunk can hold
 _MAX_GROWTH = 100  # from one chunk's length to the next, since the time of a very short chunk is unreliable
 
 
-class Pace:
+class ChunkPace:
     """The speed of a compiled program.
 
-    `seconds` is the time of one step in its last chunk, or None before the first. `steps` is the next chunk's length.
+    `seconds_per_step` is the time of one step in its last chunk, or None before the first. `chunk_steps` is the next chunk's length.
     """
 
-    seconds: float | None = None
-    steps: int = 1
+    seconds_per_step: float | None = None
+    chunk_steps: int = 1
 
-    def start(self) -> None:
+    def plan_first_chunk(self) -> None:
         """Set the length of a run's first chunk by what is known of earlier runs."""
-        self.steps = 1 if self.seconds is None else max(1, int(CHUNK_SECONDS / self.seconds))
+        self.chunk_steps = 1 if self.seconds_per_step is None else max(1, int(CHUNK_SECONDS / self.seconds_per_step))
 
 
 @functools.lru_cache(maxsize=256)
-def pace_of(*program: Any) -> Pace:
-    """The `Pace` of a compiled program, known by its static parts and shapes, and shared by all of its runs."""
-    return Pace()
+def get_chunk_pace(*program: Any) -> ChunkPace:
+    """The `ChunkPace` of a compiled program, known by its static parts and shapes, and shared by all of its runs."""
+    return ChunkPace()
 
 
-def in_chunks(
+def iterate_chunks(
     advance: Callable[[int, int], tuple[int, np.ndarray]],
     step: int,
     steps: int,
     every: int,
-    rows: int,
+    max_rows: int,
     history: History,
-    pace: Pace,
+    pace: ChunkPace,
 ) -> Iterator[int]:
     """Run the steps from `step` to `steps`; yields the step reached after each chunk.
 
     **Arguments:**
     - `advance(until, first_row)`: runs the compiled loop until a step, or until the run's end before it. Returns the
       step reached and the chunk's records; the first of them has the number `first_row`.
-    - `every`: steps between two records; `rows`: how many of them a chunk can hold.
+    - `every`: steps between two records; `max_rows`: how many of them a chunk can hold.
     - `history`: collects the records.
     - `pace`: has the length of the next chunk, which the caller may change between two chunks.
     """
     while step < steps:
         # Record number k belongs to step k · every. The chunk must end before its records overflow the table.
         first_row = step // every + 1
-        last_step_with_room = (first_row + rows) * every - 1
-        until = min(steps, step + pace.steps, last_step_with_room)
+        last_step_with_room = (first_row + max_rows) * every - 1
+        until = min(steps, step + pace.chunk_steps, last_step_with_room)
 
         # If possible, end at a recorded step, whose point has been evaluated.
         last_recorded_step = until // every * every
@@ -77,7 +78,10 @@ def in_chunks(
 
         # Update the time per step, and size the next chunk to last about `CHUNK_SECONDS`. Its growth is limited, since
         # the timing of a very short chunk is unreliable.
-        pace.seconds = max(duration, 1e-9) / max(1, reached - step)
-        pace.steps = max(1, min(_MAX_GROWTH * pace.steps, int(CHUNK_SECONDS / pace.seconds)))
+        pace.seconds_per_step = max(duration, 1e-9) / max(1, reached - step)
+        pace.chunk_steps = max(1, min(_MAX_GROWTH * pace.chunk_steps, int(CHUNK_SECONDS / pace.seconds_per_step)))
         step = reached
         yield step
+
+
+serve_old_names(__name__)

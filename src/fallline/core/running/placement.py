@@ -19,7 +19,14 @@ from jaxtyping import Array, PyTree
 
 from ..arrays import trees
 
-__all__ = ["Shardings", "aligned_empty", "shardings_of", "taken_rows", "with_data_on_device", "with_shardings"]
+__all__ = [
+    "Shardings",
+    "aligned_empty",
+    "constrain_shardings",
+    "move_data_to_device",
+    "shardings_of",
+    "take_rows_aligned",
+]
 
 Shardings = tuple[NamedSharding | None, ...]
 _Tree = TypeVar("_Tree")
@@ -28,7 +35,7 @@ _LARGE_BYTES = 2**20  # a smaller array is copied in about the time that a call 
 _ALIGNMENT = 64  # bytes: on a CPU, JAX uses an array that begins at such an address without a copy
 
 
-def with_data_on_device(tree: _Tree) -> _Tree:
+def move_data_to_device(tree: _Tree) -> _Tree:
     """The pytree with its large NumPy arrays on the default device."""
 
     def place(leaf: object) -> object:
@@ -45,7 +52,7 @@ def aligned_empty(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
     return memory[offset : offset + nbytes].view(dtype).reshape(shape)
 
 
-def taken_rows(array: np.ndarray, rows: np.ndarray) -> np.ndarray:
+def take_rows_aligned(array: np.ndarray, rows: np.ndarray) -> np.ndarray:
     """`array[rows]` for valid indices, in aligned memory."""
     if array.nbytes < _LARGE_BYTES or array.dtype.hasobject:
         return array[rows]
@@ -66,7 +73,7 @@ def shardings_of(x: PyTree) -> Shardings:
     return shardings if is_any_split else ()
 
 
-def with_shardings(state: PyTree, shardings: Shardings) -> PyTree:
+def constrain_shardings(state: PyTree, shardings: Shardings) -> PyTree:
     """Constrain the arrays of a solver's state to be sharded as its point `state.x` is, and return the new state.
 
     `shardings` has the sharding, or None, of each array of the point; it is empty if the point is not split over

@@ -15,9 +15,9 @@ import jax
 
 from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError
-from ._interrupts import interruptible
+from ._interrupts import deferring_interrupts
 
-__all__ = ["Bar", "Progress", "check_progress", "compile_clock", "interruptible"]
+__all__ = ["Progress", "ProgressBar", "check_progress_option", "compile_clock", "deferring_interrupts"]
 
 _T = TypeVar("_T")
 
@@ -80,10 +80,10 @@ class Progress:
         return self.measures.get("gradient_norm", math.nan)
 
 
-def check_progress(show: object) -> None:
+def check_progress_option(show: object) -> None:
     """Refuse anything but True, False and "auto"."""
     if not isinstance(show, bool) and not (isinstance(show, str) and show == "auto"):
-        raise InputError("progress", repr(show), 'True, False or "auto"')
+        raise InputError("progress", got=repr(show), expected='True, False or "auto"')
 
 
 def _has_stderr() -> bool:
@@ -101,7 +101,7 @@ def _is_notebook() -> bool:
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
-class Bar:
+class ProgressBar:
     """A progress bar on stderr, or in the output of a notebook's cell; with "auto" only there or in a terminal.
 
     It appears one second after the time `start`, by default that of its creation.
@@ -131,19 +131,19 @@ class Bar:
         else:
             self._is_enabled = bool(show) and _has_stderr()
 
-    def update(self, step: int, words: str) -> None:
-        """Show the step, and the text `words` beside it."""
+    def update(self, step: int, text: str) -> None:
+        """Show the step, and the text `text` beside it."""
         if not self._is_enabled:
             return
         if self._bar is None and time.perf_counter() - self._start < _BAR_DELAY_SECONDS:
             return
 
         if _is_notebook():
-            self._show_in_cell(step, words)
+            self._show_in_cell(step, text)
             return
         if self._bar is None:
             self._bar, self._task = self._open_in_terminal()
-        self._bar.update(self._task, completed=step, words=words)
+        self._bar.update(self._task, completed=step, text=text)
 
     def _open_in_terminal(self) -> tuple[Any, int]:
         """Start a bar of Rich on stderr, and return it with its task. Rich is imported late: most calls show no bar."""
@@ -186,9 +186,9 @@ class Bar:
             self._bar.stop()
 
 
-def show_progress(label: str, items: Iterable[_T], total: int | None, show: bool | str) -> Iterator[_T]:
+def iterate_with_progress(label: str, items: Iterable[_T], total: int | None, show: bool | str) -> Iterator[_T]:
     """Yield the items with a bar, for work that has no result before its end."""
-    with closing(Bar(label, total, show)) as bar:
+    with closing(ProgressBar(label, total, show)) as bar:
         for done, item in enumerate(items):
             bar.update(done, "")
             yield item

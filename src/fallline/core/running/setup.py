@@ -12,16 +12,23 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..._deprecated import renamed_attributes
-from ..algorithms.solver import Solver, begin, with_array_numbers
+from ..algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..arrays import trees
 from ..errors import InputError, check_count, is_inside_jit, is_traced
-from ..objectives.binding import check_needs
-from ..objectives.prepared import Prepared, prepare_problem
+from ..objectives.binding import check_required_oracles
+from ..objectives.prepared import PreparedProblem, prepare_problem
 from ..objectives.problem import Problem
-from .chunk import Plan, Settings, state_measures
+from .chunk import Plan, Settings, state_has_metrics
 from .stopping import StoppingRule
 
-__all__ = ["Setup", "check_key", "check_rules", "prepare", "state_shapes", "with_estimates"]
+__all__ = [
+    "RunSetup",
+    "as_random_key",
+    "parse_stopping_rules",
+    "prepare_run",
+    "state_shapes",
+    "with_subsampled_records",
+]
 
 _MAX_STEPS = 2**31 - 1
 _MAX_SMALL_SIZE = 100_000  # with up to so many numbers in point and data, a run takes milliseconds
@@ -29,7 +36,7 @@ _MAX_SMALL_SIZE = 100_000  # with up to so many numbers in point and data, a run
 
 @renamed_attributes(numbers="settings")
 @dataclasses.dataclass(frozen=True)
-class Setup:
+class RunSetup:
     """The checked arguments of a run, with all numbers as arrays.
 
     `x` is the start as a pytree of arrays, and `rebuild` turns such a pytree into the form of the user's `x0` (a model,
@@ -46,7 +53,7 @@ class Setup:
     names: tuple[str, ...]
 
     @property
-    def parts(self) -> tuple[Problem, Solver, Settings]:
+    def loop_arguments(self) -> tuple[Problem, Solver, Settings]:
         """What is passed to the compiled functions."""
         return self.problem, self.solver, self.settings
 
@@ -56,8 +63,8 @@ class Setup:
         return np.dtype(trees.real_dtype(self.x))
 
 
-def prepare(
-    problem: Problem | Prepared | Callable[..., Any],
+def prepare_run(
+    problem: Problem | PreparedProblem | Callable[..., Any],
     x0: PyTree,
     solver: Solver,
     args: tuple,
@@ -67,39 +74,41 @@ def prepare(
     key: object,
     record: Sequence[str] | None,
     every: int | None,
-) -> Setup:
-    """Check the arguments of `minimize`, trace the user's function, and return the `Setup` of the run.
+) -> RunSetup:
+    """Check the arguments of `minimize`, trace the user's function, and return the `RunSetup` of the run.
 
-    If the problem is `Prepared` (traced) already, `x0` holds only the arrays that are optimized. `every` is the number
+    If the problem is `PreparedProblem` (traced) already, `x0` holds only the arrays that are optimized. `every` is the number
     of steps between two records, by default one pass over the data.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
     _check_steps(steps, every)
     if not isinstance(solver, Solver):
-        raise InputError("solver", type(solver).__name__, "a fallline solver; wrap Optax ones in optimizer(...)")
+        raise InputError(
+            "solver", got=type(solver).__name__, expected="a fallline solver; wrap Optax ones in optimizer(...)"
+        )
 
-    if isinstance(problem, Prepared):
-        prepared = problem.at(x0)
+    if isinstance(problem, PreparedProblem):
+        prepared = problem.with_point(x0)
     else:
-        prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, needs=solver.needs)
+        prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
     problem = prepared.problem
     label = prepared.declared.label
-    check_needs(solver, problem)
+    check_required_oracles(solver, problem)
 
     # A key is needed only if the solver or the problem is random; an error names the one that is.
     is_random = solver.random or bool(problem.random)
-    key = check_key(key, solver.name if solver.random else label) if is_random else None
+    key = as_random_key(key, solver.name if solver.random else label) if is_random else None
 
     every = _steps_per_pass(problem) if every is None else every
     check_count("every", every, 1)
     record = _record_names(record, problem)
-    rules = check_rules(stop, solver.stopping(), problem.measures, problem.lower_bound, label)
+    rules = parse_stopping_rules(stop, solver.stopping(), problem.measures, problem.lower_bound, label)
 
     # As arrays, the numbers are arguments of the compiled code, so that changing one does not recompile it.
     dtype = trees.real_dtype(prepared.x)
-    settings = with_array_numbers(Settings(key, int(every), rules), dtype)
-    solver = with_array_numbers(solver, dtype)
+    settings = numbers_as_arrays(Settings(key, int(every), rules), dtype)
+    solver = numbers_as_arrays(solver, dtype)
 
     # The plan is fixed at compile time. Inside `jit` or `vmap`, the host cannot repeat steps to recover the last finite
     # point after a divergence, so the loop itself must keep it.
@@ -113,7 +122,7 @@ def prepare(
     )
 
     rule_names = tuple(rule.describe() for rule in rules)
-    setup = Setup(problem, solver, settings, plan, prepared.x, prepared.rebuild, int(steps), rule_names)
+    setup = RunSetup(problem, solver, settings, plan, prepared.x, prepared.rebuild, int(steps), rule_names)
     _check_record(setup)
     return setup
 
@@ -121,10 +130,12 @@ def prepare(
 def _check_steps(steps: int, every: int | None) -> None:
     """Check that the step limit is a count of 32 bits, and that it and the interval between records are not traced."""
     if is_traced((steps, every)):
-        raise InputError("steps and every", "a traced value", "numbers: they determine the length of the history")
+        raise InputError(
+            "steps and every", got="a traced value", expected="numbers: they determine the length of the history"
+        )
     check_count("steps", steps, 0)
     if steps > _MAX_STEPS:
-        raise InputError("steps", steps, f"at most {_MAX_STEPS}: the step counter has 32 bits")
+        raise InputError("steps", got=steps, expected=f"at most {_MAX_STEPS}: the step counter has 32 bits")
 
 
 def _steps_per_pass(problem: Problem) -> int:
@@ -137,7 +148,7 @@ def _record_names(record: Sequence[str] | None, problem: Problem) -> tuple[str, 
     """Return the names of the quantities to record, by default the problem's metrics."""
     names = problem.measures if record is None else record
     if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
-        raise InputError("record", repr(names), "a tuple of names, such as ('value', 'gradient_norm')")
+        raise InputError("record", got=repr(names), expected="a tuple of names, such as ('value', 'gradient_norm')")
     return tuple(names)
 
 
@@ -149,51 +160,51 @@ def _is_short_run(problem: Problem, solver: Solver, x: PyTree) -> bool:
     return solver.takes_few_steps and is_small
 
 
-def with_estimates(setup: Setup, *, has_own_rule: bool) -> Setup:
+def with_subsampled_records(setup: RunSetup, *, has_user_rule: bool) -> RunSetup:
     """Let a run on large data estimate its records on a subsample, where that saves work and changes no user's rule.
 
-    `has_own_rule` says whether the stopping rule is the user's, and not the solver's default.
+    `has_user_rule` says whether the stopping rule is the user's, and not the solver's default.
     """
     problem = setup.problem
-    user_needs_metrics = has_own_rule and any(rule.needs & set(problem.measures) for rule in setup.settings.rules)
+    user_needs_metrics = has_user_rule and any(rule.needs & set(problem.measures) for rule in setup.settings.rules)
     if user_needs_metrics or setup.plan.keep_last_finite or not problem.random:
         return setup
 
     subsample = eqx.filter_eval_shape(lambda problem, x: problem.subsample_for_records(x), problem, setup.x)
     if subsample is None:  # the data are small
         return setup
-    if state_measures(problem, state_shapes(setup)):  # exact records cost nothing
+    if state_has_metrics(problem, state_shapes(setup)):  # exact records cost nothing
         return setup
     return dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, estimates=True))
 
 
-def check_key(key: object, who: str) -> Array:
+def as_random_key(key: object, needed_by: str) -> Array:
     """Convert an integer seed, a key or a key's raw data to one key of `jax.random`.
 
-    **Raises:** `InputError` for anything else. For None, the message says that `who` is random.
+    **Raises:** `InputError` for anything else. For None, the message says that `needed_by` is random.
     """
     if key is None:
-        raise InputError("key", None, f"a key of jax.random or an integer seed: {who} is random")
+        raise InputError("key", got=None, expected=f"a key of jax.random or an integer seed: {needed_by} is random")
     if isinstance(key, int | np.integer) and not isinstance(key, bool):
         return _key_from_seed(int(key))
 
     expected = "one key of jax.random or an integer seed"
     if not isinstance(key, jax.Array):
-        raise InputError("key", type(key).__name__, expected)
+        raise InputError("key", got=type(key).__name__, expected=expected)
 
     try:
-        typed_key: Array = key if trees.is_key(key) else jax.random.wrap_key_data(key)
+        typed_key: Array = key if trees.is_random_key(key) else jax.random.wrap_key_data(key)
     except TypeError:
-        raise InputError("key", trees.describe(key), expected) from None
+        raise InputError("key", got=trees.describe_array(key), expected=expected) from None
     if typed_key.shape != ():
-        raise InputError("key", trees.describe(key), expected)
+        raise InputError("key", got=trees.describe_array(key), expected=expected)
     return typed_key
 
 
 def _key_from_seed(seed: int) -> Array:
     """Make a key from a seed of up to 64 bits, all of which count also where JAX computes in 32 bits."""
     if not -(2**63) <= seed < 2**63:
-        raise InputError("key", seed, "a seed that fits in 64 bits")
+        raise InputError("key", got=seed, expected="a seed that fits in 64 bits")
     if 0 <= seed < 2**31 and _has_plain_keys():  # the same key as below, without a program to compile
         return jax.random.wrap_key_data(jax.device_put(np.array([0, seed], np.uint32)))
     if -(2**31) <= seed < 2**32:
@@ -209,19 +220,19 @@ def _has_plain_keys() -> bool:
     return settings["jax_default_prng_impl"] == "threefry2x32" and not settings["jax_random_seed_offset"]
 
 
-def check_rules(
-    stop: object, default: StoppingRule | None, measures: Sequence[str], lower_bound: object, label: str
+def parse_stopping_rules(
+    stop: object, default: StoppingRule | None, metric_names: Sequence[str], lower_bound: object, label: str
 ) -> tuple[StoppingRule, ...]:
     """Check the argument `stop`, and return it as a tuple of rules, any one of which ends the run.
 
     `stop` is a rule, None for no rule, or "auto" for the solver's `default`. The other arguments describe the problem:
-    `measures` are the names of its metrics, `lower_bound` is its known lower bound or None, and `label` is its name in
+    `metric_names` are the names of its metrics, `lower_bound` is its known lower bound or None, and `label` is its name in
     messages. A rule's `needs` are the names of the quantities that it reads.
     """
-    available = {"lower_bound", "seconds", *measures}
+    available = {"lower_bound", "seconds", *metric_names}
     if isinstance(stop, str):
         if stop != "auto":
-            raise InputError("stop", repr(stop), 'a stopping rule, None or "auto"')
+            raise InputError("stop", got=repr(stop), expected='a stopping rule, None or "auto"')
         # The solver's default rule is dropped if it needs a metric that this problem does not have.
         is_default_usable = default is not None and default.needs <= available
         stop = default if is_default_usable else None
@@ -229,17 +240,17 @@ def check_rules(
         return ()
 
     if not isinstance(stop, StoppingRule):
-        raise InputError("stop", repr(stop), "a stopping rule such as gradient_norm(1e-6), None or 'auto'")
+        raise InputError("stop", got=repr(stop), expected="a stopping rule such as gradient_norm(1e-6), None or 'auto'")
     if "lower_bound" in stop.needs and lower_bound is None:
-        raise InputError("stop", stop.describe(), f"a problem with a lower bound; {label} declares none")
+        raise InputError("stop", got=stop.describe(), expected=f"a problem with a lower bound; {label} declares none")
     missing = stop.needs - available
     if missing:
-        expected = f"a rule on what {label} measures: {' and '.join(measures)}, not {min(missing)}"
-        raise InputError("stop", stop.describe(), expected)
-    return stop.leaves()  # splits `a | b` into its alternatives
+        expected = f"a rule on what {label} measures: {' and '.join(metric_names)}, not {min(missing)}"
+        raise InputError("stop", got=stop.describe(), expected=expected)
+    return stop.alternatives()  # splits `a | b` into its alternatives
 
 
-def _check_record(setup: Setup) -> None:
+def _check_record(setup: RunSetup) -> None:
     """Check that each name to be recorded is a metric of the problem, a scalar of the state, or a count of calls."""
     metrics = set(setup.problem.measures)
     if set(setup.plan.record) <= metrics:
@@ -254,10 +265,10 @@ def _check_record(setup: Setup) -> None:
     available = metrics | scalars | counts
     for name in setup.plan.record:
         if name not in available:
-            raise InputError("record", repr(name), f"one of {', '.join(sorted(available))}")
+            raise InputError("record", got=repr(name), expected=f"one of {', '.join(sorted(available))}")
 
 
-def state_shapes(setup: Setup) -> PyTree:
+def state_shapes(setup: RunSetup) -> PyTree:
     """Return the solver's initial state with shapes and dtypes in the place of arrays, without computing it."""
     key = setup.settings.key if setup.plan.random else None
-    return eqx.filter_eval_shape(begin, setup.solver, setup.problem, setup.x, key)
+    return eqx.filter_eval_shape(init_solver_state, setup.solver, setup.problem, setup.x, key)

@@ -13,7 +13,7 @@ import numpy as np
 from jaxtyping import Array, Bool, PyTree
 
 from ..errors import InputError, check_count, check_finite_number, check_nonnegative, check_positive, is_traced
-from ..results.calls import Calls, cost_vector
+from ..results.calls import Calls, complete_oracle_costs
 
 __all__ = [
     "StoppingRule",
@@ -26,17 +26,17 @@ __all__ = [
 ]
 
 
-class Seen(NamedTuple):
+class RunObservation(NamedTuple):
     """What a stopping rule can use: the metrics (`measures`) of the current point, the oracle calls, and the time.
 
-    `calls` counts all calls so far, and `own` those of the solver itself, without the loop's evaluations for records.
+    `calls` counts all calls so far, and `solver_calls` those of the solver itself, without the loop's evaluations for records.
     `prices` has the problem's cost of one call of each oracle.
     """
 
     measures: Mapping[str, Any]
     lower_bound: Any
     calls: Calls
-    own: Calls
+    solver_calls: Calls
     prices: Mapping[str, float]
     seconds: Array
 
@@ -64,11 +64,11 @@ class StoppingRule(eqx.Module):
         """Return the rule's initial state, which it gets back as `memory` at its first call."""
         return ()
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Bool[Array, ""], PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Bool[Array, ""], PyTree]:
         """Whether the rule is met, and its new memory."""
         raise NotImplementedError
 
-    def leaves(self) -> tuple[StoppingRule, ...]:
+    def alternatives(self) -> tuple[StoppingRule, ...]:
         """The rules of which any one ends the run, in the order in which the user wrote them."""
         return (self,)
 
@@ -86,7 +86,7 @@ class StoppingRule(eqx.Module):
 
 def _require_rule(other: object) -> StoppingRule:
     if not isinstance(other, StoppingRule):
-        raise InputError("stop", repr(other), "a stopping rule on both sides of | and &")
+        raise InputError("stop", got=repr(other), expected="a stopping rule on both sides of | and &")
     return other
 
 
@@ -102,7 +102,7 @@ class _Below(StoppingRule):
     def needs(self) -> frozenset[str]:  # type: ignore[override]
         return frozenset({self.measure})
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         return seen.measures[self.measure] <= self.tolerance, memory
 
     def describe(self) -> str:
@@ -131,7 +131,7 @@ def below(measure: str, tolerance: float) -> StoppingRule:
     ```
     """
     if not isinstance(measure, str):
-        raise InputError("measure", repr(measure), "the name of a measure of the problem, such as 'value'")
+        raise InputError("measure", got=repr(measure), expected="the name of a measure of the problem, such as 'value'")
     check_finite_number("tolerance", tolerance)
     return _Below(measure, tolerance)
 
@@ -166,7 +166,7 @@ class _Decrease(StoppingRule):
     def init(self) -> PyTree:
         return {"best": np.float32(np.inf), "age": np.int32(0)}
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         # `best` is updated when the value has fallen by the tolerance; `age` counts the checks since then.
         threshold = memory["best"] - self.tolerance * jnp.abs(memory["best"])
         is_first_check = ~jnp.isfinite(memory["best"])
@@ -209,7 +209,7 @@ class _Residual(StoppingRule):
     needs: ClassVar[frozenset[str]] = frozenset({"value", "lower_bound"})
     tolerance: Any
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         return seen.value - seen.lower_bound <= self.tolerance, memory
 
     def describe(self) -> str:
@@ -244,7 +244,7 @@ class _CallBudget(StoppingRule):
     cost: Any
     weights: dict[str, Any]
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         return self._spent(seen.calls, seen.prices) >= self.cost, memory
 
     def _spent(self, calls: Calls, prices: Mapping[str, float]) -> Any:
@@ -273,14 +273,14 @@ def call_budget(cost: float, **weights: float) -> StoppingRule:
     ```
     """
     check_positive("cost", cost)
-    return _CallBudget(cost, cost_vector(weights))
+    return _CallBudget(cost, complete_oracle_costs(weights))
 
 
 class OwnBudget(_CallBudget):
     """A call budget that counts only the method's own calls, not the loop's measurements."""
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
-        return self._spent(seen.own, seen.prices) >= self.cost, memory
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
+        return self._spent(seen.solver_calls, seen.prices) >= self.cost, memory
 
 
 class _TimeLimit(StoppingRule):
@@ -288,7 +288,7 @@ class _TimeLimit(StoppingRule):
     converges: ClassVar[bool] = False
     seconds: Any
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         return seen.seconds >= self.seconds, memory
 
     def describe(self) -> str:
@@ -328,19 +328,19 @@ class _Combination(StoppingRule):
     def init(self) -> PyTree:
         return tuple(rule.init() for rule in self.rules)
 
-    def _apply_rules(self, seen: Seen, memory: PyTree) -> tuple[list[Array], PyTree]:
+    def _apply_rules(self, seen: RunObservation, memory: PyTree) -> tuple[list[Array], PyTree]:
         """Return whether each of the two rules is met, and their new states."""
         results = [rule(seen, state) for rule, state in zip(self.rules, memory, strict=True)]
         return [is_met for is_met, _ in results], tuple(state for _, state in results)
 
 
 class _Either(_Combination):
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         are_met, memory = self._apply_rules(seen, memory)
         return are_met[0] | are_met[1], memory
 
-    def leaves(self) -> tuple[StoppingRule, ...]:
-        return tuple(leaf for rule in self.rules for leaf in rule.leaves())
+    def alternatives(self) -> tuple[StoppingRule, ...]:
+        return tuple(leaf for rule in self.rules for leaf in rule.alternatives())
 
     def describe(self) -> str:
         return " | ".join(rule.describe() for rule in self.rules)
@@ -351,13 +351,13 @@ class _Both(_Combination):
     def converges(self) -> bool:  # type: ignore[override]
         return all(rule.converges for rule in self.rules)
 
-    def __call__(self, seen: Seen, memory: PyTree) -> tuple[Array, PyTree]:
+    def __call__(self, seen: RunObservation, memory: PyTree) -> tuple[Array, PyTree]:
         are_met, memory = self._apply_rules(seen, memory)
         return are_met[0] & are_met[1], memory
 
-    def leaves(self) -> tuple[StoppingRule, ...]:
+    def alternatives(self) -> tuple[StoppingRule, ...]:
         # (a | b) & c is split into (a & c) | (b & c), since a & c and b & c may differ in `converges`.
-        return tuple(_Both(pair) for pair in itertools.product(*(rule.leaves() for rule in self.rules)))
+        return tuple(_Both(pair) for pair in itertools.product(*(rule.alternatives() for rule in self.rules)))
 
     def describe(self) -> str:
         return "(" + " & ".join(rule.describe() for rule in self.rules) + ")"

@@ -14,30 +14,32 @@ from jaxtyping import Array, PyTree
 
 from ..algorithms.solver import Solver, State
 from ..arrays import inputs, trees
-from ..checkpoints.resume import Resumed
+from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
-from ..errors import InputError, warn
+from ..errors import InputError, warn_user
 from ..models.tensors import without_tensors
 from ..objectives import model_state
 from ..objectives.batch_reader import BatchReader
-from ..objectives.binding import bind
-from ..objectives.prepared import Prepared
+from ..objectives.binding import trace_problem
+from ..objectives.prepared import PreparedProblem
 from ..objectives.problem import Problem
 from ..objectives.stream import Stream
 from ..results.solution import Solution
 from ..results.status import Ending
-from .chunk import Carry, advance_program, encode
-from .execution import Run, to_device
-from .setup import Setup
+from .chunk import Carry, encode_status, select_chunk_program
+from .execution import RunExecutor, copy_to_device
+from .setup import RunSetup
 
-__all__ = ["StreamRun", "opened"]
+__all__ = ["StreamRun", "open_stream"]
 
 
-def opened(stream: Prepared, solver: Solver, *, tracks: bool) -> tuple[Prepared, Solver, BatchReader]:
+def open_stream(
+    stream: PreparedProblem, solver: Solver, *, tracks_position: bool
+) -> tuple[PreparedProblem, Solver, BatchReader]:
     """Start reading a stream of batches, and return the prepared problem, the solver to run, and the batch reader.
 
     `stream.declared` is the user's `Stream`. The returned problem holds the first batch, which the loop replaces at
-    each step. With `tracks`, the reader keeps its position in the stream, for checkpoints.
+    each step. With `tracks_position`, the reader keeps its position in the stream, for checkpoints.
     """
     declared = stream.declared
     assert isinstance(declared, Stream)
@@ -53,11 +55,13 @@ def opened(stream: Prepared, solver: Solver, *, tracks: bool) -> tuple[Prepared,
             for leaf in jax.tree.leaves(batch):
                 dtype = np.dtype(getattr(leaf, "dtype", type(leaf)))
                 if dtype.kind in "OSUMm":  # objects, text, dates and durations
-                    raise InputError("batches", f"one with {trees.describe(leaf)}", "pytrees of arrays of numbers")
+                    raise InputError(
+                        "batches", got=f"one with {trees.describe_array(leaf)}", expected="pytrees of arrays of numbers"
+                    )
             return place_batch(batch)
 
-    reader = BatchReader(declared.source(), convert, declared.prefetch, tracks=tracks)
-    problem = bind(declared.problem_of(reader.first), stream.x, stream.rebuild)
+    reader = BatchReader(declared.source(), convert, declared.prefetch, tracks_position=tracks_position)
+    problem = trace_problem(declared.problem_of(reader.first), stream.x, stream.rebuild)
 
     # The wrapper keeps the loss of each batch, and a network's running statistics, beside the solver's state.
     if declared.follows_steps:
@@ -91,8 +95,8 @@ class _Streamed(Solver):
         self.solver.check(problem, x)
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> StreamState:
-        has_statistics = model_state.has_statistics(problem.rebuild)
-        statistics = trees.copy_tree(model_state.statistics_of(problem.rebuild(x))) if has_statistics else None
+        has_statistics = model_state.has_running_statistics(problem.rebuild)
+        statistics = trees.copy_tree(model_state.get_running_statistics(problem.rebuild(x))) if has_statistics else None
         return _wrap_state(self.solver.init(problem, x, key=key), statistics, problem.value(x))
 
     def step(self, problem: Any, state: StreamState, *, key: Array | None) -> StreamState:
@@ -120,10 +124,10 @@ def _unwrap_state(state: Any) -> Any:
     return dataclasses.replace(state.inner, x=state.x, calls=state.calls) if isinstance(state, StreamState) else state
 
 
-class StreamRun(Run):
+class StreamRun(RunExecutor):
     """A run on a stream. Batches cannot be read twice, so after a divergence the result is the last snapshot."""
 
-    def __init__(self, setup: Setup, reader: BatchReader):
+    def __init__(self, setup: RunSetup, reader: BatchReader):
         super().__init__(setup, lambda x: setup.problem.value(x))
         self._reader = reader
         self._requested_steps = setup.steps
@@ -131,44 +135,46 @@ class StreamRun(Run):
         # Each step replaces the first batch's arrays among the arguments of the compiled loop.
         problem: Any = setup.problem
         batch_arrays, self._batch_structure = jax.tree.flatten(problem.data)
-        first = next(i for i, leaf in enumerate(self.split[0]) if leaf is batch_arrays[0])
+        first = next(i for i, leaf in enumerate(self.leaves_and_static[0]) if leaf is batch_arrays[0])
         self._batch_slice = slice(first, first + len(batch_arrays))
 
-    def traced(self) -> Solution:
-        raise InputError("problem", "a Stream", "one with all its data inside jit or vmap, which run without the host")
+    def run_inside_jit(self) -> Solution:
+        raise InputError(
+            "problem", got="a Stream", expected="one with all its data inside jit or vmap, which run without the host"
+        )
 
-    def hosted(self, clock: float) -> Solution:
-        solution = super().hosted(clock)
+    def run_in_chunks(self, start_time: float) -> Solution:
+        solution = super().run_in_chunks(start_time)
         # The losses of two single batches say little about each other, so no warning compares them.
         warnings = ()
         if self.steps < self._requested_steps:
             warnings = (f"the stream ended after {self.steps} of {self._requested_steps} steps",)
         return dataclasses.replace(solution, state=_unwrap_state(solution.state), warnings=warnings)
 
-    def _advance(self, carry: Carry, until: int, seconds: float = 0.0) -> Carry:
+    def _advance(self, carry: Carry, last_step: int, seconds: float = 0.0) -> Carry:
         """Run up to the step `until`, reading one batch for each step, and return the new carry.
 
         If the stream ends first, the step limit `self.steps` is lowered to the last step that had a batch.
         """
-        _, static = self.split
+        _, static = self.leaves_and_static
         first_step = int(carry.step) + 1
-        first_row = np.int32(int(carry.step) // self._every + 1)  # the number of the next record
+        first_row = np.int32(int(carry.step) // self._record_interval + 1)  # the number of the next record
         run_time = np.asarray(seconds, self.dtype)
-        advance = functools.partial(advance_program(self.plan), static=static, plan=self.plan)
+        advance = functools.partial(select_chunk_program(self.plan), static=static, plan=self.plan)
 
         # `leaves` are the array arguments of the compiled loop. Each batch overwrites the slice that holds the data,
         # and the loop is then called for one step.
         leaves = list(self._device_leaves)
         position_by_step = {}
-        for step in range(first_step, until + 1):
-            batch = self._reader.take()
+        for step in range(first_step, last_step + 1):
+            batch = self._reader.next_batch()
             if batch is None:
                 self.steps = step - 1
                 break
             arrays, structure = jax.tree.flatten(batch)
             if structure != self._batch_structure:
                 expected = f"the form of the first: {self._batch_structure}"
-                raise InputError("batches", f"{structure} at step {step}", expected)
+                raise InputError("batches", got=f"{structure} at step {step}", expected=expected)
 
             leaves[self._batch_slice] = arrays
             position_by_step[step] = self._reader.position
@@ -179,31 +185,31 @@ class StreamRun(Run):
         self._reader.position = position_by_step.get(int(carry.step), self._reader.position)
 
         if not _is_finite(carry.state.x):
-            monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode(Ending.DIVERGED)))
+            monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode_status(Ending.DIVERGED)))
             return dataclasses.replace(carry, monitor=monitor)
         return carry
 
     @functools.cached_property
     def _device_leaves(self) -> list[PyTree]:
         """The arguments of the compiled loop, copied to the device once instead of at every step."""
-        return [jnp.asarray(leaf) for leaf in self.split[0]]
+        return [jnp.asarray(leaf) for leaf in self.leaves_and_static[0]]
 
-    def _model(self, state: State) -> PyTree:
+    def _export_model(self, state: State) -> PyTree:
         return model_state.with_statistics(self.rebuild(state.x), getattr(state, "statistics", None))
 
     def _before_loss(self, snapshot: Carry, diverged_step: int) -> tuple[Carry, int]:
-        return to_device(snapshot), diverged_step
+        return copy_to_device(snapshot), diverged_step
 
-    def _cause(self, carry: Carry, diverged_step: int) -> str:
+    def _explain_divergence(self, carry: Carry, diverged_step: int) -> str:
         return f"a loss or an update is not finite; the result is the point after step {int(carry.step)}"
 
-    def _resume(self, saved: SavedRun, about: Mapping[str, Any]) -> Resumed:
-        resumed = Resumed(saved, about, self.setup, self._start, advance=None)
+    def _verify_checkpoint(self, saved: SavedRun, run_header: Mapping[str, Any]) -> VerifiedCheckpoint:
+        resumed = VerifiedCheckpoint(saved, run_header, self.setup, self._init_carry, advance=None)
         if not self._reader.seek(saved.about.get("position")):
-            warn("checkpoint: the loader cannot tell its position, so the run continues with its first batch")
+            warn_user("checkpoint: the loader cannot tell its position, so the run continues with its first batch")
         return resumed
 
-    def _header(self) -> dict[str, object]:
+    def _extra_header_fields(self) -> dict[str, object]:
         return {"position": self._reader.position}
 
 

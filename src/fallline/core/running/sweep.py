@@ -27,32 +27,32 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..algorithms.solver import Solver, differences, with_array_numbers
+from ..algorithms.solver import Solver, label_solvers, numbers_as_arrays
 from ..arrays import trees
-from ..compilation._bounded_jit import BoundedProgram
+from ..compilation._bounded_jit import BoundedCacheJit
 from ..compilation.debugging import allows_nonfinite
 from ..errors import InputError
 from ..objectives import model_state
-from ..objectives.host_calls import host_errors
+from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.problem import Problem
-from ..results.calls import Calls, exact
-from ..results.history import MOST_RECORDS, History
-from ..results.records import aligned
+from ..results.calls import Calls, true_counts_as_integers
+from ..results.history import MAX_RECORDS, History
+from ..results.records import format_table
 from ..results.result import warn_if_diverged
 from ..results.solution import Solution
 from ..results.status import Ending, Status
 from ..tracing._convolutions import with_fast_convolutions
-from ..tracing.program import Static
+from ..tracing.program import StaticPart
 from . import pacing
-from ._host_loop import HostLoop, View
+from ._host_loop import HostLoop, ProgressView
 from ._job import current_job
-from .chunk import Carry, Outcome, Plan, Settings, settle, start, take_step
-from .placement import with_data_on_device
-from .progress import Bar, check_progress, compile_clock
-from .setup import Setup, check_key, prepare
+from .chunk import Carry, Plan, RunOutcome, Settings, finalize_run, init_carry, take_step
+from .placement import move_data_to_device
+from .progress import ProgressBar, check_progress_option, compile_clock
+from .setup import RunSetup, as_random_key, prepare_run
 from .stopping import StoppingRule
 
-__all__ = ["Sweep", "check_metrics", "draws_starts", "metrics_at", "minibatch_share", "sweep"]
+__all__ = ["Sweep", "check_metrics", "evaluate_user_metrics", "is_start_sampler", "minibatch_fraction", "sweep"]
 
 _CHUNK_ENTRIES = 2**21  # numbers in the records of one chunk
 _HISTORY_ENTRIES = 2**25  # numbers in the history of the whole sweep
@@ -80,7 +80,7 @@ class Sweep(Solution):
                 medians = np.median(np.reshape(values, (len(self.lanes), -1)), axis=1)
                 columns.append([name, *(f"{median:.6g}" for median in medians)])
 
-        added_lines = aligned(list(zip(*columns, strict=True)), words=())
+        added_lines = format_table(list(zip(*columns, strict=True)), text_columns=())
         return [f"{left}  {right}".rstrip() for left, right in zip_longest(super()._table(), added_lines, fillvalue="")]
 
     __repr__ = Solution.__repr__
@@ -138,15 +138,15 @@ def sweep(
     ```
     """
     clock = time.perf_counter()
-    check_progress(progress)
+    check_progress_option(progress)
     solver_list = _list_solvers(solvers)
     key_list = _list_keys(keys)
     starts = _list_starts(x0, key_list, has_keys=keys is not None)
 
     # The first run stands for all in the checks and in tracing.
-    setup = prepare(problem, starts[0], solver_list[0], args, has_aux, steps, stop, key_list[0], record, every)
+    setup = prepare_run(problem, starts[0], solver_list[0], args, has_aux, steps, stop, key_list[0], record, every)
     _check_can_vectorize(setup, solver_list)
-    batch = _stack_runs(setup, solver_list, key_list, starts, is_training=model_state.may_train(problem))
+    batch = _stack_runs(setup, solver_list, key_list, starts, is_training=model_state.accepts_training_mode(problem))
     check_metrics(metrics, setup)
 
     # The results have a leading axis for the solvers and one for the keys, each only if a sequence was given. `labels`
@@ -155,11 +155,11 @@ def sweep(
     if isinstance(solvers, Solver):
         labels = (solvers.name,) if metrics else ()
     else:
-        labels = differences(solver_list)
+        labels = label_solvers(solver_list)
         shape = (len(solver_list), *shape)
 
-    title = f"{batch.count} × {setup.solver.name}"
-    with host_errors(), current_job(), closing(Bar(title, setup.steps, progress, clock)) as bar:
+    title = f"{batch.num_runs} × {setup.solver.name}"
+    with reraising_callback_errors(), current_job(), closing(ProgressBar(title, setup.steps, progress, clock)) as bar:
         result = batch.run(clock, shape, title, progress)
         metric_values = _evaluate_final_points(metrics, result, setup, shape, bar)
     warn_if_diverged(result.status)
@@ -169,7 +169,7 @@ def sweep(
 def _list_solvers(solvers: Solver | Sequence[Solver]) -> list[Solver]:
     solver_list = [solvers] if isinstance(solvers, Solver) else _as_list("solvers", solvers)
     if not solver_list:
-        raise InputError("solvers", "none", "at least one solver")
+        raise InputError("solvers", got="none", expected="at least one solver")
     return solver_list
 
 
@@ -177,44 +177,48 @@ def _list_keys(keys: Sequence[int] | Array | None) -> list[Array | None]:
     """Convert the user's seeds or keys to a list of keys. Without any, each solver has one run, whose key is None."""
     if keys is None:
         return [None]
-    key_list: list[Array | None] = [check_key(key, "the sweep") for key in _as_list("keys", keys)]
+    key_list: list[Array | None] = [as_random_key(key, "the sweep") for key in _as_list("keys", keys)]
     if not key_list:
-        raise InputError("keys", "none", "at least one seed or key")
+        raise InputError("keys", got="none", expected="at least one seed or key")
     return key_list
 
 
 def _list_starts(x0: PyTree, keys: list[Array | None], *, has_keys: bool) -> list[PyTree]:
     """Return an initial point for each key: `x0` itself, or `x0(key)` if it is a function."""
-    if not draws_starts(x0):
+    if not is_start_sampler(x0):
         return [x0] * len(keys)
     if not has_keys:
-        raise InputError("keys", None, "seeds or keys: x0 is a function of a key")
+        raise InputError("keys", got=None, expected="seeds or keys: x0 is a function of a key")
     return [x0(key) for key in keys]
 
 
-def _check_can_vectorize(setup: Setup, solvers: list[Solver]) -> None:
+def _check_can_vectorize(setup: RunSetup, solvers: list[Solver]) -> None:
     """Refuse a sweep inside `jit` or `vmap`, a network with running statistics, and solvers that reject the problem."""
     if setup.plan.keep_last_finite:
-        raise InputError("sweep", "a traced value", "a call outside jit and vmap; inside, use vmap of minimize")
-    if model_state.has_statistics(setup.rebuild):
-        raise InputError("x0", "a network with running statistics", "one in evaluation mode; or use minimize")
+        raise InputError(
+            "sweep", got="a traced value", expected="a call outside jit and vmap; inside, use vmap of minimize"
+        )
+    if model_state.has_running_statistics(setup.rebuild):
+        raise InputError(
+            "x0", got="a network with running statistics", expected="one in evaluation mode; or use minimize"
+        )
     for solver in solvers:
         solver.check(setup.problem, setup.x)
 
 
 def _stack_runs(
-    setup: Setup, solvers: list[Solver], keys: list[Array | None], starts: list[PyTree], *, is_training: bool
+    setup: RunSetup, solvers: list[Solver], keys: list[Array | None], starts: list[PyTree], *, is_training: bool
 ) -> _RunBatch:
     """Stack the solvers, keys and initial points along one leading axis, with a run for each solver and key.
 
     Run i · len(keys) + j has solver i, and key and start j. `is_training` says whether a network among the starts may
     be in training mode.
     """
-    array_solvers = [with_array_numbers(solver, setup.dtype) for solver in solvers]
+    array_solvers = [numbers_as_arrays(solver, setup.dtype) for solver in solvers]
     stacked_solver = _stack("solvers", array_solvers, repeats=len(keys))
 
-    # The first result of `split` has the arrays that are optimized.
-    points = [model_state.split(start, training=is_training)[0] for start in starts]
+    # The first result of `split_model_state` has the arrays that are optimized.
+    points = [model_state.split_model_state(start, training=is_training)[0] for start in starts]
     stacked_points = _stack("x0", points, repeats=1)
     stacked_points = jax.tree.map(lambda leaf: jnp.concatenate([leaf] * len(solvers)), stacked_points)
 
@@ -227,7 +231,11 @@ def _stack_runs(
 
 
 def _evaluate_final_points(
-    metrics: Mapping[str, Callable[[PyTree], Any]], result: Sweep, setup: Setup, shape: tuple[int, ...], bar: Bar
+    metrics: Mapping[str, Callable[[PyTree], Any]],
+    result: Sweep,
+    setup: RunSetup,
+    shape: tuple[int, ...],
+    bar: ProgressBar,
 ) -> dict[str, np.ndarray]:
     """Evaluate the user's metrics at the final point of each run. Return an array of this `shape` for each metric."""
     if not metrics:
@@ -237,11 +245,11 @@ def _evaluate_final_points(
     for number, index in enumerate(np.ndindex(shape), start=1):
         bar.update(int(result.steps.max()), f"metrics of run {number} of {math.prod(shape)}")
         x = jax.tree.map(operator.itemgetter(index), result.state.x)
-        values_by_run.append(metrics_at(metrics, setup.rebuild(x)))
+        values_by_run.append(evaluate_user_metrics(metrics, setup.rebuild(x)))
     return {name: np.reshape([values[name] for values in values_by_run], shape) for name in metrics}
 
 
-def draws_starts(x0: object) -> bool:
+def is_start_sampler(x0: object) -> bool:
     """Whether `x0` is a function that draws an initial point from a key.
 
     A model is callable too, but it is a pytree. So is a bound method of an Equinox module, which counts as a function.
@@ -249,15 +257,15 @@ def draws_starts(x0: object) -> bool:
     return callable(x0) and (jax.tree_util.all_leaves([x0]) or hasattr(x0, "__self__"))
 
 
-def check_metrics(metrics: object, setup: Setup) -> None:
+def check_metrics(metrics: object, setup: RunSetup) -> None:
     """Try the user's metrics on the initial point, so that no run is lost to one that cannot be used."""
     if not isinstance(metrics, Mapping) or not all(isinstance(n, str) and callable(f) for n, f in metrics.items()):
-        raise InputError("metrics", repr(metrics), "a dictionary of functions of a point, by name")
+        raise InputError("metrics", got=repr(metrics), expected="a dictionary of functions of a point, by name")
     if metrics:
-        metrics_at(metrics, setup.rebuild(setup.x))
+        evaluate_user_metrics(metrics, setup.rebuild(setup.x))
 
 
-def metrics_at(metrics: Mapping[str, Callable[[PyTree], Any]], x: PyTree) -> dict[str, float]:
+def evaluate_user_metrics(metrics: Mapping[str, Callable[[PyTree], Any]], x: PyTree) -> dict[str, float]:
     """Evaluate each metric at a point. An `InputError` names one that returns no real number."""
     values = {}
     for name, metric in metrics.items():
@@ -265,11 +273,13 @@ def metrics_at(metrics: Mapping[str, Callable[[PyTree], Any]], x: PyTree) -> dic
         try:
             values[name] = float(value)
         except (TypeError, ValueError):
-            raise InputError(f"metrics[{name!r}]", trees.describe(value), "one real number as its result") from None
+            raise InputError(
+                f"metrics[{name!r}]", got=trees.describe_array(value), expected="one real number as its result"
+            ) from None
     return values
 
 
-def minibatch_share(problem: Any) -> float:
+def minibatch_fraction(problem: Any) -> float:
     """Return the fraction of the data that is in one minibatch; 1 where the problem has no minibatches."""
     batch_size = getattr(problem, "batch_size", None)
     return 1.0 if batch_size is None else batch_size / problem.size
@@ -279,7 +289,7 @@ def _as_list(argument: str, items: Iterable[Any]) -> list[Any]:
     try:
         return list(items)
     except TypeError:
-        raise InputError(argument, repr(items), "a sequence") from None
+        raise InputError(argument, got=repr(items), expected="a sequence") from None
 
 
 def _stack(argument: str, items: list[PyTree], repeats: int) -> PyTree:
@@ -287,35 +297,37 @@ def _stack(argument: str, items: list[PyTree], repeats: int) -> PyTree:
 
     All that is not an array or a number must be equal in the `items`. `argument` names them in error messages.
     """
-    leaves_by_item, statics = zip(*map(Static.split, items), strict=True)
+    leaves_by_item, statics = zip(*map(StaticPart.split, items), strict=True)
     if any(static != statics[0] for static in statics):
         expected = "ones that differ only in their numbers; use a separate sweep for each of the others"
-        raise InputError(argument, f"{len(items)} of different structure", expected)
+        raise InputError(argument, got=f"{len(items)} of different structure", expected=expected)
 
     stacked_leaves = []
     for leaves in zip(*leaves_by_item, strict=True):  # the same leaf of all items
         if len({(np.shape(leaf), jnp.result_type(leaf)) for leaf in leaves}) > 1:
-            raise InputError(argument, "arrays of different shapes or dtypes", "the same shapes and dtypes in all runs")
+            raise InputError(
+                argument, got="arrays of different shapes or dtypes", expected="the same shapes and dtypes in all runs"
+            )
         stacked = jnp.stack([jnp.asarray(leaf) for leaf in leaves])
         stacked_leaves.append(jnp.repeat(stacked, repeats, axis=0))
     return statics[0].join(stacked_leaves)
 
 
-@functools.partial(BoundedProgram, static=("static", "plan"))
+@functools.partial(BoundedCacheJit, static=("static", "plan"))
 @with_fast_convolutions
-def _begin(leaves: list[PyTree], xs: PyTree, *, static: Static, plan: Plan) -> tuple[Carry, Array]:
+def _init_all_runs(leaves: list[PyTree], xs: PyTree, *, static: StaticPart, plan: Plan) -> tuple[Carry, Array]:
     """Initialize all runs at their points `xs`, and return their stacked carries and first records."""
     problem, solver, settings = static.join(leaves)
 
     def start_one(solver: Solver, settings: Settings, x: PyTree) -> tuple[Carry, Array]:
-        return start(problem, solver, settings, x, plan, capacity=0)  # the records go to one table for all runs
+        return init_carry(problem, solver, settings, x, plan, capacity=0)  # the records go to one table for all runs
 
     return jax.vmap(start_one, in_axes=(0, _SETTINGS_AXES, 0))(solver, settings, xs)
 
 
-@functools.partial(BoundedProgram, static=("static", "plan"), donate=("carry", "table"))
+@functools.partial(BoundedCacheJit, static=("static", "plan"), donate=("carry", "table"))
 @with_fast_convolutions
-def _advance(
+def _advance_all_runs(
     carry: Carry,
     table: Array,
     leaves: list[PyTree],
@@ -324,7 +336,7 @@ def _advance(
     first_row: Array,
     seconds: Array,
     *,
-    static: Static,
+    static: StaticPart,
     plan: Plan,
 ) -> tuple[Carry, Array, Array]:
     """Advance all runs together from `step` to `until`, or until all have ended.
@@ -377,54 +389,58 @@ def _select_by_run(mask: Array, a: Array, b: Array) -> Array:
     return jnp.where(mask.reshape(mask.shape + (1,) * (a.ndim - 1)), a, b)
 
 
-@functools.partial(BoundedProgram, static=("static",))
+@functools.partial(BoundedCacheJit, static=("static",))
 @with_fast_convolutions
-def _settle(leaves: list[PyTree], carry: Carry, *, static: Static) -> Outcome:
+def _finalize_all_runs(leaves: list[PyTree], carry: Carry, *, static: StaticPart) -> RunOutcome:
     """Evaluate the final point of each run, or its last finite one."""
     problem = static.join(leaves)[0]
-    return jax.vmap(lambda carry: settle(problem, carry))(carry)
+    return jax.vmap(lambda carry: finalize_run(problem, carry))(carry)
 
 
 class _RunBatch:
-    """The `count` runs of a sweep, with their solvers, settings and initial points `xs` stacked on a leading axis."""
+    """The `num_runs` runs of a sweep, with their solvers, settings and initial points `initial_points` stacked on a leading axis."""
 
-    def __init__(self, setup: Setup, solver: Solver, settings: Settings, xs: PyTree, count: int):
+    def __init__(self, setup: RunSetup, solver: Solver, settings: Settings, xs: PyTree, count: int):
         self.setup = setup
-        self.xs = xs
-        self.count = count
+        self.initial_points = xs
+        self.num_runs = count
         self.plan = dataclasses.replace(setup.plan, keep_last_finite=True)
-        self.leaves, self.static = Static.split((with_data_on_device(setup.problem), solver, settings))
+        self.leaves, self.static = StaticPart.split((move_data_to_device(setup.problem), solver, settings))
         self.record_size = count * max(len(self.plan.record), 1)  # numbers in one record of all runs
 
-    def run(self, clock: float, shape: tuple[int, ...], title: str, progress: bool | str) -> Sweep:
+    def run(self, start_time: float, shape: tuple[int, ...], title: str, progress: bool | str) -> Sweep:
         """Execute all runs in compiled chunks of steps, and return their results with the leading axes `shape`.
 
-        `clock` is the value of `time.perf_counter()` at the start of the call, and `title` labels the progress bar.
+        `start_time` is the value of `time.perf_counter()` at the start of the call, and `title` labels the progress bar.
         """
         setup = self.setup
         compile_seconds_before = compile_clock.seconds
-        carry, first_record = _begin(self.leaves, self.xs, static=self.static, plan=self.plan)
+        carry, first_record = _init_all_runs(self.leaves, self.initial_points, static=self.static, plan=self.plan)
         history = self._new_history(np.asarray(first_record))
 
         # The table takes the records of one chunk, within a memory budget; `record_size` counts the numbers in one
         # record of all runs. Its extra last row takes the records that are not kept.
-        rows = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.ROWS))
-        table = jnp.full((rows + 1, self.count, len(self.plan.record)), jnp.nan, setup.dtype)
+        rows = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.MAX_RECORDS_PER_CHUNK))
+        table = jnp.full((rows + 1, self.num_runs, len(self.plan.record)), jnp.nan, setup.dtype)
         step = 0
 
         def advance(until: int, first_row: int) -> tuple[int, np.ndarray]:
             """Run one chunk up to the step `until`, and return the step reached and a host copy of the table."""
             nonlocal carry, table
-            seconds = np.asarray(time.perf_counter() - clock, setup.dtype)
+            seconds = np.asarray(time.perf_counter() - start_time, setup.dtype)
             scalars = (np.int32(step), np.int32(until), np.int32(first_row), seconds)
-            carry, table, reached = _advance(carry, table, self.leaves, *scalars, static=self.static, plan=self.plan)
+            carry, table, reached = _advance_all_runs(
+                carry, table, self.leaves, *scalars, static=self.static, plan=self.plan
+            )
             return int(reached), np.array(table)
 
         # Each item of `chunks` runs one chunk and adds its records to the history. `pace` sizes the chunks by the
         # measured speed of this compiled program.
-        pace = pacing.pace_of(self.static, self.plan, trees.signature((self.leaves, self.xs)))
-        pace.start()
-        chunks = pacing.in_chunks(advance, 0, setup.steps, int(setup.settings.every), rows, history, pace)
+        pace = pacing.get_chunk_pace(
+            self.static, self.plan, trees.shapes_and_dtypes((self.leaves, self.initial_points))
+        )
+        pace.plan_first_chunk()
+        chunks = pacing.iterate_chunks(advance, 0, setup.steps, int(setup.settings.every), rows, history, pace)
 
         def take_chunk() -> None:
             nonlocal step
@@ -433,47 +449,49 @@ class _RunBatch:
         def count_ended() -> int:
             return int(np.sum(np.asarray(carry.monitor.code) > Ending.RUNNING))
 
-        def view() -> View:
-            return View(step, note=f"{count_ended()} of {self.count} runs have ended")
+        def view() -> ProgressView:
+            return ProgressView(step, note=f"{count_ended()} of {self.num_runs} runs have ended")
 
-        with HostLoop(title, setup.steps, view, shown={"progress": progress}) as loop:
-            loop.run(take_chunk, lambda: step < setup.steps and count_ended() < self.count)
+        with HostLoop(title, setup.steps, view, display_options={"progress": progress}) as loop:
+            loop.run(take_chunk, lambda: step < setup.steps and count_ended() < self.num_runs)
 
-        result = self._collect_results(carry, history, shape, loop.stopped)
-        seconds = time.perf_counter() - clock
+        result = self._collect_results(carry, history, shape, loop.stop_reason)
+        seconds = time.perf_counter() - start_time
         compile_seconds = min(seconds, compile_clock.seconds - compile_seconds_before)
         return dataclasses.replace(result, seconds=seconds, compile_seconds=compile_seconds)
 
     def _new_history(self, first_record: np.ndarray) -> History:
         """Start a history whose memory is bounded, however many runs there are."""
-        max_records = max(pacing.ROWS, min(MOST_RECORDS, _HISTORY_ENTRIES // self.record_size))
+        max_records = max(pacing.MAX_RECORDS_PER_CHUNK, min(MAX_RECORDS, _HISTORY_ENTRIES // self.record_size))
         # Each run may need one more record, that of its lowest value.
-        can_keep_best = self.count * self.record_size <= _HISTORY_ENTRIES
+        can_keep_best = self.num_runs * self.record_size <= _HISTORY_ENTRIES
         best_column = self.plan.best(self.setup.problem) if can_keep_best else None
         return History(first_record[None], best_column, max_records)
 
-    def _collect_results(self, carry: Carry, history: History, shape: tuple[int, ...], stopped: Ending | None) -> Sweep:
+    def _collect_results(
+        self, carry: Carry, history: History, shape: tuple[int, ...], stop_reason: Ending | None
+    ) -> Sweep:
         """Evaluate the final point of each run, and return all results with the axis of runs reshaped to `shape`.
 
-        `stopped` is the reason for which the whole sweep was cut short, such as Ctrl-C, or None.
+        `stop_reason` is the reason for which the whole sweep was cut short, such as Ctrl-C, or None.
         """
 
         def reshape(tree: PyTree) -> PyTree:
             return jax.tree.map(lambda leaf: leaf.reshape(shape + leaf.shape[1:]), tree)
 
         setup = self.setup
-        outcome = _settle(self.leaves, carry, static=self.static)
+        outcome = _finalize_all_runs(self.leaves, carry, static=self.static)
         endings = np.array(outcome.ending)
 
-        # `_settle` reports the step limit for every run that was still running. Give these the real reason.
-        if stopped:
+        # `_finalize_all_runs` reports the step limit for every run that was still running. Give these the real reason.
+        if stop_reason:
             is_unfinished = (endings == Ending.STEP_LIMIT) & (np.asarray(carry.monitor.code) <= Ending.RUNNING)
-            endings[is_unfinished] = stopped
+            endings[is_unfinished] = stop_reason
 
         steps = reshape(np.asarray(carry.step))
         status = Status(reshape(endings), steps, reshape(np.asarray(outcome.test)), setup.names, setup.solver.name)
 
-        record_numbers, table = history.table()  # of shape (records, runs, quantities)
+        record_numbers, table = history.numbers_and_rows()  # of shape (records, runs, quantities)
         columns = {name: reshape(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
         columns["step"] = record_numbers * int(setup.settings.every)
 
@@ -490,10 +508,10 @@ class _RunBatch:
             cost=reshape(cost),
         )
 
-    def _count_calls(self, outcome: Outcome) -> tuple[Calls, np.ndarray | None]:
+    def _count_calls(self, outcome: RunOutcome) -> tuple[Calls, np.ndarray | None]:
         """Return all oracle calls of each run, and the cost of the solver's own; None if one of them has no price."""
         problem = self.setup.problem
-        solver_calls = exact(outcome.state.calls, outcome.laps)
+        solver_calls = true_counts_as_integers(outcome.state.calls, outcome.overflows)
 
         # The loop's own calls are the rest. This difference is right also where both 32-bit counts have overflowed.
         wrapped_counts = outcome.state.calls.counts
@@ -502,4 +520,4 @@ class _RunBatch:
 
         if not solver_calls.counts.keys() <= problem.prices.keys():
             return total_calls, None
-        return total_calls, np.zeros(self.count) + solver_calls.cost(problem.prices, minibatch_share(problem))
+        return total_calls, np.zeros(self.num_runs) + solver_calls.cost(problem.prices, minibatch_fraction(problem))

@@ -12,13 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from . import _log_sums
-from ._choices import Choices
+from ._choices import ArgmaxCases
 from ._expression_graph import TRUTH_OPERATIONS, ExpressionGraph
 from ._moves import DATA_OPERAND_COUNTS, find_scatter_positions, move_by_indices, rearrange
-from ._nodes import Nodes, Value, map_entries, nodes_of, unsupported
-from ._rule_parameters import UNARY
+from ._nodes import NodeArray, Value, as_node_ids, map_entries, unsupported_operation_error
+from ._rule_parameters import UNARY_PRIMITIVES
 from ._traversal import array_type
-from .primitives import COMPARISONS, names
+from .primitives import COMPARISONS, name_set
 
 __all__ = ["ArrayRules"]
 
@@ -30,9 +30,11 @@ _REDUCTIONS = {f"reduce_{kind}": binary for kind, binary in _BINARY_OPERATIONS.i
 _CUMULATIVE = {f"cum{kind}": binary for kind, binary in _BINARY_OPERATIONS.items()}
 
 # Integers that depend on the point come from truth values. These operations treat them as real numbers.
-_ON_INTEGERS = names("add sub mul neg abs max min clamp sign reduce_sum reduce_max reduce_min cumsum") | COMPARISONS
-_ON_BOOLEANS = names("and or not xor reduce_and reduce_or") | COMPARISONS
-_ON_ANY_TYPE = names("select_n pow dot_general")
+_INTEGER_PRIMITIVES = (
+    name_set("add sub mul neg abs max min clamp sign reduce_sum reduce_max reduce_min cumsum") | COMPARISONS
+)
+_BOOLEAN_PRIMITIVES = name_set("and or not xor reduce_and reduce_or") | COMPARISONS
+_ANY_TYPE_PRIMITIVES = name_set("select_n pow dot_general")
 
 _DTYPES = (np.float32, np.float64, np.int32, np.int64, np.bool_)  # narrower ones round or wrap around too soon
 _MAX_INTEGER = 2**31  # from here on, int32 wraps around
@@ -44,7 +46,7 @@ class ArrayRules:
 
     def __init__(self, graph: ExpressionGraph):
         self.graph = graph
-        self._choices = Choices(graph)
+        self._choices = ArgmaxCases(graph)
         self._integer_bounds: dict[int, float] = {}
         self._scalar_rules = self._build_scalar_rules()
 
@@ -57,15 +59,15 @@ class ArrayRules:
         graph = self.graph
         return {
             # Operations that the graph has itself.
-            **{name: functools.partial(graph.apply, name) for name in (*UNARY, "atan2")},
-            **{name: functools.partial(graph.power, exponent=exponent) for name, exponent in _POWERS.items()},
-            **{name: getattr(graph, name) for name in names("sub mul div neg max min")},
+            **{name: functools.partial(graph.apply, name) for name in (*UNARY_PRIMITIVES, "atan2")},
+            **{name: functools.partial(graph.constant_power, exponent=exponent) for name, exponent in _POWERS.items()},
+            **{name: getattr(graph, name) for name in name_set("sub mul div neg max min")},
             "add_any": graph.add,
             # These two also recognize log-sum-exp.
             "add": functools.partial(_log_sums.add, graph),
             "log": functools.partial(_log_sums.log, graph),
             # Operations that are composed of others.
-            "one_minus_square": lambda a: graph.sub(graph.constant(1.0), graph.power(a, 2.0)),
+            "one_minus_square": lambda a: graph.sub(graph.constant(1.0), graph.constant_power(a, 2.0)),
             "fma": self._multiply_add,
             "fmuladd": self._multiply_add,
             "polynomial": self._evaluate_polynomial,
@@ -84,16 +86,16 @@ class ArrayRules:
             "select_n": self.select,
         }
 
-    def apply(self, eqn: jex.JaxprEqn, operands: list[Value]) -> list[Nodes]:
+    def apply(self, eqn: jex.JaxprEqn, operands: list[Value]) -> list[NodeArray]:
         """Translate an equation on arrays into scalar nodes of the graph, and return an array of nodes for each result.
 
-        Each operand is either a constant array or `Nodes`, an array that depends on the point. The caller has checked
+        Each operand is either a constant array or `NodeArray`, an array that depends on the point. The caller has checked
         that the rules understand the equation's parameters. An equation without a rule raises `Untranslatable`.
         """
         for variable in eqn.outvars:
             dtype = array_type(variable).dtype
             if dtype not in _DTYPES:
-                raise unsupported(f"numbers of the type {dtype}")
+                raise unsupported_operation_error(f"numbers of the type {dtype}")
 
         name = eqn.primitive.name
         if name in DATA_OPERAND_COUNTS:  # `gather`, `pad` and the dynamic slices
@@ -101,7 +103,7 @@ class ArrayRules:
         elif name.startswith("scatter"):
             results = [self._scatter(eqn, operands)]
         else:
-            nodes = [nodes_of(self.graph, operand) for operand in operands]
+            nodes = [as_node_ids(self.graph, operand) for operand in operands]
 
             # `rearrange` handles reshapes, transposes and the like, and returns None for an arithmetic equation.
             results = rearrange(eqn, nodes) or [self._compute(eqn, nodes)]
@@ -110,17 +112,17 @@ class ArrayRules:
         results = [np.asarray(result, object) for result in results]
         if jnp.issubdtype(array_type(eqn.outvars[0]).dtype, jnp.integer):
             self._check_no_overflow(results)
-        return [Nodes(result) for result in results]
+        return [NodeArray(result) for result in results]
 
-    def _map(self, operation: Callable[..., int], *operands: np.ndarray) -> np.ndarray:
+    def _map_entries(self, operation: Callable[..., int], *operands: np.ndarray) -> np.ndarray:
         """Apply a scalar operation to every entry, and case by case to values that an `argmin` or `argmax` selects."""
-        return map_entries(self._choices.by_cases(operation), *operands)
+        return map_entries(self._choices.apply_per_case(operation), *operands)
 
     def _check_no_overflow(self, results: list[np.ndarray]) -> None:
         """Raise `Untranslatable` if an integer result may wrap around, which the graph's real numbers would not."""
         for result in results:
             if any(self._bound_integer(node) >= _MAX_INTEGER for node in result.ravel().tolist()):
-                raise unsupported("integers that may overflow")
+                raise unsupported_operation_error("integers that may overflow")
 
     def _bound_integer(self, index: int) -> float:
         """Return an upper bound on the absolute value of the integer node `index`, to rule out an overflow.
@@ -167,13 +169,13 @@ class ArrayRules:
         _check_operand_type(name, operand_dtype)
 
         if name in self._scalar_rules:
-            return np.broadcast_to(self._map(self._scalar_rules[name], *nodes), result_type.shape)
+            return np.broadcast_to(self._map_entries(self._scalar_rules[name], *nodes), result_type.shape)
         if name == "round":  # two rules for ties must not share a node
             # The rule for ties is stored in the node, so that roundings by different rules do not share a node.
             round_node = functools.partial(self.graph.apply, "round", parameter=int(params["rounding_method"]))
-            return self._map(round_node, *nodes)
+            return self._map_entries(round_node, *nodes)
         if name == "integer_pow":
-            return self._map(functools.partial(self.graph.power, exponent=params["y"]), nodes[0])
+            return self._map_entries(functools.partial(self.graph.constant_power, exponent=params["y"]), nodes[0])
         if name == "pow":
             return np.broadcast_to(self._pow(*nodes), result_type.shape)
 
@@ -186,17 +188,17 @@ class ArrayRules:
         if name in _REDUCTIONS and nodes[0].size > 0:
             return self._reduce(_REDUCTIONS[name], nodes[0], params["axes"]).reshape(result_type.shape)
         if name == "reduce_sum":  # of an empty array
-            return nodes_of(self.graph, np.zeros(result_type.shape))
+            return as_node_ids(self.graph, np.zeros(result_type.shape))
         if name in _CUMULATIVE:
             return self._accumulate(_CUMULATIVE[name], nodes[0], params["axis"], params["reverse"])
-        raise unsupported(f"`{name}`")
+        raise unsupported_operation_error(f"`{name}`")
 
     def _convert(self, nodes: np.ndarray, source: np.dtype, target: np.dtype) -> np.ndarray:
         """Convert between dtypes. The graph has only real numbers, so most conversions change nothing."""
         if target == np.bool_:
-            return self._map(self._scalar_rules["ne"], nodes, nodes_of(self.graph, np.zeros(())))
+            return self._map_entries(self._scalar_rules["ne"], nodes, as_node_ids(self.graph, np.zeros(())))
         if jnp.issubdtype(source, jnp.floating) and not jnp.issubdtype(target, jnp.floating):
-            raise unsupported(f"a conversion from {source} to {target}")
+            raise unsupported_operation_error(f"a conversion from {source} to {target}")
         return nodes
 
     def select(self, index: int, *cases: int) -> int:
@@ -221,12 +223,12 @@ class ArrayRules:
         has_few_exponents = len(np.unique(exponents)) <= _MAX_EXPONENTS
 
         def power(base: int, exponent: int) -> int:
-            number = self.graph.number(exponent)
+            number = self.graph.constant_value(exponent)
             if number is not None and (has_few_exponents or number.is_integer()):
-                return self.graph.power(base, number)
+                return self.graph.constant_power(base, number)
             return self.graph.pow(base, exponent)
 
-        return self._map(power, bases, exponents)
+        return self._map_entries(power, bases, exponents)
 
     def _dot(self, a: np.ndarray, b: np.ndarray, dimension_numbers: Sequence[Sequence[Sequence[int]]]) -> np.ndarray:
         """Return the nodes of `dot_general` as a flat array, ordered by batch, then row of `a`, then column of `b`."""
@@ -234,7 +236,7 @@ class ArrayRules:
         a_matrices = _as_matrices(a, a_batch, a_contracted).tolist()
         b_matrices = _as_matrices(b, b_batch, b_contracted).tolist()
 
-        multiply = self._choices.by_cases(self.graph.mul)
+        multiply = self._choices.apply_per_case(self.graph.mul)
         entries = []
         for rows, columns in zip(a_matrices, b_matrices, strict=True):
             for row, column in itertools.product(rows, columns):
@@ -246,7 +248,7 @@ class ArrayRules:
         rows = _list_rows(nodes, axes)
         if operation == "add":  # one node for the whole sum
             return np.array([self._choices.sum(row) for row in rows], object)
-        combine = self._choices.by_cases(self._scalar_rules[operation])
+        combine = self._choices.apply_per_case(self._scalar_rules[operation])
         return np.array([functools.reduce(combine, row) for row in rows], object)
 
     def _accumulate(self, operation: str, nodes: np.ndarray, axis: int, reverse: bool) -> np.ndarray:
@@ -254,33 +256,35 @@ class ArrayRules:
         order = slice(None, None, -1 if reverse else 1)
         slices = np.moveaxis(nodes, axis, 0)[order].copy()
         for index in range(1, len(slices)):
-            slices[index, ...] = self._map(self._scalar_rules[operation], slices[index - 1, ...], slices[index, ...])
+            slices[index, ...] = self._map_entries(
+                self._scalar_rules[operation], slices[index - 1, ...], slices[index, ...]
+            )
         return np.moveaxis(slices[order], 0, axis)
 
     def _scatter(self, eqn: jex.JaxprEqn, operands: list[Value]) -> np.ndarray:
         """Return the nodes of an array after updates are written, added or subtracted at constant indices."""
         target, indices, updates = operands
         name = eqn.primitive.name
-        if isinstance(indices, Nodes):
-            raise unsupported("`scatter` with an index that depends on the point")
+        if isinstance(indices, NodeArray):
+            raise unsupported_operation_error("`scatter` with an index that depends on the point")
 
         # Each update gets its position in the flattened target; −1 marks an update that JAX drops.
-        result = nodes_of(self.graph, target).copy()
+        result = as_node_ids(self.graph, target).copy()
         positions = find_scatter_positions(eqn, indices)
         is_in_bounds = positions >= 0
-        update_nodes = nodes_of(self.graph, updates).ravel()[is_in_bounds]
+        update_nodes = as_node_ids(self.graph, updates).ravel()[is_in_bounds]
         positions = positions[is_in_bounds]
 
         # In these cases JAX leaves the result of a repeated index unspecified.
         needs_unique_indices = name == "scatter" or eqn.params["unique_indices"]
         if needs_unique_indices and len(np.unique(positions)) < len(positions):
-            raise unsupported("`scatter` with a repeated index")
+            raise unsupported_operation_error("`scatter` with a repeated index")
         if name == "scatter":
             result.flat[positions] = update_nodes
             return result
 
         if array_type(eqn.outvars[0]).dtype == np.bool_:
-            raise unsupported(f"`{name}` of bool")
+            raise unsupported_operation_error(f"`{name}` of bool")
 
         # "scatter-add" and "scatter-sub" accumulate one update at a time, so an index may repeat.
         combine = self._scalar_rules[name.removeprefix("scatter-")]
@@ -291,11 +295,11 @@ class ArrayRules:
 
 def _check_operand_type(primitive: str, dtype: np.dtype) -> None:
     """Raise `Untranslatable` if a primitive acts on integers or booleans otherwise than on real numbers."""
-    if jnp.issubdtype(dtype, jnp.floating) or primitive in _ON_ANY_TYPE:
+    if jnp.issubdtype(dtype, jnp.floating) or primitive in _ANY_TYPE_PRIMITIVES:
         return
-    allowed = _ON_BOOLEANS if dtype == np.bool_ else _ON_INTEGERS
+    allowed = _BOOLEAN_PRIMITIVES if dtype == np.bool_ else _INTEGER_PRIMITIVES
     if primitive not in allowed:
-        raise unsupported(f"`{primitive}` of {dtype}")
+        raise unsupported_operation_error(f"`{primitive}` of {dtype}")
 
 
 def _list_rows(nodes: np.ndarray, axes: Sequence[int]) -> list[list[int]]:

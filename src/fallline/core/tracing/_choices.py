@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from ._expression_graph import ExpressionGraph
-from ._nodes import unsupported
+from ._nodes import unsupported_operation_error
 
-__all__ = ["Choices"]
+__all__ = ["ArgmaxCases"]
 
 _MAX_CASES = 64  # each later operation is repeated for every case
 
@@ -29,14 +29,14 @@ class _Label(NamedTuple):
     extreme: Callable[[int, int], int]
 
 
-class Table(NamedTuple):
+class CaseTable(NamedTuple):
     """The numbers that some indices have in each case of their label. Without a label there is only one row."""
 
     label: int | None
     rows: list[list[float | None]]
 
 
-class Choices:
+class ArgmaxCases:
     """The labels of a graph, and for each node that a label selects, its value in each of the label's cases."""
 
     def __init__(self, graph: ExpressionGraph):
@@ -53,7 +53,7 @@ class Choices:
         """
         graph = self.graph
         if len(keys) > _MAX_CASES:
-            raise unsupported(f"`{name}` of more than {_MAX_CASES} numbers")
+            raise unsupported_operation_error(f"`{name}` of more than {_MAX_CASES} numbers")
 
         # Compare Euclidean norms by their squares, which have the same order and no kink.
         if all(map(self._is_norm, keys)):
@@ -102,7 +102,7 @@ class Choices:
             self._label_of[node] = label
             self._cases_of[node] = tuple(cases)
 
-    def choose(self, label: int, cases: Sequence[int]) -> int:
+    def select_case(self, label: int, cases: Sequence[int]) -> int:
         """Return the node of the case that a label selects. Cases beyond its last are ignored."""
         keys, wins, extreme = self._labels[label]
         cases = tuple(cases[: len(keys)])
@@ -125,13 +125,13 @@ class Choices:
         cases_by_node = [self._cases_of.get(node, (node,) * case_count) for node in nodes]
         return label, list(zip(*cases_by_node, strict=True))
 
-    def by_cases(self, operation: Callable[..., int]) -> Callable[..., int]:
+    def apply_per_case(self, operation: Callable[..., int]) -> Callable[..., int]:
         """Wrap a scalar operation, so that it acts on each case where its operands depend on one label."""
 
         def apply_to_cases(*operands: int) -> int:
             label, cases = self._split_into_cases(operands)
             results = [operation(*case) for case in cases]
-            return results[0] if label is None else self.choose(label, results)
+            return results[0] if label is None else self.select_case(label, results)
 
         return apply_to_cases if self._labels else operation
 
@@ -141,14 +141,14 @@ class Choices:
         for term in terms:
             terms_by_label.setdefault(self._label_of.get(term), []).append(term)
         unlabeled_terms = terms_by_label.pop(None, [])
-        add_by_cases = self.by_cases(lambda *group: self.graph.sum(group))
+        add_by_cases = self.apply_per_case(lambda *group: self.graph.sum(group))
         partial_sums = [add_by_cases(*group) for group in terms_by_label.values()]
         return self.graph.sum([*unlabeled_terms, *partial_sums])
 
-    def tabulate(self, indices: Sequence[int]) -> Table | None:
+    def tabulate_cases(self, indices: Sequence[int]) -> CaseTable | None:
         """Look up the numbers of some index nodes in each case of their label. Return None if one is not constant."""
         label, cases = self._split_into_cases(indices)
-        rows = [[self.graph.number(node) for node in case] for case in cases]
+        rows = [[self.graph.constant_value(node) for node in case] for case in cases]
         if any(None in row for row in rows):
             return None
-        return Table(label, rows)
+        return CaseTable(label, rows)

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from fractions import Fraction
 from typing import NamedTuple
 
-from .primitives import names
+from .primitives import name_set
 
 __all__ = ["TRUTH_OPERATIONS", "ExpressionGraph", "Node", "NodeId", "Untranslatable"]
 
@@ -19,8 +19,10 @@ _MAX_NODES = 500_000  # building more takes over ten seconds, and leaves a few h
 _MAX_EXACT_INTEGER = 2**26  # the product of two smaller integers has at most 52 bits
 
 # These have a value wherever their operands have one.
-_TOTAL_OPERATIONS = names("variable sum scale mul max abs exp expm1 sin cos tanh logistic atan erf logaddexp select")
-TRUTH_OPERATIONS = names("lt le eq is_defined is_finite")  # false where an operand has no value
+_ALWAYS_DEFINED_OPERATIONS = name_set(
+    "variable sum scale mul max abs exp expm1 sin cos tanh logistic atan erf logaddexp select"
+)
+TRUTH_OPERATIONS = name_set("lt le eq is_defined is_finite")  # false where an operand has no value
 
 
 def _is_safe_factor(number: float) -> bool:
@@ -52,7 +54,7 @@ class ExpressionGraph:
     def __init__(self) -> None:
         self.nodes: list[Node] = []
         self._indices: dict[Node, NodeId] = {}
-        self._is_total: list[bool] = []
+        self._is_defined_everywhere: list[bool] = []
 
     def apply(self, operation: str, *operands: int, parameter: float | Fraction = 0) -> int:
         """Return the node of an operation, which is added unless the graph has it already."""
@@ -62,14 +64,14 @@ class ExpressionGraph:
         if is_new:
             if index == _MAX_NODES:
                 raise Untranslatable(f"the function has more than {_MAX_NODES:,} scalar operations")
-            self._is_total.append(self._has_value_everywhere(node))
+            self._is_defined_everywhere.append(self._has_value_everywhere(node))
             self.nodes.append(node)
         return index
 
     def _has_value_everywhere(self, node: Node) -> bool:
         """Tell whether a new node is "total": known to have a value at every point, as exp(x) has and log(x) has not.
 
-        `_is_total` holds the answer for each earlier node, by its index.
+        `_is_defined_everywhere` holds the answer for each earlier node, by its index.
         """
         operation, operands, parameter = node
         if operation == "constant":
@@ -81,30 +83,30 @@ class ExpressionGraph:
 
             # where(isfinite(u), u, fallback) takes u only where u has a value, so the fallback alone decides.
             if self.nodes[condition] == Node("is_finite", (if_true,)):
-                return self._is_total[if_false]
+                return self._is_defined_everywhere[if_false]
 
         # Any other node is total if its operands are, and its operation has no restricted domain.
         is_monomial = operation == "power" and parameter > 0 and parameter % 1 == 0
-        is_total_operation = operation in _TOTAL_OPERATIONS or is_monomial
-        return is_total_operation and all(self._is_total[operand] for operand in operands)
+        is_total_operation = operation in _ALWAYS_DEFINED_OPERATIONS or is_monomial
+        return is_total_operation and all(self._is_defined_everywhere[operand] for operand in operands)
 
-    def is_total(self, index: int) -> bool:
+    def is_defined_everywhere(self, index: int) -> bool:
         """Tell whether a node is known to have a value at every point."""
-        return self._is_total[index]
+        return self._is_defined_everywhere[index]
 
     def constant(self, value: float) -> int:
         """Return the node of a number. All NaNs become the same object, and so share a node."""
         return self.apply("constant", parameter=math.nan if math.isnan(value) else float(value))
 
-    def number(self, index: int) -> float | None:
+    def constant_value(self, index: int) -> float | None:
         """Return the value of a finite constant, or None for any other node."""
         node = self.nodes[index]
-        is_finite_constant = node.operation == "constant" and self._is_total[index]
+        is_finite_constant = node.operation == "constant" and self._is_defined_everywhere[index]
         return float(node.parameter) if is_finite_constant else None
 
     def sum(self, operands: Iterable[int]) -> int:
         """Return the node of a sum. Zeros are dropped, and a sum of small integers becomes a constant."""
-        terms = sorted(operand for operand in operands if self.number(operand) != 0)
+        terms = sorted(operand for operand in operands if self.constant_value(operand) != 0)
         if all(map(self._is_small_integer, terms)):
             return self.constant(sum(float(self.nodes[term].parameter) for term in terms))
         if len(terms) == 1:
@@ -113,14 +115,14 @@ class ExpressionGraph:
 
     def _is_small_integer(self, index: int) -> bool:
         """Tell whether a node is a constant such as an index, with which sums and products are exact."""
-        number = self.number(index)
+        number = self.constant_value(index)
         return number is not None and number.is_integer() and abs(number) < _MAX_EXACT_INTEGER
 
     def scale(self, factor: Fraction | int, operand: int) -> int:
         """Return the node of a constant multiple. Nested factors are multiplied exactly."""
         inner_factor, operand = self._split_factor(operand)
         factor = Fraction(factor) if inner_factor == 1 else factor * inner_factor
-        if factor == 0 and self._is_total[operand]:
+        if factor == 0 and self._is_defined_everywhere[operand]:
             return self.constant(0.0)
 
         is_small_integer_factor = factor.denominator == 1 and abs(factor) < _MAX_EXACT_INTEGER
@@ -154,7 +156,7 @@ class ExpressionGraph:
         # A product with a constant becomes an exact scaling, unless the constant is so extreme that factors could
         # overflow or underflow. `number` returns None for a node that is not a finite constant.
         for candidate, other in ((a, b), (b, a)):
-            number = self.number(candidate)
+            number = self.constant_value(candidate)
             if number is not None and _is_safe_factor(number):
                 return self.scale(Fraction(number), other)
 
@@ -163,7 +165,7 @@ class ExpressionGraph:
         factor_b, b = self._split_factor(b)
         a, b = sorted((a, b))  # so that a·b and b·a share a node, and log(a) comes after a
         if a == b:
-            product = self.power(a, 2.0)
+            product = self.constant_power(a, 2.0)
         elif self.nodes[b] == Node("log", (a,)):
             product = self.apply("xlogx", a)
         else:
@@ -172,15 +174,15 @@ class ExpressionGraph:
 
     def div(self, a: int, b: int) -> int:
         """Return the node of a / b, as a product with the reciprocal."""
-        divisor = self.number(b)
+        divisor = self.constant_value(b)
         if divisor is not None and divisor != 0 and _is_safe_factor(divisor):
             return self.scale(1 / Fraction(divisor), a)
         factor, unscaled = self._split_factor(b)
         if factor == 0:
-            return self.mul(a, self.power(b, -1.0))
-        return self.scale(1 / Fraction(factor), self.mul(a, self.power(unscaled, -1.0)))
+            return self.mul(a, self.constant_power(b, -1.0))
+        return self.scale(1 / Fraction(factor), self.mul(a, self.constant_power(unscaled, -1.0)))
 
-    def power(self, a: int, exponent: float) -> int:
+    def constant_power(self, a: int, exponent: float) -> int:
         """Return the node of a power whose exponent is a finite number, not a node."""
         if exponent == 0:
             return self.constant(1.0)
@@ -196,11 +198,11 @@ class ExpressionGraph:
         return self.mul(self.apply("sign_of_power", a, b), magnitude)
 
     def is_positive_constant(self, index: int) -> bool:
-        number = self.number(index)
+        number = self.constant_value(index)
         return number is not None and number > 0
 
     def max(self, a: int, b: int) -> int:
-        if self.number(a) is not None and self.number(b) is not None:
+        if self.constant_value(a) is not None and self.constant_value(b) is not None:
             return a if self.nodes[a].parameter > self.nodes[b].parameter else b
         if a == b:
             return a
@@ -215,7 +217,7 @@ class ExpressionGraph:
 
     def select(self, condition: int, if_false: int, if_true: int) -> int:
         """Return the node that chooses between two nodes by a truth value."""
-        constant_condition = self.number(condition)
+        constant_condition = self.constant_value(condition)
         if constant_condition is not None:
             return if_true if constant_condition else if_false
         if if_true == if_false:
@@ -227,5 +229,5 @@ class ExpressionGraph:
         if self.nodes[a].operation == self.nodes[b].operation == "constant":
             return self.constant(getattr(operator, relation)(self.nodes[a].parameter, self.nodes[b].parameter))
         if a == b and relation == "eq":  # a test for NaN
-            return self.constant(1.0) if self._is_total[a] else self.apply("is_defined", a)
+            return self.constant(1.0) if self._is_defined_everywhere[a] else self.apply("is_defined", a)
         return self.apply(relation, a, b)

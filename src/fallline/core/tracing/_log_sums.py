@@ -37,7 +37,7 @@ def log(graph: ExpressionGraph, argument: int) -> int:
 
     # With positive weights, wᵢ exp(aᵢ) = exp(aᵢ + log wᵢ), and the absolute value has no effect.
     if all(map(graph.is_positive_constant, weights)):
-        log_weights = [graph.constant(0.0) if graph.number(w) == 1 else graph.apply("log", w) for w in weights]
+        log_weights = [graph.constant(0.0) if graph.constant_value(w) == 1 else graph.apply("log", w) for w in weights]
         logaddexp = functools.partial(graph.apply, "logaddexp")
         logarithm = functools.reduce(logaddexp, map(graph.add, exponents, log_weights))
     else:
@@ -93,6 +93,6 @@ def _match_weighted_exponential(graph: ExpressionGraph, index: int) -> tuple[int
 
     # Use a plain constant as the weight if a float holds it exactly. The first test keeps `float` from overflowing.
     is_exact_float = abs(factor) < 2**1023 and float(factor) == factor
-    if graph.number(weight) == 1 and is_exact_float:
+    if graph.constant_value(weight) == 1 and is_exact_float:
         return graph.constant(float(factor)), exponent
     return graph.scale(Fraction(factor), weight), exponent

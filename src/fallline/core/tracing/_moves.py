@@ -11,8 +11,8 @@ import jax.extend.core as jex
 import jax.numpy as jnp
 import numpy as np
 
-from ._choices import Choices
-from ._nodes import Constant, Nodes, Value, map_entries, nodes_of, unsupported
+from ._choices import ArgmaxCases
+from ._nodes import Constant, NodeArray, Value, as_node_ids, map_entries, unsupported_operation_error
 from ._traversal import apply_equation, array_type
 
 __all__ = ["DATA_OPERAND_COUNTS", "find_scatter_positions", "move_by_indices", "rearrange"]
@@ -63,22 +63,22 @@ def _broadcast_in_dim(array: np.ndarray, shape: tuple[int, ...], target_axes: Se
     return np.broadcast_to(in_order.reshape([length_of_axis.get(axis, 1) for axis in range(len(shape))]), shape)
 
 
-def move_by_indices(choices: Choices, eqn: jex.JaxprEqn, operands: list[Value]) -> np.ndarray:
+def move_by_indices(choices: ArgmaxCases, eqn: jex.JaxprEqn, operands: list[Value]) -> np.ndarray:
     """Apply a primitive that takes indices, such as `gather`, to arrays of nodes.
 
     Each index must be constant, or follow from one `argmin` or `argmax`.
     """
     data_count = DATA_OPERAND_COUNTS[eqn.primitive.name]
-    data = [nodes_of(choices.graph, operand) for operand in operands[:data_count]]
+    data = [as_node_ids(choices.graph, operand) for operand in operands[:data_count]]
     indices = operands[data_count:]
-    constant_indices = [index for index in indices if not isinstance(index, Nodes)]
+    constant_indices = [index for index in indices if not isinstance(index, NodeArray)]
     if len(constant_indices) == len(indices):
         return _move_by_constants(choices, eqn, data, constant_indices)
-    return _move_by_cases(choices, eqn, data, [nodes_of(choices.graph, index) for index in indices])
+    return _move_by_cases(choices, eqn, data, [as_node_ids(choices.graph, index) for index in indices])
 
 
 def _move_by_cases(
-    choices: Choices, eqn: jex.JaxprEqn, data: list[np.ndarray], indices: list[np.ndarray]
+    choices: ArgmaxCases, eqn: jex.JaxprEqn, data: list[np.ndarray], indices: list[np.ndarray]
 ) -> np.ndarray:
     """Apply `gather` or a dynamic slice whose indices depend on a label, the result of an `argmin` or `argmax`.
 
@@ -94,12 +94,12 @@ def _move_by_cases(
 
     # The table of an index vector has its label, and a row of constant indices for each case. It is None if the vector
     # depends on the point in any other way.
-    lookups = [choices.tabulate(vector) for vector in index_vectors.reshape(-1, index_vectors.shape[-1]).tolist()]
+    lookups = [choices.tabulate_cases(vector) for vector in index_vectors.reshape(-1, index_vectors.shape[-1]).tolist()]
     tables = [table for table in lookups if table is not None]
     if not tables or len(tables) < len(lookups):
-        raise unsupported(f"`{name}` with an index that depends on the point")
+        raise unsupported_operation_error(f"`{name}` with an index that depends on the point")
 
-    # Apply the operation once for each case. A table with fewer cases repeats its rows; `choose` ignores the excess.
+    # Apply the operation once for each case. A table with fewer cases repeats its rows; `select_case` ignores the excess.
     results_by_case = []
     for case in range(max(len(table.rows) for table in tables)):
         rows = [table.rows[case % len(table.rows)] for table in tables]
@@ -113,13 +113,13 @@ def _move_by_cases(
 
     def select_case(label: int | None, *cases: int) -> int:
         """Select one entry among its cases. Without a label its index is constant, and all cases are equal."""
-        return cases[0] if label is None else choices.choose(label, cases)
+        return cases[0] if label is None else choices.select_case(label, cases)
 
     return map_entries(select_case, labels, *results_by_case)
 
 
 def _move_by_constants(
-    choices: Choices, eqn: jex.JaxprEqn, data: list[np.ndarray], indices: Sequence[Constant]
+    choices: ArgmaxCases, eqn: jex.JaxprEqn, data: list[np.ndarray], indices: Sequence[Constant]
 ) -> np.ndarray:
     """Move nodes by constant indices: number the nodes, let JAX move the numbers, and look the nodes up again.
 

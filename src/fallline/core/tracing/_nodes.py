@@ -1,4 +1,4 @@
-"""The two types of values in a translation: constants, which are arrays of numbers, and `Nodes`."""
+"""The two types of values in a translation: constants, which are arrays of numbers, and `NodeArray`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from jaxtyping import Array
 
 from ._expression_graph import ExpressionGraph, NodeId, Untranslatable
 
-__all__ = ["Constant", "Nodes", "Value", "map_entries", "nodes_of", "unsupported"]
+__all__ = ["Constant", "NodeArray", "Value", "as_node_ids", "map_entries", "unsupported_operation_error"]
 
 
 @dataclasses.dataclass(frozen=True)
-class Nodes:
+class NodeArray:
     """An array that depends on the point. `ids` holds `NodeId` objects, which JAX does not accept as numbers."""
 
     ids: np.ndarray
@@ -27,10 +27,10 @@ class Nodes:
 
 
 Constant: TypeAlias = np.ndarray | Array
-Value: TypeAlias = Nodes | Constant
+Value: TypeAlias = NodeArray | Constant
 
 
-def unsupported(what: str) -> Untranslatable:
+def unsupported_operation_error(what: str) -> Untranslatable:
     """Make the error for an operation or a type that has no interval rule."""
     return Untranslatable(f"the function uses {what}, for which there is no interval rule")
 
@@ -42,10 +42,10 @@ def map_entries(operation: Callable[..., int], *operands: np.ndarray) -> np.ndar
     return np.array(nodes, object).reshape(operands[0].shape)
 
 
-def nodes_of(graph: ExpressionGraph, value: Value) -> np.ndarray:
+def as_node_ids(graph: ExpressionGraph, value: Value) -> np.ndarray:
     """Return the node of each entry of an array. Constants are added to the graph."""
-    if isinstance(value, Nodes):
+    if isinstance(value, NodeArray):
         return value.ids
     if not any(jnp.issubdtype(value.dtype, kind) for kind in (jnp.floating, jnp.integer, jnp.bool_)):
-        raise unsupported(f"numbers of the type {value.dtype}")
+        raise unsupported_operation_error(f"numbers of the type {value.dtype}")
     return map_entries(graph.constant, np.asarray(value).astype(np.float64))

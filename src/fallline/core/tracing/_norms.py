@@ -14,12 +14,12 @@ import jax.extend.core as jex
 import numpy as np
 
 from ._traversal import Atom, array_type
-from .primitives import names
+from .primitives import name_set
 from .smoothness import is_square_root
 
 __all__ = ["RESHAPES", "Norm", "NormFinder", "is_complex"]
 
-RESHAPES = names("reshape squeeze broadcast_in_dim convert_element_type copy")
+RESHAPES = name_set("reshape squeeze broadcast_in_dim convert_element_type copy")
 
 # For a comparison of a nonnegative number with 0, in this order: its result where the number is 0.
 # Any other comparison has the same result for all nonnegative numbers.

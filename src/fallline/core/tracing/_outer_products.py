@@ -19,19 +19,19 @@ from jaxtyping import Array, Float, PyTree
 
 from ._traversal import Atom, array_type
 
-__all__ = ["FactoredGradient", "Factors"]
+__all__ = ["FactoredGradient", "OuterProductFactors"]
 
 _MIN_ENTRIES = 2**12  # a smaller matrix stays in the fastest cache, where forming it costs little
 
 
-class Factors(NamedTuple):
+class OuterProductFactors(NamedTuple):
     """The matrix `left.T @ right`, a sum of `rank` outer products."""
 
     left: Float[Array, "rank p"]
     right: Float[Array, "rank q"]
 
 
-class _Product(NamedTuple):
+class _OuterProduct(NamedTuple):
     """An outer product in a jaxpr: its operands and shape, and the transposes that follow it, in order."""
 
     operands: tuple[jex.Var, ...]
@@ -40,7 +40,7 @@ class _Product(NamedTuple):
 
 
 class FactoredGradient:
-    """`gradient(x, row)`, traced at these arguments. A call returns its leaves, each an array or `Factors`."""
+    """`gradient(x, row)`, traced at these arguments. A call returns its leaves, each an array or `OuterProductFactors`."""
 
     def __init__(self, gradient: Callable[[PyTree, PyTree], PyTree], x: PyTree, row: PyTree):
         closed = jax.make_jaxpr(gradient)(x, row)
@@ -58,14 +58,16 @@ class FactoredGradient:
         """The number of entries that a call returns."""
         return sum(math.prod(aval.shape) for aval in self._program.out_avals)
 
-    def __call__(self, x: PyTree, row: PyTree) -> list[Array | Factors]:
+    def __call__(self, x: PyTree, row: PyTree) -> list[Array | OuterProductFactors]:
         outputs = iter(jex.jaxpr_as_fun(self._program)(*jax.tree.leaves((x, row))))
-        leaves: list[Array | Factors] = []
+        leaves: list[Array | OuterProductFactors] = []
         for product in self._products:
             if product is None:
                 leaves.append(next(outputs))
             else:
-                leaves.append(Factors(left=next(outputs).reshape(1, -1), right=next(outputs).reshape(1, -1)))
+                leaves.append(
+                    OuterProductFactors(left=next(outputs).reshape(1, -1), right=next(outputs).reshape(1, -1))
+                )
         return leaves
 
     def as_leaf(self, index: int, matrix: Float[Array, "p q"]) -> Array:
@@ -78,7 +80,7 @@ class FactoredGradient:
         return leaf
 
 
-def _match_outer_product(atom: Atom, producers: dict[jex.Var, jex.JaxprEqn]) -> _Product | None:
+def _match_outer_product(atom: Atom, producers: dict[jex.Var, jex.JaxprEqn]) -> _OuterProduct | None:
     """Recognize a value as a large outer product of two real arrays, perhaps transposed. Return None otherwise.
 
     `producers` maps each variable to the equation that computes it. The result has the two factors, the shape of their
@@ -103,5 +105,5 @@ def _match_outer_product(atom: Atom, producers: dict[jex.Var, jex.JaxprEqn]) -> 
     is_outer = not batch_axes and left.size * right.size == result.size
     is_real = all(jnp.issubdtype(array.dtype, jnp.floating) for array in (left, right, result))
     if is_outer and is_real and result.size >= _MIN_ENTRIES:
-        return _Product(operands, result.shape, permutations=())
+        return _OuterProduct(operands, result.shape, permutations=())
     return None

@@ -14,26 +14,26 @@ import jax.numpy as jnp
 from jaxtyping import Array
 
 from ._norms import RESHAPES, Norm, NormFinder, is_complex
-from ._slope_sets import Block, SlopeSet
+from ._slope_sets import Block, SubgradientSet
 from ._traversal import Atom, Interpreter, apply_equation, array_type
-from .layout import opened
-from .primitives import PLAIN_CALLS, names
-from .smoothness import KinkMap, Site, call_name
+from .layout import constants_to_inputs
+from .primitives import PLAIN_CALLS, name_set
+from .smoothness import KinkMap, KinkSite, call_name
 
-__all__ = ["FlatProgram", "Hinge", "Kink", "flattened"]
+__all__ = ["FlatProgram", "Hinge", "Kink", "trace_inlined"]
 
-_RECTIFIERS = names("relu relu6")  # their custom rules only choose the slope on the kink
-_ORDERINGS = names("lt le gt ge")
-_JUMPS = _ORDERINGS | names("eq ne sign floor ceil round rem argmax argmin cond while")
-_RESTRICTED = names("log sqrt rsqrt pow")  # operations for which a kink may be the guard of their domain
-_ELEMENTWISE = names("convert_element_type add sub mul div neg not select_n copy")
+_RECTIFIERS = name_set("relu relu6")  # their custom rules only choose the slope on the kink
+_ORDERINGS = name_set("lt le gt ge")
+_JUMPS = _ORDERINGS | name_set("eq ne sign floor ceil round rem argmax argmin cond while")
+_RESTRICTED_DOMAIN = name_set("log sqrt rsqrt pow")  # operations for which a kink may be the guard of their domain
+_ELEMENTWISE = name_set("convert_element_type add sub mul div neg not select_n copy")
 
 
-def flattened(function: Callable[..., Array], *avals: object) -> tuple[jex.Jaxpr, list[Array]]:
+def trace_inlined(function: Callable[..., Array], *avals: object) -> tuple[jex.Jaxpr, list[Array]]:
     """Trace a function with its calls inlined. Return the program, and the constants that are its first inputs."""
     closed = jax.make_jaxpr(function)(*avals)
     inlined = jax.make_jaxpr(lambda *inputs: _Inliner().run(closed, inputs))(*closed.in_avals)
-    return opened(inlined)
+    return constants_to_inputs(inlined)
 
 
 class _Inliner(Interpreter[Array]):
@@ -80,13 +80,13 @@ class Kink(NamedTuple):
 class FlatProgram:
     """A program without inner calls, whose last input is the point.
 
-    `candidates` are its kinks by the index of their equation, among them hinges that may not be continuous.
+    `kink_candidates` are its kinks by the index of their equation, among them hinges that may not be continuous.
     """
 
     def __init__(self, jaxpr: jex.Jaxpr):
         """Find the candidates for relaxation in a program without inner calls, whose last input is the point.
 
-        `candidates` maps the index of an equation to its kink. It has only equations whose result depends on the point,
+        `kink_candidates` maps the index of an equation to its kink. It has only equations whose result depends on the point,
         and reaches an output without passing through `stop_gradient`.
         """
         self.jaxpr = jaxpr
@@ -94,25 +94,25 @@ class FlatProgram:
 
         # The map tells which variables vary with the point, and has a "site" for each equation that does.
         is_point = [variable is jaxpr.invars[-1] for variable in jaxpr.invars]
-        self._kink_map = KinkMap(jaxpr, active=is_point)
+        self._kink_map = KinkMap(jaxpr, input_varies=is_point)
         self._varying = {variable for variable, varies in self._kink_map.varies.items() if varies}
 
-        self.candidates: dict[int, Kink] = {}
+        self.kink_candidates: dict[int, Kink] = {}
         for index, eqn in enumerate(jaxpr.eqns):
             site = self._kink_map.sites.get(eqn)
             is_differentiated = not self._kink_map.differentiated.isdisjoint(eqn.outvars[:1])
             kink = self._match_kink(eqn, site) if site is not None and is_differentiated else None
             if kink is not None:
-                self.candidates[index] = kink
+                self.kink_candidates[index] = kink
 
     def _varies(self, atom: Atom) -> bool:
         return not isinstance(atom, jex.Literal) and atom in self._varying
 
-    def _match_kink(self, eqn: jex.JaxprEqn, site: Site) -> Kink | None:
+    def _match_kink(self, eqn: jex.JaxprEqn, site: KinkSite) -> Kink | None:
         """Recognize an equation as an array of kinks, one for each entry of its real result. Return None otherwise.
 
         Every kink is the support function σ(z) = max {s·z : s ∈ C} of a convex set C of slopes. Its `Block` records
-        that set, the number of kinks, and the length of each one's vector z. `site.kink` is the name of the equation's
+        that set, the number of kinks, and the length of each one's vector z. `site.kink_name` is the name of the equation's
         primitive if that is not smooth.
         """
         result_type = array_type(eqn.outvars[0])
@@ -121,22 +121,22 @@ class FlatProgram:
             return None
 
         # An elementwise choice between two branches has its slopes in [0, 1], and a maximum over axes in the simplex.
-        if site.kink in ("abs", "max", "min"):
-            return Kink(Block(SlopeSet.INTERVAL, kink_count, length=1))
-        if site.kink in ("reduce_max", "reduce_min"):
+        if site.kink_name in ("abs", "max", "min"):
+            return Kink(Block(SubgradientSet.INTERVAL, kink_count, length=1))
+        if site.kink_name in ("reduce_max", "reduce_min"):
             length = array_type(eqn.invars[0]).size // kink_count
             if length > 1:
-                return Kink(Block(SlopeSet.SIMPLEX, kink_count, length))
+                return Kink(Block(SubgradientSet.SIMPLEX, kink_count, length))
 
         norm = NormFinder(self._producers).match(eqn)
         if norm is not None:
             length = sum(array_type(array).size for array in norm.arrays) // kink_count
-            return Kink(Block(SlopeSet.BALL, kink_count, length), norm)
+            return Kink(Block(SubgradientSet.BALL, kink_count, length), norm)
 
         # A hinge is a choice between two branches that is written with a comparison, as in `where(z > 0, a, b)`.
         hinge = self._match_hinge(eqn)
         if hinge is not None:
-            return Kink(Block(SlopeSet.INTERVAL, kink_count, length=1), hinge)
+            return Kink(Block(SubgradientSet.INTERVAL, kink_count, length=1), hinge)
         return None
 
     def _match_hinge(self, eqn: jex.JaxprEqn) -> Hinge | None:
@@ -178,10 +178,10 @@ class FlatProgram:
     @functools.cached_property
     def hinges(self) -> dict[int, Hinge]:
         """The candidates that are hinges."""
-        return {index: kink.pattern for index, kink in self.candidates.items() if isinstance(kink.pattern, Hinge)}
+        return {index: kink.pattern for index, kink in self.kink_candidates.items() if isinstance(kink.pattern, Hinge)}
 
     @property
-    def switches_only_hinges(self) -> bool:
+    def compares_only_in_hinges(self) -> bool:
         """Tell whether every comparison of real numbers affects the result only through hinges.
 
         A hinge is a kink such as `where(z > 0, a, b)`: a comparison (a "switch"), and a chain of equations from it to
@@ -190,7 +190,7 @@ class FlatProgram:
         sites = self._kink_map.sites
 
         # Hinges are not recognized inside loops and branches, so a use of a comparison there counts as a jump.
-        if any(body.names & {"where", "comparison"} for site in sites.values() for body in site.inner):
+        if any(body.kink_names & {"where", "comparison"} for site in sites.values() for body in site.inner_kink_maps):
             return False
 
         # A use is a pair of a variable's id and an equation that reads it. A hinge may use its comparison, and each
@@ -202,12 +202,12 @@ class FlatProgram:
 
         # The results of all comparisons jump, and so do the intermediate values of the chains.
         discontinuous_ids = {variable_id for variable_id, _ in allowed_uses}
-        discontinuous_ids.update(id(eqn.outvars[0]) for eqn, site in sites.items() if site.is_switch)
+        discontinuous_ids.update(id(eqn.outvars[0]) for eqn, site in sites.items() if site.compares_reals)
 
         actual_uses = {(id(atom), eqn) for eqn in sites for atom in eqn.invars if id(atom) in discontinuous_ids}
         return actual_uses <= allowed_uses
 
-    def operands(self, index: int, kinks: dict[int, Kink]) -> list[jex.Var]:
+    def relaxed_operands(self, index: int, kinks: dict[int, Kink]) -> list[jex.Var]:
         """List the variables that an equation reads if these kinks are relaxed, which bypasses their patterns."""
         pattern = kinks[index].pattern if index in kinks else None
         if isinstance(pattern, Norm):
@@ -218,14 +218,16 @@ class FlatProgram:
             return [variable for variable in variables if variable not in internal]
         return _select_variables(self.jaxpr.eqns[index].invars)
 
-    def relaxable(self, hinges: frozenset[int]) -> dict[int, Kink]:
+    def select_relaxable_kinks(self, hinges: frozenset[int]) -> dict[int, Kink]:
         """Select the candidates that may be relaxed, and return them by the index of their equation.
 
         `hinges` has the indices of those hinges (kinks written with a comparison) that are continuous; other hinges are
         dropped. A kink is also left unrelaxed where a discontinuous operation depends on it, or where it is a clip that
         keeps an argument inside a domain, as in `log(maximum(p, 1e-9))`.
         """
-        kinks = {index: kink for index, kink in self.candidates.items() if index in hinges or index not in self.hinges}
+        kinks = {
+            index: kink for index, kink in self.kink_candidates.items() if index in hinges or index not in self.hinges
+        }
 
         # One backward pass carries three sets of variables from results to operands: those that the outputs need, those
         # that a discontinuous operation depends on, and those that must stay inside a restricted domain.
@@ -244,18 +246,18 @@ class FlatProgram:
             # The restriction to a domain passes back only through reshapes and other kinks.
             operands_feed_domain = feeds_domain and (name in RESHAPES or index in kinks)
 
-            is_clip = index in kinks and kinks[index].block.slopes is SlopeSet.INTERVAL
+            is_clip = index in kinks and kinks[index].block.slopes is SubgradientSet.INTERVAL
             if feeds_jump or (feeds_domain and is_clip):
                 kinks.pop(index, None)
 
             # Pass the three properties on to the variables that the equation reads in the relaxed program.
-            operands = self.operands(index, kinks)
+            operands = self.relaxed_operands(index, kinks)
             needed.update(operands)
             if feeds_jump:
                 jump_inputs.update(operands)
 
             # This holds for `log`, roots and powers, but not for the square root of a norm that is relaxed.
-            has_restricted_domain = name in _RESTRICTED and index not in kinks
+            has_restricted_domain = name in _RESTRICTED_DOMAIN and index not in kinks
             if operands_feed_domain or has_restricted_domain:
                 domain_inputs.update(operands)
             if name == "div":

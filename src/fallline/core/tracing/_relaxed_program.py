@@ -22,12 +22,12 @@ from jaxtyping import Array, ArrayLike
 
 from ._norms import Norm
 from ._relaxable_kinks import FlatProgram, Hinge, Kink
-from ._slope_sets import Block, SlopeSet
+from ._slope_sets import Block, SubgradientSet
 from ._traversal import Atom, Interpreter, apply_equation, array_type
 
-__all__ = ["FAR", "Parameters", "RelaxedProgram", "Trace"]
+__all__ = ["INFINITY_SUBSTITUTE", "FlatTrace", "Parameters", "RelaxedProgram"]
 
-FAR = 1e30  # stands for an infinite operand, as of a masked entry; float32 holds it
+INFINITY_SUBSTITUTE = 1e30  # stands for an infinite operand, as of a masked entry; float32 holds it
 
 _Reader = Callable[[Atom], Array]
 """Returns the value that a variable or literal has in one evaluation of a program."""
@@ -72,7 +72,7 @@ class _Evaluator(Interpreter[Array]):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Trace:
+class FlatTrace:
     """The flat program of a function, with its constants."""
 
     program: FlatProgram
@@ -87,7 +87,7 @@ class Trace:
         evaluator.run(jaxpr, map(jnp.asarray, (*self.constants, *data, x)), evaluator.values)
         return evaluator.value_of
 
-    def branches(self, hinge: Hinge, read: _Reader) -> tuple[Array, Array]:
+    def evaluate_branches(self, hinge: Hinge, read: _Reader) -> tuple[Array, Array]:
         """Compute the result of a hinge as if its comparison were true everywhere, and as if it were false.
 
         A hinge is a kink such as `where(z > 0, a, b)`: a comparison, and the chain of equations from it to the result.
@@ -112,7 +112,7 @@ class Trace:
         read = self.run(parameters.data, x, kinks={}, relax=lambda *_: x)
         parts = []
         for hinge in self.program.hinges.values():
-            parts += jnp.broadcast_arrays(_measure_excess(hinge, read), *self.branches(hinge, read))
+            parts += jnp.broadcast_arrays(_comparison_margin(hinge, read), *self.evaluate_branches(hinge, read))
         return _concatenate(parts, x)
 
 
@@ -123,14 +123,14 @@ class RelaxedProgram:
     With `is_linear` every kink is θ·z, and the program shows only those operations as kinks that are not relaxed.
     """
 
-    trace: Trace
+    trace: FlatTrace
     hinges: frozenset[int]
     is_linear: bool = False
 
     @functools.cached_property
     def kinks(self) -> dict[int, Kink]:
         """The kinks that are relaxed, by the index of their equation."""
-        return self.trace.program.relaxable(self.hinges)
+        return self.trace.program.select_relaxable_kinks(self.hinges)
 
     def values(self, parameters: Parameters, x: Array) -> Array:
         """Compute the results of the relaxed function."""
@@ -142,16 +142,16 @@ class RelaxedProgram:
         _, gaps, _ = self._evaluate(parameters, x)
         return _concatenate(gaps, x)
 
-    def excesses(self, parameters: Parameters, x: Array) -> Array:
+    def comparison_margins(self, parameters: Parameters, x: Array) -> Array:
         """Compute the gaps as `gaps` does, but for a hinge by how much its comparison is true."""
         _, gaps, read = self._evaluate(parameters, x)
         parts = (
-            _measure_excess(kink.pattern, read) if isinstance(kink.pattern, Hinge) else gap
+            _comparison_margin(kink.pattern, read) if isinstance(kink.pattern, Hinge) else gap
             for kink, gap in zip(self.kinks.values(), gaps, strict=True)
         )
         return _concatenate(parts, x)
 
-    def weights(self, parameters: Parameters, x: Array) -> Array:
+    def kink_weights(self, parameters: Parameters, x: Array) -> Array:
         """Differentiate cotangent · results with respect to each kink's σ. A positive weight makes a convex kink."""
 
         def weighted_results(offsets: Array) -> Array:
@@ -226,14 +226,14 @@ class RelaxedProgram:
             parts = [to_rows(read(atom), axes) for atom, axes in zip(pattern.arrays, pattern.axes, strict=True)]
             vectors = jnp.concatenate(parts, axis=1)
             return 1, vectors, jnp.zeros((), vectors.dtype)
-        if block.slopes is SlopeSet.SIMPLEX:  # `reduce_max` or `reduce_min`
+        if block.slopes is SubgradientSet.SIMPLEX:  # `reduce_max` or `reduce_min`
             vectors = sign * to_rows(read(eqn.invars[0]), tuple(eqn.params["axes"]))
             return sign, vectors, jnp.zeros((), vectors.dtype)
 
         # All others are the maximum or minimum of two branches.
         if isinstance(pattern, Hinge):
             sign = jnp.asarray(orientation)
-            branches = self.trace.branches(pattern, read)
+            branches = self.trace.evaluate_branches(pattern, read)
         elif name == "abs":
             branches = read(eqn.invars[0]), -read(eqn.invars[0])
         else:
@@ -244,7 +244,7 @@ class RelaxedProgram:
         a, b = ((sign * jnp.broadcast_to(branch, shape).ravel())[:, None] for branch in branches)
         return sign, a, b
 
-    def _relax_support(self, slope_set: SlopeSet, a: Array, b: Array, slopes: Array, penalties: Array) -> Array:
+    def _relax_support(self, slope_set: SubgradientSet, a: Array, b: Array, slopes: Array, penalties: Array) -> Array:
         """Compute the relaxation of the kink b + σ(a − b) for each row of `a` and `b`:
 
             b + max {s·(a − b) − ‖s − θ‖² / (2ρ) : s ∈ C},
@@ -253,12 +253,12 @@ class RelaxedProgram:
         − b) on C. With `is_linear` it is fixed at θ instead.
         """
         gaps = a - b
-        if slope_set is SlopeSet.SIMPLEX:  # a common shift does not change the projection, and keeps it accurate
+        if slope_set is SubgradientSet.SIMPLEX:  # a common shift does not change the projection, and keeps it accurate
             gaps = gaps - jax.lax.stop_gradient(jnp.max(gaps, axis=1, keepdims=True))
 
         if not self.is_linear:
             maximizer = slope_set.project(slopes + _clip_infinite(penalties * gaps))
-        elif slope_set is SlopeSet.BALL:  # a norm has no linear pieces, so it is kept as it is; b is 0 here
+        elif slope_set is SubgradientSet.BALL:  # a norm has no linear pieces, so it is kept as it is; b is 0 here
             return jnp.linalg.norm(a, axis=1)
         else:
             maximizer = slopes
@@ -271,8 +271,8 @@ class RelaxedProgram:
         return jnp.sum(linear_part - inverse_penalties / 2 * (maximizer - slopes) ** 2, axis=1)
 
 
-def _concatenate(parts: Iterable[Array], like: Array) -> Array:
-    return jnp.concatenate([jnp.ravel(part).astype(like.dtype) for part in parts])
+def _concatenate(parts: Iterable[Array], template: Array) -> Array:
+    return jnp.concatenate([jnp.ravel(part).astype(template.dtype) for part in parts])
 
 
 def _slice_block(values: ArrayLike | None, start: int, block: Block) -> Array:
@@ -280,22 +280,24 @@ def _slice_block(values: ArrayLike | None, start: int, block: Block) -> Array:
     return jnp.asarray(values)[start : start + block.number * block.length].reshape(block.number, block.length)
 
 
-def _measure_excess(hinge: Hinge, read: _Reader) -> Array:
+def _comparison_margin(hinge: Hinge, read: _Reader) -> Array:
     """Compute by how much the comparison of a hinge is true."""
     left, right = map(read, hinge.comparison.invars)
     return left - right if hinge.comparison.primitive.name in ("gt", "ge") else right - left
 
 
-def _make_curvature_term(slope_set: SlopeSet, gaps: Array, slopes: Array, stiffness: Array) -> Array:
+def _make_curvature_term(slope_set: SubgradientSet, gaps: Array, slopes: Array, stiffness: Array) -> Array:
     """Return for each kink a term whose value and gradient are 0, and whose curvature in the gaps is `stiffness`."""
     changes = gaps - jax.lax.stop_gradient(gaps)
-    if slope_set is SlopeSet.SIMPLEX:  # a common change of all entries meets no kink
+    if slope_set is SubgradientSet.SIMPLEX:  # a common change of all entries meets no kink
         changes = changes - jnp.sum(slopes * changes, axis=1, keepdims=True)
     return jnp.sum(stiffness / 2 * changes**2, axis=1)
 
 
 def _clip_infinite(array: Array) -> Array:
-    """Replace infinite entries by ±`FAR`, without a derivative."""
+    """Replace infinite entries by ±`INFINITY_SUBSTITUTE`, without a derivative."""
     if np.ndim(array) == 0:
         return array
-    return jnp.where(jnp.isfinite(array), array, jnp.clip(jax.lax.stop_gradient(array), -FAR, FAR))
+    return jnp.where(
+        jnp.isfinite(array), array, jnp.clip(jax.lax.stop_gradient(array), -INFINITY_SUBSTITUTE, INFINITY_SUBSTITUTE)
+    )

@@ -10,12 +10,12 @@ from collections.abc import Callable
 import jax.extend.core as jex
 from jax import lax
 
-from ._nodes import unsupported
-from .primitives import names
+from ._nodes import unsupported_operation_error
+from .primitives import name_set
 
-__all__ = ["PARAMETERS", "UNARY", "check_parameters"]
+__all__ = ["KNOWN_PARAMETERS", "UNARY_PRIMITIVES", "check_parameters"]
 
-UNARY = names("""
+UNARY_PRIMITIVES = name_set("""
     abs exp exp2 expm1 log log1p cbrt logistic erf erfc sin cos tan asin acos atan sinh cosh tanh asinh acosh atanh
     floor ceil sign is_finite
 """)
@@ -23,7 +23,7 @@ UNARY = names("""
 _INDEXING = "dimension_numbers mode indices_are_sorted unique_indices out_sharding"
 # Each key lists some primitives, and its value the parameters that their rules understand.
 _PARAMETERS_BY_GROUP = {
-    " ".join(UNARY): "accuracy",
+    " ".join(UNARY_PRIMITIVES): "accuracy",
     "sqrt rsqrt log2": "accuracy",
     "add add_any sub div neg max min rem clamp pow atan2 square one_minus_square fma fmuladd polynomial": "",
     "eq ne lt le gt ge and or xor not select_n": "",
@@ -65,8 +65,10 @@ _PARAMETERS_BY_GROUP = {
     "custom_jvp_call": "call_jaxpr jvp_jaxpr_fun num_consts symbolic_zeros",
     "custom_vjp_call": "call_jaxpr fwd_jaxpr_thunk bwd num_consts out_trees symbolic_zeros",
 }
-PARAMETERS = {
-    primitive: names(parameters) for group, parameters in _PARAMETERS_BY_GROUP.items() for primitive in names(group)
+KNOWN_PARAMETERS = {
+    primitive: name_set(parameters)
+    for group, parameters in _PARAMETERS_BY_GROUP.items()
+    for primitive in name_set(group)
 }
 
 
@@ -90,12 +92,12 @@ _VALUE_CHECKS: dict[str, Callable[..., bool]] = {
 def check_parameters(eqn: jex.JaxprEqn) -> None:
     """Raise `Untranslatable` unless a rule understands the primitive and all of its parameters."""
     name = eqn.primitive.name
-    if name not in PARAMETERS:
-        raise unsupported(f"`{name}`")
+    if name not in KNOWN_PARAMETERS:
+        raise unsupported_operation_error(f"`{name}`")
     for parameter, value in eqn.params.items():
-        if parameter not in PARAMETERS[name]:
-            raise unsupported(f"`{name}` with the parameter `{parameter}`")
+        if parameter not in KNOWN_PARAMETERS[name]:
+            raise unsupported_operation_error(f"`{name}` with the parameter `{parameter}`")
         if parameter in _VALUE_CHECKS and not _VALUE_CHECKS[parameter](value):
-            raise unsupported(f"`{name}` with {parameter}={value}")
+            raise unsupported_operation_error(f"`{name}` with {parameter}={value}")
     if name == "scatter" and eqn.params["update_jaxpr"] is not None:
-        raise unsupported("`scatter` with a function, as in `.at[].apply`")
+        raise unsupported_operation_error("`scatter` with a function, as in `.at[].apply`")

@@ -16,18 +16,18 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike
 
-from ..errors import in_one_line
+from ..errors import summarize_error
 from ._array_rules import ArrayRules
 from ._expression_graph import ExpressionGraph, Untranslatable
-from ._nodes import Constant, Nodes, Value, map_entries, nodes_of, unsupported
+from ._nodes import Constant, NodeArray, Value, as_node_ids, map_entries, unsupported_operation_error
 from ._rule_parameters import check_parameters
-from ._traversal import Atom, Interpreter, apply_equation, array_type, called_program, has_reference
-from .layout import scan_operands
-from .primitives import names
+from ._traversal import Atom, Interpreter, apply_equation, array_type, called_program, uses_mutable_array
+from .layout import count_scan_operands
+from .primitives import name_set
 
-__all__ = ["TranslatedEquation", "Translation", "expression_graph", "translate"]
+__all__ = ["TranslatedEquation", "Translation", "expression_graph", "translate_to_graph"]
 
-_IDENTITIES = names("copy name stop_gradient optimization_barrier device_put reshard sharding_constraint")
+_IDENTITIES = name_set("copy name stop_gradient optimization_barrier device_put reshard sharding_constraint")
 _CONTROL_FLOW = ("scan", "cond")
 _RECORDED_PASSES = 8  # of a loop, for the comparison with JAX; after these, only passes 16, 32, 64 and so on
 
@@ -97,7 +97,7 @@ class Translation(NamedTuple):
     equations: list[TranslatedEquation]
 
 
-def translate(function: Callable[[Array], Sequence[Array]], point: jax.ShapeDtypeStruct) -> Translation:
+def translate_to_graph(function: Callable[[Array], Sequence[Array]], point: jax.ShapeDtypeStruct) -> Translation:
     """Translate a function of a vector.
 
     **Raises:** `Untranslatable`, with the name of the first operation that has no rule.
@@ -105,15 +105,15 @@ def translate(function: Callable[[Array], Sequence[Array]], point: jax.ShapeDtyp
     graph = ExpressionGraph()
     translator = _Translator(graph)
     variables = [graph.apply("variable", parameter=i) for i in range(point.size)]
-    results = translator.run(jax.make_jaxpr(function)(point), [Nodes(np.array(variables, object))])
-    return Translation(graph, [nodes_of(graph, result).ravel().tolist() for result in results], translator.equations)
+    results = translator.run(jax.make_jaxpr(function)(point), [NodeArray(np.array(variables, object))])
+    return Translation(graph, [as_node_ids(graph, result).ravel().tolist() for result in results], translator.equations)
 
 
 def expression_graph(
     function: Callable[[Array], Sequence[Array]], point: jax.ShapeDtypeStruct
 ) -> tuple[ExpressionGraph, list[list[int]]]:
     """Translate a function of a vector, and return only the graph and the nodes of the results."""
-    return translate(function, point)[:2]
+    return translate_to_graph(function, point)[:2]
 
 
 class _Translator(Interpreter[Value]):
@@ -135,16 +135,16 @@ class _Translator(Interpreter[Value]):
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[Value]) -> Sequence[Value]:
         """Translate an equation, and turn any failure into `Untranslatable`."""
-        if has_reference(eqn):
-            raise unsupported("a mutable array")
+        if uses_mutable_array(eqn):
+            raise unsupported_operation_error("a mutable array")
         if any("IOEffect" in type(effect).__name__ for effect in eqn.effects):  # not constant, whatever its operands
-            raise unsupported("`io_callback`")
+            raise unsupported_operation_error("`io_callback`")
         try:
             return self._translate(eqn, operands)
         except Untranslatable:
             raise
         except Exception as error:  # a form that the rule does not foresee costs the proof, but not the search
-            raise unsupported(f"a form of `{eqn.primitive.name}` ({in_one_line(error)})") from error
+            raise unsupported_operation_error(f"a form of `{eqn.primitive.name}` ({summarize_error(error)})") from error
 
     def _translate(self, eqn: jex.JaxprEqn, operands: list[Value]) -> Sequence[Value]:
         """Return the results of an equation, each a constant array or an array of nodes of the graph.
@@ -152,7 +152,7 @@ class _Translator(Interpreter[Value]):
         If no operand depends on the point, JAX computes the results. Otherwise their nodes are added to the graph, and
         the equation is recorded, so that its translation can later be compared with JAX.
         """
-        constants = [operand for operand in operands if not isinstance(operand, Nodes)]
+        constants = [operand for operand in operands if not isinstance(operand, NodeArray)]
         if len(constants) == len(operands):
             return list(map(self.constant, eqn.outvars, apply_equation(eqn, constants)))
 
@@ -185,9 +185,9 @@ class _Translator(Interpreter[Value]):
 
     def _unroll_scan(self, eqn: jex.JaxprEqn, operands: list[Value]) -> list[Value]:
         """Translate the body of a `scan` once for each iteration. Return the last carry and the stacked outputs."""
-        layout = scan_operands(eqn)
+        layout = count_scan_operands(eqn)
         if layout is None or eqn.params["length"] == 0:
-            raise unsupported("this form of `scan`")
+            raise unsupported_operation_error("this form of `scan`")
         constant_count, carry_count = layout
         constants = operands[:constant_count]
         carry = operands[constant_count : constant_count + carry_count]
@@ -200,7 +200,9 @@ class _Translator(Interpreter[Value]):
         # Inside a loop, `_record` keeps only some of the iterations for the comparison with JAX.
         self._loop_depth += 1
         for index in range(eqn.params["length"])[order]:
-            rows = [Nodes(array.ids[index, ...]) if isinstance(array, Nodes) else array[index] for array in scanned]
+            rows = [
+                NodeArray(array.ids[index, ...]) if isinstance(array, NodeArray) else array[index] for array in scanned
+            ]
             results = self.run(eqn.params["jaxpr"], [*constants, *carry, *rows])
             carry = results[:carry_count]
             outputs_by_iteration.append(results[carry_count:])
@@ -210,25 +212,25 @@ class _Translator(Interpreter[Value]):
         return [*carry, *stacked_outputs]
 
     def _stack(self, rows: Sequence[Value]) -> Value:
-        if any(isinstance(row, Nodes) for row in rows):
-            return Nodes(np.stack([nodes_of(self._graph, row) for row in rows]))
+        if any(isinstance(row, NodeArray) for row in rows):
+            return NodeArray(np.stack([as_node_ids(self._graph, row) for row in rows]))
         return jnp.stack(cast(Sequence[Array], rows))
 
     def _translate_cond(self, eqn: jex.JaxprEqn, index: Value, operands: list[Value]) -> list[Value]:
         """Translate the branch with a constant index, or else all branches, with a selection between their results."""
         branches = eqn.params["branches"]
-        if not isinstance(index, Nodes):
+        if not isinstance(index, NodeArray):
             return self.run(branches[int(index)], operands)
 
         results_by_branch = []
         for branch in branches:
-            results_by_branch.append([nodes_of(self._graph, result) for result in self.run(branch, operands)])
+            results_by_branch.append([as_node_ids(self._graph, result) for result in self.run(branch, operands)])
         cases_by_result = zip(*results_by_branch, strict=True)
-        return [Nodes(map_entries(self._rules.select, index.ids, *cases)) for cases in cases_by_result]
+        return [NodeArray(map_entries(self._rules.select, index.ids, *cases)) for cases in cases_by_result]
 
 
 def _move_to_host(value: Value) -> Value:
     """Convert a constant to NumPy, where indexing is cheap. Keys have no dtype in NumPy, and stay as they are."""
-    if isinstance(value, Nodes) or jnp.issubdtype(value.dtype, jax.dtypes.extended):
+    if isinstance(value, NodeArray) or jnp.issubdtype(value.dtype, jax.dtypes.extended):
         return value
     return np.asarray(value)

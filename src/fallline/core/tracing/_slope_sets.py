@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-__all__ = ["Block", "SlopeSet"]
+__all__ = ["Block", "SubgradientSet"]
 
 _Array = TypeVar("_Array", np.ndarray, jax.Array)
 
@@ -30,7 +30,7 @@ def _array_module(a: np.ndarray | jax.Array) -> ModuleType:
     return jnp if isinstance(a, jax.Array) else np
 
 
-class SlopeSet(enum.Enum):
+class SubgradientSet(enum.Enum):
     """The convex set C of the subgradients ("slopes") of a kink σ(z) = max {s·z : s ∈ C}."""
 
     INTERVAL = enum.auto()
@@ -41,9 +41,9 @@ class SlopeSet(enum.Enum):
         """Project each row on the set: the interval [0, 1], the unit ball, or the probability simplex."""
         # `xp` is NumPy or `jax.numpy`, whichever `v` belongs to.
         xp = _array_module(v)
-        if self is SlopeSet.INTERVAL:
+        if self is SubgradientSet.INTERVAL:
             return xp.clip(v, 0, 1)
-        if self is SlopeSet.BALL:
+        if self is SubgradientSet.BALL:
             return v / xp.sqrt(xp.maximum(xp.sum(v * v, axis=1, keepdims=True), 1))
 
         # The projection on the simplex is max(v − τ, 0), where the threshold τ is the largest of the candidates (sum of
@@ -59,48 +59,48 @@ class SlopeSet(enum.Enum):
         threshold = (xp.sum(xp.where(is_positive, v, 0), axis=1, keepdims=True) - 1) / positive_count
         return xp.where(is_positive, v - threshold, 0)
 
-    def ascent(self, z: np.ndarray) -> np.ndarray:
+    def ascent_direction(self, z: np.ndarray) -> np.ndarray:
         """Remove from the gaps the part that σ passes on unchanged: for a simplex, the largest entry of each row."""
-        return z - z.max(axis=1, keepdims=True) if self is SlopeSet.SIMPLEX else z
+        return z - z.max(axis=1, keepdims=True) if self is SubgradientSet.SIMPLEX else z
 
-    def centered(self, v: np.ndarray) -> np.ndarray:
+    def center_rows(self, v: np.ndarray) -> np.ndarray:
         """Shift the rows, so that they equal their projection wherever that is inside C. Only a simplex needs it."""
-        if self is not SlopeSet.SIMPLEX:
+        if self is not SubgradientSet.SIMPLEX:
             return v
         return v - np.max(v - self.project(v), axis=1, keepdims=True)
 
-    def lengths(self, v: np.ndarray) -> np.ndarray:
+    def entry_magnitudes(self, v: np.ndarray) -> np.ndarray:
         """Return for each entry the norm of its row in a ball, and otherwise its own magnitude."""
-        return self.distance(v) if self is SlopeSet.BALL else np.abs(v)
+        return self.distance_to_kink(v) if self is SubgradientSet.BALL else np.abs(v)
 
-    def distance(self, z: np.ndarray) -> np.ndarray:
+    def distance_to_kink(self, z: np.ndarray) -> np.ndarray:
         """Return for each entry how much the gaps must change until it takes part in a kink."""
-        if self is not SlopeSet.SIMPLEX:
+        if self is not SubgradientSet.SIMPLEX:
             return np.broadcast_to(np.linalg.norm(z, axis=1, keepdims=True), z.shape)
         # The largest entry is as far from a kink as the second largest is.
-        below_largest = -self.ascent(z)
+        below_largest = -self.ascent_direction(z)
         second_below_largest = np.partition(below_largest, 1, axis=1)[:, 1:2]
         return np.maximum(below_largest, second_below_largest)
 
-    def slope(self, z: np.ndarray) -> np.ndarray:
+    def subgradient(self, z: np.ndarray) -> np.ndarray:
         """Return the gradient of σ at the gaps z; on a kink, the center of its subdifferential."""
-        if self is SlopeSet.INTERVAL:
+        if self is SubgradientSet.INTERVAL:
             return (1 + np.sign(z)) / 2
-        if self is SlopeSet.BALL:
-            return z / np.maximum(self.distance(z), np.finfo(float).tiny)
-        is_largest = self.ascent(z) == 0
+        if self is SubgradientSet.BALL:
+            return z / np.maximum(self.distance_to_kink(z), np.finfo(float).tiny)
+        is_largest = self.ascent_direction(z) == 0
         return is_largest / is_largest.sum(axis=1, keepdims=True)
 
-    def margin(self, s: np.ndarray) -> np.ndarray:
+    def distance_to_boundary(self, s: np.ndarray) -> np.ndarray:
         """Return for each entry of the slopes s its distance from the boundary of C."""
-        if self is SlopeSet.BALL:
-            return 1 - self.distance(s)
+        if self is SubgradientSet.BALL:
+            return 1 - self.distance_to_kink(s)
         return np.minimum(s, 1 - s)
 
 
 class Block(NamedTuple):
     """The kinks of one operation: their set of `slopes`, their `number`, and the `length` of each one's gap."""
 
-    slopes: SlopeSet
+    slopes: SubgradientSet
     number: int
     length: int

@@ -13,7 +13,7 @@ from jaxtyping import Array, ArrayLike
 from ._traversal import Atom, Interpreter, apply_equation, array_type, called_program
 from .primitives import PLAIN_CALLS
 
-__all__ = ["Operation", "Step", "Steps"]
+__all__ = ["InlinedProgram", "Operation", "Step"]
 
 _Origin = TypeVar("_Origin")
 
@@ -52,7 +52,7 @@ class Step(NamedTuple, Generic[_Origin]):
     origin: _Origin
 
 
-class Steps(Interpreter[int], Generic[_Origin]):
+class InlinedProgram(Interpreter[int], Generic[_Origin]):
     """A program as a flat list of `steps`, in which each value has a number.
 
     `arguments` and `results` are the numbers of its inputs and outputs; `types` and `constants` are indexed by number.
@@ -60,12 +60,12 @@ class Steps(Interpreter[int], Generic[_Origin]):
     enclosing call, and `top` is the origin of the whole program.
     """
 
-    def __init__(self, closed: jex.ClosedJaxpr, locate: Callable[[Operation, _Origin], _Origin], top: _Origin):
+    def __init__(self, closed: jex.ClosedJaxpr, locate: Callable[[Operation, _Origin], _Origin], root_origin: _Origin):
         self.steps: list[Step[_Origin]] = []
         self.types: dict[int, jax.core.ShapedArray] = {}
         self.constants: dict[int, ArrayLike] = {}
         self._locate = locate
-        self._origins = [top]  # of the calls that are being inlined, the innermost last
+        self._origins = [root_origin]  # of the calls that are being inlined, the innermost last
         self.arguments = [self._add_value(variable) for variable in closed.jaxpr.invars]
         self.results = self.run(closed, self.arguments)
 

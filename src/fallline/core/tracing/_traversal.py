@@ -11,11 +11,19 @@ import jax.core
 import jax.extend.core as jex
 from jaxtyping import Array, ArrayLike
 
-from .primitives import CALLS
+from .primitives import CALL_PRIMITIVES
 
 __all__ = [
-    "Atom", "Interpreter", "apply_equation", "array_type", "as_closed", "bare_jaxpr", "called_program",
-    "has_reference", "inner_programs", "uses",
+    "Atom",
+    "Interpreter",
+    "apply_equation",
+    "array_type",
+    "as_closed",
+    "bare_jaxpr",
+    "called_program",
+    "find_used_variables",
+    "inner_programs",
+    "uses_mutable_array",
 ]  # fmt: skip
 
 Atom = jex.Var | jex.Literal
@@ -46,11 +54,11 @@ def inner_programs(eqn: jex.JaxprEqn) -> list[jex.ClosedJaxpr]:
 
 def called_program(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr | None:
     """The program to which a call passes its operands as they are; None for any other equation."""
-    programs = inner_programs(eqn) if eqn.primitive.name in CALLS else []
+    programs = inner_programs(eqn) if eqn.primitive.name in CALL_PRIMITIVES else []
     return programs[0] if len(programs) == 1 and len(programs[0].jaxpr.invars) == len(eqn.invars) else None
 
 
-def has_reference(eqn: jex.JaxprEqn) -> bool:
+def uses_mutable_array(eqn: jex.JaxprEqn) -> bool:
     """Whether an equation makes, reads or writes a mutable array, through which values bypass its results."""
     return any(hasattr(atom.aval, "inner_aval") for atom in (*eqn.invars, *eqn.outvars))
 
@@ -66,13 +74,13 @@ def apply_equation(eqn: jex.JaxprEqn, operands: Sequence[ArrayLike]) -> list[Arr
     return list(results) if eqn.primitive.multiple_results else [results]
 
 
-def uses(jaxpr: jex.Jaxpr) -> tuple[set[jex.Var], set[jex.Var]]:
+def find_used_variables(jaxpr: jex.Jaxpr) -> tuple[set[jex.Var], set[jex.Var]]:
     """The variables on which the outputs depend, and those of them on which they depend without `stop_gradient`."""
     needed = {atom for atom in jaxpr.outvars if not isinstance(atom, jex.Literal)}
     differentiated = set(needed)
     for eqn in reversed(jaxpr.eqns):
         operands = [atom for atom in eqn.invars if not isinstance(atom, jex.Literal)]
-        may_write = has_reference(eqn)
+        may_write = uses_mutable_array(eqn)
         if may_write or not needed.isdisjoint(eqn.outvars):
             needed.update(operands)
         if may_write or (eqn.primitive.name != "stop_gradient" and not differentiated.isdisjoint(eqn.outvars)):
@@ -123,11 +131,11 @@ class Interpreter(abc.ABC, Generic[_Value]):
         for variable, constant in zip(jaxpr.constvars, constants, strict=True):
             values[variable] = self.constant(variable, cast(ArrayLike, constant))
 
-        # The first result of `uses` is the set of variables that the outputs depend on. An equation on a mutable array
+        # The first result of `find_used_variables` is the set of variables that the outputs depend on. An equation on a mutable array
         # is never skipped, since it acts through more than its results.
-        needed = uses(jaxpr)[0] if self.skips_unused else None
+        needed = find_used_variables(jaxpr)[0] if self.skips_unused else None
         for eqn in jaxpr.eqns:
-            if needed is not None and needed.isdisjoint(eqn.outvars) and not has_reference(eqn):
+            if needed is not None and needed.isdisjoint(eqn.outvars) and not uses_mutable_array(eqn):
                 continue
             operands = [self.read(values, atom) for atom in eqn.invars]
             body = called_program(eqn)

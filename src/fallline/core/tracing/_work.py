@@ -10,14 +10,14 @@ import jax.extend.core as jex
 
 from ._traversal import bare_jaxpr
 
-__all__ = ["Work", "work_of"]
+__all__ = ["WorkEstimate", "estimate_work"]
 
 _WHILE_ITERATIONS = 30  # assumed for a `while` loop in set-up code, such as a power iteration
 _PARTIAL_READS = ("gather", "dynamic_slice", "slice")
 _PARTIAL_WRITES = ("dynamic_update_slice", "scatter")  # as prefixes of the primitives' names
 
 
-class Work(NamedTuple):
+class WorkEstimate(NamedTuple):
     """The number of operations, the array entries that they handle, and those entries with every iteration counted."""
 
     operations: int
@@ -25,23 +25,23 @@ class Work(NamedTuple):
     repeated_entries: int
 
 
-def work_of(jaxpr: jex.Jaxpr) -> Work:
+def estimate_work(jaxpr: jex.Jaxpr) -> WorkEstimate:
     """Estimate the work of a program, including that of the programs inside it."""
     return _add_up([_estimate_equation(eqn) for eqn in jaxpr.eqns])
 
 
-def _add_up(parts: list[Work]) -> Work:
-    return Work(
+def _add_up(parts: list[WorkEstimate]) -> WorkEstimate:
+    return WorkEstimate(
         operations=sum(part.operations for part in parts),
         entries=sum(part.entries for part in parts),
         repeated_entries=sum(part.repeated_entries for part in parts),
     )
 
 
-def _estimate_equation(eqn: jex.JaxprEqn) -> Work:
+def _estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     """Estimate the work of an equation: that of its inner programs, or else the size of its largest array.
 
-    `Work` counts the operations, the array entries that they handle, and those entries again with every iteration of a
+    `WorkEstimate` counts the operations, the array entries that they handle, and those entries again with every iteration of a
     loop counted (`repeated_entries`).
     """
     name = eqn.primitive.name
@@ -49,7 +49,7 @@ def _estimate_equation(eqn: jex.JaxprEqn) -> Work:
     parameters = jax.tree.leaves(list(eqn.params.values()))
     bodies = [bare_jaxpr(value) for value in parameters if isinstance(value, jex.Jaxpr | jex.ClosedJaxpr)]
     if bodies and not is_partial_write:  # the body of a scatter only combines two numbers
-        work = _add_up([work_of(body) for body in bodies])
+        work = _add_up([estimate_work(body) for body in bodies])
 
         # A `scan` states its length, and a call or a branch runs once. For a `while` loop a typical count is assumed.
         iterations = _WHILE_ITERATIONS if name == "while" else int(eqn.params.get("length", 1))
@@ -63,4 +63,4 @@ def _estimate_equation(eqn: jex.JaxprEqn) -> Work:
     else:
         arrays = [*eqn.invars, *eqn.outvars]
     entries = max((math.prod(getattr(array.aval, "shape", ())) for array in arrays), default=0)
-    return Work(operations=1, entries=entries, repeated_entries=entries)
+    return WorkEstimate(operations=1, entries=entries, repeated_entries=entries)

@@ -23,8 +23,8 @@ from jax.experimental import multihost_utils
 from jaxtyping import PyTree
 
 from ..arrays import trees
-from ..running.hosts import is_spread
-from .program import Reader
+from ..running.hosts import is_multiprocess_array
+from .program import JaxprKeyBuilder
 
 __all__ = ["fingerprint"]
 
@@ -42,9 +42,9 @@ class _Hash(Protocol):
     def update(self, data: PyTree, /) -> None: ...
 
 
-def fingerprint(*things: object) -> str:
+def fingerprint(*objects: object) -> str:
     """Hash arrays, plain values, containers of them, and traced programs (`ClosedJaxpr`)."""
-    return _ContentHasher().digest(things).hex()[:32]
+    return _ContentHasher().digest(objects).hex()[:32]
 
 
 class _HashedByContent:
@@ -54,16 +54,16 @@ class _HashedByContent:
         self.value = value
 
 
-class _ContentReader(Reader):
+class _ContentKeyBuilder(JaxprKeyBuilder):
     """Reads the key of a traced program, but leaves arrays and unknown objects to be hashed by their content."""
 
-    def array(self, value: object) -> Hashable:
+    def array_key(self, value: object) -> Hashable:
         return _HashedByContent(value)
 
-    def unknown(self, value: object) -> Hashable:
+    def opaque_key(self, value: object) -> Hashable:
         return _HashedByContent(value)
 
-    def parameters(self, eqn: jex.JaxprEqn) -> Hashable:
+    def equation_parameters_key(self, eqn: jex.JaxprEqn) -> Hashable:
         """Return a hashable summary of those parameters of an equation that can change its results."""
         name = eqn.primitive.name
         only_prints = name.startswith("debug_") or (name == "io_callback" and not eqn.params["result_avals"])
@@ -80,7 +80,7 @@ class _ContentReader(Reader):
 
         # This setting of JAX is no parameter of the equation, but it changes the random bits.
         is_partitionable = getattr(eqn.ctx, "threefry_partitionable", None)
-        return (is_partitionable, self.parameter(parameters))
+        return (is_partitionable, self.parameter_key(parameters))
 
 
 class _ContentHasher:
@@ -122,7 +122,7 @@ class _ContentHasher:
     def _list_parts(self, value: object) -> tuple[object, ...]:
         """List the parts of an object that its hash covers."""
         if isinstance(value, jex.ClosedJaxpr | jex.Jaxpr):
-            return (_ContentReader().parameter(value),)
+            return (_ContentKeyBuilder().parameter_key(value),)
         if isinstance(value, list):
             return tuple(value)
         if isinstance(value, set | frozenset):  # sorted, since a set has no fixed order
@@ -170,12 +170,12 @@ def _list_python_parts(value: object) -> tuple[object, ...]:
 
 def _feed_array(running_hash: _Hash, array: PyTree) -> None:
     """Add the dtype, shape and bytes of an array to a running hash. The array may be spread over several hosts."""
-    if is_spread(array):  # each process hashes its own shards, and all of them combine the hashes
+    if is_multiprocess_array(array):  # each process hashes its own shards, and all of them combine the hashes
         local_hash = hashlib.sha256()
         for shard in sorted(array.addressable_shards, key=lambda shard: str(shard.index)):
             local_hash.update(np.ascontiguousarray(shard.data).tobytes())
         content = np.asarray(multihost_utils.process_allgather(np.frombuffer(local_hash.digest(), np.uint8)))
-    elif trees.is_key(array):
+    elif trees.is_random_key(array):
         content = np.asarray(jax.random.key_data(array))
     else:
         content = np.asarray(array)

@@ -36,7 +36,7 @@ class Layer(NamedTuple):
     def matrix(self, x: PyTree) -> Float[Array, "inputs outputs"]:
         """Extract the layer from the model `x` as a matrix, with the bias as its last row."""
         leaves = jax.tree.leaves(x)
-        xp = arrays.namespace(leaves)
+        xp = arrays.array_namespace(leaves)
         weights = xp.moveaxis(leaves[self.weights], self.axes, tuple(range(len(self.axes))))
         weights = weights.reshape(math.prod(weights.shape[: len(self.axes)]), -1)
         if self.bias is None:
@@ -50,10 +50,10 @@ class Layer(NamedTuple):
         and `self.axes` are the axes of the weights that are contracted with the layer's input.
         """
         leaves, structure = jax.tree.flatten(x)
-        xp = arrays.namespace(leaves)
+        xp = arrays.array_namespace(leaves)
         if self.bias is not None:
             old_bias = leaves[self.bias]
-            leaves[self.bias] = arrays.convert(matrix[-1].reshape(old_bias.shape), old_bias)
+            leaves[self.bias] = arrays.convert_like(matrix[-1].reshape(old_bias.shape), old_bias)
             matrix = matrix[:-1]
 
         # The rows of the matrix run over the input axes. So reshape it like the weights with those axes in front, and
@@ -61,7 +61,7 @@ class Layer(NamedTuple):
         front_axes = tuple(range(len(self.axes)))
         old_weights = xp.moveaxis(leaves[self.weights], self.axes, front_axes)
         new_weights = xp.moveaxis(matrix.reshape(old_weights.shape), front_axes, self.axes)
-        leaves[self.weights] = arrays.convert(new_weights, old_weights)
+        leaves[self.weights] = arrays.convert_like(new_weights, old_weights)
         return jax.tree.unflatten(structure, leaves)
 
 
@@ -103,9 +103,9 @@ def layer_inputs(
 
     expected = "dense or convolutional layers, each with its own array of weights"
     if not finder.layers:
-        raise InputError("x0", "a model without such a layer", expected)
+        raise InputError("x0", got="a model without such a layer", expected=expected)
     if len({layer.weights for layer in finder.layers}) < len(finder.layers):
-        raise InputError("x0", "a model that uses an array in two layers", expected)
+        raise InputError("x0", got="a model that uses an array in two layers", expected=expected)
     return finder.layers, finder.inputs
 
 

@@ -12,21 +12,21 @@ from jaxtyping import Array, ArrayLike
 from ..._deprecated import serve_old_names
 from ._traversal import array_type
 
-__all__ = ["opened", "reverse_pass", "run", "scan_operands"]
+__all__ = ["constants_to_inputs", "count_scan_operands", "evaluate_jaxpr", "trace_custom_vjp"]
 
 
-def opened(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
+def constants_to_inputs(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
     """Turn the constants of a traced program into its first inputs. Return that program and the constants' values."""
     jaxpr = closed.jaxpr
     return jaxpr.replace(constvars=[], invars=[*jaxpr.constvars, *jaxpr.invars]), list(closed.consts)
 
 
-def run(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike]) -> list[Array]:
+def evaluate_jaxpr(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike]) -> list[Array]:
     """Evaluate a program that has no constants."""
     return jex.jaxpr_as_fun(jex.ClosedJaxpr(jaxpr, ()))(*inputs)
 
 
-def reverse_pass(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
+def trace_custom_vjp(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
     """Trace the value and the vector–Jacobian product of a `custom_vjp_call`, so that its custom rule can be read."""
     # Build a program that consists of this one equation. The called function's jaxpr only serves as a template.
     operands = [jex.Var(atom.aval) for atom in eqn.invars]
@@ -41,7 +41,7 @@ def reverse_pass(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
     def value_and_vjp(*inputs: Array) -> tuple[list[Array], tuple[Array, ...]]:
         def call_with(*differentiable_inputs: Array) -> list[Array]:
             replacements = dict(zip(differentiable_indices, differentiable_inputs, strict=True))
-            outputs = run(call, [replacements.get(index, value) for index, value in enumerate(inputs)])
+            outputs = evaluate_jaxpr(call, [replacements.get(index, value) for index, value in enumerate(inputs)])
             return [output for output in outputs if jnp.issubdtype(output.dtype, jnp.inexact)]
 
         outputs, pullback = jax.vjp(call_with, *(inputs[index] for index in differentiable_indices))
@@ -52,7 +52,7 @@ def reverse_pass(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
     return jax.make_jaxpr(value_and_vjp)(*(operand.aval for operand in operands))
 
 
-def scan_operands(eqn: jex.JaxprEqn) -> tuple[int, int] | None:
+def count_scan_operands(eqn: jex.JaxprEqn) -> tuple[int, int] | None:
     """Return how many operands of a `scan` are constants and how many are carried, or None for an unknown layout."""
     params = eqn.params
     try:

@@ -12,10 +12,10 @@ import jax.extend.core as jex
 from jaxtyping import Array, ArrayLike
 
 from ..arrays import trees
-from ..errors import InputError, in_one_line
+from ..errors import InputError, summarize_error
 from ._traversal import Atom, Interpreter, apply_equation, array_type
-from .primitives import CALLS, PLAIN_CALLS
-from .smoothness import bodies
+from .primitives import CALL_PRIMITIVES, PLAIN_CALLS
+from .smoothness import list_inner_programs
 
 __all__ = ["Operation", "follow", "follow_marks"]
 
@@ -67,8 +67,8 @@ def follow(network: Callable[[Array], Array], x: Array, mark: _Mark, rule: Rule[
             _add_location(error, last_weights_path)
             raise
 
-    # With `CALLS`, the rule also sees the operations inside functions that have custom derivatives.
-    (result,), (result_mark,) = follow_marks(traced_network, [x], [mark], apply_rule, CALLS)
+    # With `CALL_PRIMITIVES`, the rule also sees the operations inside functions that have custom derivatives.
+    (result,), (result_mark,) = follow_marks(traced_network, [x], [mark], apply_rule, CALL_PRIMITIVES)
     return result, result_mark
 
 
@@ -79,10 +79,10 @@ def _trace_network(network: Callable[[Array], Array], x: Array) -> jex.ClosedJax
     except InputError:  # a PyTorch module has named its layer
         raise
     except Exception as error:
-        got = f"{type(network).__name__}, which fails for {trees.describe(x)} with {in_one_line(error)}"
-        raise InputError("model", got, "a network that takes one such input") from error
+        got = f"{type(network).__name__}, which fails for {trees.describe_array(x)} with {summarize_error(error)}"
+        raise InputError("model", got, expected="a network that takes one such input") from error
     if len(closed.out_avals) != 1:
-        raise InputError("model", f"a function with {len(closed.out_avals)} results", "one array")
+        raise InputError("model", got=f"a function with {len(closed.out_avals)} results", expected="one array")
     return closed
 
 
@@ -125,7 +125,7 @@ class _MarkInterpreter(Interpreter[_Marked[_Mark]], Generic[_Mark]):
     def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Marked[_Mark]]) -> list[_Marked[_Mark]]:
         """Enter a call with a marked operand, unless its function is known to be smooth as a whole."""
         is_marked = [mark is not None for _, mark in operands]
-        if any(is_marked) and eqn.primitive.name in self._calls and bodies(eqn, is_marked):
+        if any(is_marked) and eqn.primitive.name in self._calls and list_inner_programs(eqn, is_marked):
             return self.run(body, operands)
         return self.equation(eqn, operands)
 

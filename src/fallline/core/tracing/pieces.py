@@ -22,15 +22,15 @@ from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ._traversal import Interpreter, apply_equation
-from .layout import scan_operands
-from .primitives import CALLS
-from .smoothness import KinkMap, Site
+from .layout import count_scan_operands
+from .primitives import CALL_PRIMITIVES
+from .smoothness import KinkMap, KinkSite
 
 __all__ = ["Kinked", "Piece", "Pieces"]
 
-_BATCH = 16  # gradients that are computed at once, which bounds their memory
+_GRADIENT_BATCH_SIZE = 16  # gradients that are computed at once, which bounds their memory
 _MAX_WINDOW = 64  # entries of a pooling window whose gaps are computed; each takes a copy of the operand
-_PROBES = 3  # random directions along which gaps are compared; different gaps agree in all of them hardly ever
+_NUM_PROBES = 3  # random directions along which gaps are compared; different gaps agree in all of them hardly ever
 
 _Parameters = Mapping[str, PyTree]
 
@@ -41,17 +41,17 @@ class Pieces(Interpreter[Array]):
     `sides` has one boolean for each gap, True for the positive side, and selects the piece to evaluate; by default that
     of the point.
 
-    **Attributes:** for each operation with gaps, `names` has its name, `found` its gaps, and `has_sides` whether its
-    sides can be given; where they cannot, it is evaluated as it is. `unknown` names the operations whose gaps cannot be
+    **Attributes:** for each operation with gaps, `operation_names` has its name, `collected_gaps` its gaps, and `has_sides` whether its
+    sides can be given; where they cannot, it is evaluated as it is. `unlocated_kinks` names the operations whose gaps cannot be
     computed.
     """
 
     skips_unused = True
 
     def __init__(self, sides: Bool[Array | np.ndarray, " gaps"] | None = None) -> None:
-        self.names: list[str] = []
-        self.found: list[Array] = []
-        self.unknown: list[str] = []
+        self.operation_names: list[str] = []
+        self.collected_gaps: list[Array] = []
+        self.unlocated_kinks: list[str] = []
         self.has_sides: list[bool] = []
         self._sides = sides
         self._kink_maps: list[KinkMap] = []  # of the programs that are being run, the innermost last
@@ -66,7 +66,7 @@ class Pieces(Interpreter[Array]):
         """Compute the gaps at `x`, as one flat array for each operation."""
         self.value(problem, x)
         # NaN comes from −∞ − (−∞), in a maximum over masked entries. That is no kink.
-        return [jnp.nan_to_num(jnp.ravel(gap).astype(trees.real_dtype(x)), nan=jnp.inf) for gap in self.found]
+        return [jnp.nan_to_num(jnp.ravel(gap).astype(trees.real_dtype(x)), nan=jnp.inf) for gap in self.collected_gaps]
 
     def _run_program(self, kink_map: KinkMap, inputs: list[Array]) -> list[Array]:
         self._kink_maps.append(kink_map)
@@ -85,38 +85,38 @@ class Pieces(Interpreter[Array]):
         if site is None:
             return apply_equation(eqn, operands)
 
-        # `site.inner` describes the inner programs. A call has one, and is inlined.
-        if site.inner and eqn.primitive.name in CALLS:
-            return self._run_program(site.inner[0], operands)
+        # `site.inner_kink_maps` describes the inner programs. A call has one, and is inlined.
+        if site.inner_kink_maps and eqn.primitive.name in CALL_PRIMITIVES:
+            return self._run_program(site.inner_kink_maps[0], operands)
 
         # Loops and branches may have kinks inside. The kink of a `where` is recorded at its comparison (the "switch"),
         # which knows the compared numbers.
-        self._collect_inner_gaps(eqn, site.inner, operands)
-        has_own_kink = bool(site.kink) and not _follows_comparison(site)
-        if site.is_switch or has_own_kink:
+        self._collect_inner_gaps(eqn, site.inner_kink_maps, operands)
+        has_own_kink = bool(site.kink_name) and not _follows_comparison(site)
+        if site.compares_reals or has_own_kink:
             result_on_sides = self._collect_own_gaps(eqn, site, operands)
             if result_on_sides is not None:
                 return [result_on_sides]
         return apply_equation(eqn, operands)
 
-    def _collect_own_gaps(self, eqn: jex.JaxprEqn, site: Site, operands: list[Array]) -> Array | None:
-        """Record the gaps of a comparison (`site.is_switch`) or of an operation with a kink, such as `abs`.
+    def _collect_own_gaps(self, eqn: jex.JaxprEqn, site: KinkSite, operands: list[Array]) -> Array | None:
+        """Record the gaps of a comparison (`site.compares_reals`) or of an operation with a kink, such as `abs`.
 
         Return the equation's result on the branches that `_sides` selects. Return None, so that the caller evaluates
         the equation as usual, if no sides were given or the operation has no rule for them. An operation whose gaps
-        cannot be computed is added to `unknown`.
+        cannot be computed is added to `unlocated_kinks`.
         """
-        name = "comparison" if site.is_switch else site.kink
-        gaps = operands[0] - operands[1] if site.is_switch else _compute_gaps(eqn, operands)
+        name = "comparison" if site.compares_reals else site.kink_name
+        gaps = operands[0] - operands[1] if site.compares_reals else _compute_gaps(eqn, operands)
         if gaps is None:
-            self.unknown.append(name)
+            self.unlocated_kinks.append(name)
             return None
 
         is_complex = any(map(jnp.iscomplexobj, operands))
         evaluate_on_sides = None if is_complex else _RESULT_ON_SIDES.get(eqn.primitive.name)
 
-        # `_sides` is one flat vector for all gaps, in the order in which they are recorded in `found`.
-        offset = sum(earlier.size for earlier in self.found)
+        # `_sides` is one flat vector for all gaps, in the order in which they are recorded in `collected_gaps`.
+        offset = sum(earlier.size for earlier in self.collected_gaps)
         self._record(name, gaps, has_sides=evaluate_on_sides is not None)
 
         if self._sides is None or evaluate_on_sides is None:
@@ -126,24 +126,24 @@ class Pieces(Interpreter[Array]):
 
     def _collect_inner_gaps(self, eqn: jex.JaxprEqn, bodies: list[KinkMap], operands: list[Array]) -> None:
         """Record the gaps of the programs inside a branch or a loop. Their sides cannot be given."""
-        if not any(body.names or body.has_switch for body in bodies):
+        if not any(body.kink_names or body.has_real_comparison for body in bodies):
             return
         name = eqn.primitive.name
-        scan_layout = scan_operands(eqn) if name == "scan" else None
+        scan_layout = count_scan_operands(eqn) if name == "scan" else None
         if name == "cond":
             self._collect_branch_gaps(bodies, operands[0], operands[1:])
         elif scan_layout is not None:
             self._collect_scan_gaps(eqn, bodies[0], operands, *scan_layout)
         else:
-            self.unknown += [f"{kink} in {name}" for body in bodies for kink in sorted(body.names)]
+            self.unlocated_kinks += [f"{kink} in {name}" for body in bodies for kink in sorted(body.kink_names)]
 
     def _collect_branch_gaps(self, branches: list[KinkMap], taken_branch: Array, operands: list[Array]) -> None:
         """Record the gaps of all branches of a `cond`. Those of a branch that is not taken are infinite."""
         for index, branch in enumerate(branches):
             pieces = Pieces()
             pieces._run_program(branch, operands)
-            self.unknown += pieces.unknown
-            for name, gaps in zip(pieces.names, pieces.found, strict=True):
+            self.unlocated_kinks += pieces.unlocated_kinks
+            for name, gaps in zip(pieces.operation_names, pieces.collected_gaps, strict=True):
                 self._record(name, jnp.where(taken_branch == index, gaps, jnp.inf))
 
     def _collect_scan_gaps(
@@ -164,24 +164,24 @@ class Pieces(Interpreter[Array]):
             nonlocal body_pieces
             body_pieces = Pieces()  # a new one each time, since `scan` may trace the step more than once
             outputs = body_pieces._run_program(body, [*constants, *carry, *rows])
-            return outputs[:carry_count], body_pieces.found
+            return outputs[:carry_count], body_pieces.collected_gaps
 
         _, stacked_gaps = jax.lax.scan(step, initial_carry, scanned, eqn.params["length"], eqn.params["reverse"])
 
         # The last interpreter supplies the names of the operations, which are the same in every iteration.
-        self.unknown += body_pieces.unknown
-        for name, gaps in zip(body_pieces.names, stacked_gaps, strict=True):
+        self.unlocated_kinks += body_pieces.unlocated_kinks
+        for name, gaps in zip(body_pieces.operation_names, stacked_gaps, strict=True):
             self._record(name, gaps)
 
     def _record(self, name: str, gaps: Array, has_sides: bool = False) -> None:
-        self.names.append(name)
-        self.found.append(gaps)
+        self.operation_names.append(name)
+        self.collected_gaps.append(gaps)
         self.has_sides.append(has_sides)
 
 
-def _follows_comparison(site: Site) -> bool:
+def _follows_comparison(site: KinkSite) -> bool:
     """Tell whether the kink of an equation is that of the comparison before it, which has the gaps."""
-    return site.kink in ("where", "comparison") or (site.kink == "cond" and bool(site.inner))
+    return site.kink_name in ("where", "comparison") or (site.kink_name == "cond" and bool(site.inner_kink_maps))
 
 
 class Kinked(Problem):
@@ -210,7 +210,7 @@ class Kinked(Problem):
         **Returns:** the gaps, and for each the index of the gap that represents its group.
         """
         flat_x = trees.flatten(x)
-        directions = jnp.asarray(np.random.default_rng(0).standard_normal((_PROBES, flat_x.size)), flat_x.dtype)
+        directions = jnp.asarray(np.random.default_rng(0).standard_normal((_NUM_PROBES, flat_x.size)), flat_x.dtype)
 
         def differentiate_gaps(direction: Array) -> tuple[Array, Array]:
             return jax.jvp(lambda point: self.gaps(trees.unflatten(point, x)), (flat_x,), (direction,))
@@ -264,7 +264,7 @@ class Piece(Problem):
         """Compute the value, and the gaps at `places`."""
         pieces = Pieces(self.sides)
         value = pieces.value(self.objective, x)
-        all_gaps = jnp.concatenate([jnp.ravel(gaps) for gaps in pieces.found])
+        all_gaps = jnp.concatenate([jnp.ravel(gaps) for gaps in pieces.collected_gaps])
         gaps = jnp.take(all_gaps, self.places, mode="fill", fill_value=0)
         return value + self.multipliers @ gaps, gaps
 
@@ -292,8 +292,8 @@ class Piece(Problem):
 
         # Pad with an index that is no gap, since a last, smaller batch would be compiled separately.
         count = len(self.places)
-        indices = jnp.pad(self.places, (0, -count % _BATCH), constant_values=len(self.sides))
-        return jax.lax.map(gradient_with_switched, indices, batch_size=_BATCH)[:count]
+        indices = jnp.pad(self.places, (0, -count % _GRADIENT_BATCH_SIZE), constant_values=len(self.sides))
+        return jax.lax.map(gradient_with_switched, indices, batch_size=_GRADIENT_BATCH_SIZE)[:count]
 
     def second_order(self, x: PyTree) -> tuple[Float[Array, " n"], Float[Array, "n n"], Float[Array, "m n"]]:
         """Compute gradient, Hessian and the Jacobian of the gaps for the flat point, by one product a coordinate."""

@@ -7,13 +7,14 @@ from collections.abc import Iterator, Sequence
 import jax.extend.core as jex
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ._traversal import Atom, array_type, bare_jaxpr
-from .primitives import CALLS, names
+from .primitives import CALL_PRIMITIVES, name_set
 
-__all__ = ["is_pointwise", "needs_32_bits", "same_arithmetic"]
+__all__ = ["has_same_arithmetic", "needs_32_bits", "treats_rows_independently"]
 
 # With the points on the first axis of their operands and results, these do not mix them.
-_ROWWISE = CALLS | names("""
+_ROWWISE = CALL_PRIMITIVES | name_set("""
     add add_any sub mul div neg pow integer_pow square sqrt rsqrt cbrt exp exp2 expm1 log log1p logistic erf erfc
     erf_inv sin cos tan asin acos atan atan2 sinh cosh tanh asinh acosh atanh lgamma digamma igamma igammac bessel_i0e
     bessel_i1e abs max min sign floor ceil round rem clamp eq ne lt le gt ge and or not is_finite select_n complex conj
@@ -37,16 +38,16 @@ def _list_shapes(atoms: Sequence[Atom]) -> list[tuple[int, ...]]:
     return [getattr(atom.aval, "shape", ()) for atom in atoms]
 
 
-def is_pointwise(jaxpr: jex.Jaxpr, count: int, arrays: int) -> bool:
+def treats_rows_independently(jaxpr: jex.Jaxpr, num_rows: int, num_data_arrays: int) -> bool:
     """Tell whether row i of the result depends on no other rows of the data than i.
 
-    The data have `count` rows, and are the last inputs of the program, `arrays` of them. Any axis of that length is
+    The data have `num_rows` rows, and are the last inputs of the program, `num_data_arrays` of them. Any axis of that length is
     taken for the axis of the rows.
     """
-    other_inputs = jaxpr.invars[: len(jaxpr.invars) - arrays]
-    if any(count in shape for shape in _list_shapes(other_inputs)):
+    other_inputs = jaxpr.invars[: len(jaxpr.invars) - num_data_arrays]
+    if any(num_rows in shape for shape in _list_shapes(other_inputs)):
         return False
-    return all(_keeps_rows_apart(eqn, count) for eqn in _walk_equations(jaxpr))
+    return all(_keeps_rows_apart(eqn, num_rows) for eqn in _walk_equations(jaxpr))
 
 
 def _keeps_rows_apart(eqn: jex.JaxprEqn, row_count: int) -> bool:
@@ -71,7 +72,7 @@ def _keeps_rows_apart(eqn: jex.JaxprEqn, row_count: int) -> bool:
     captured = [array for parameter in eqn.params.values() for array in getattr(parameter, "consts", ())]
     if any(row_count in np.shape(constant) for constant in (*literals, *captured)):
         return False
-    if name in CALLS:  # the equations of its body are checked in their turn
+    if name in CALL_PRIMITIVES:  # the equations of its body are checked in their turn
         return True
 
     # A reduction over the rows loses their axis, and a gather from them may pick any row.
@@ -80,7 +81,7 @@ def _keeps_rows_apart(eqn: jex.JaxprEqn, row_count: int) -> bool:
     return result_has_rows and not gathers_from_rows
 
 
-def same_arithmetic(one: jex.Jaxpr, other: jex.Jaxpr) -> bool:
+def has_same_arithmetic(one: jex.Jaxpr, other: jex.Jaxpr) -> bool:
     """Tell whether two programs have the same operations and literals.
 
     Traces of a function for two numbers of rows do, unless it computes with that number.
@@ -106,3 +107,6 @@ def _narrows_precision(eqn: jex.JaxprEqn) -> bool:
     source = array_type(eqn.invars[0])
     is_from_64_bits = source.dtype in (np.float64, np.complex128) and not source.weak_type
     return is_from_64_bits and str(array_type(eqn.outvars[0]).dtype) in ("float32", "float16", "bfloat16", "complex64")
+
+
+serve_old_names(__name__)

@@ -6,18 +6,20 @@ verdict.
 
 from __future__ import annotations
 
-__all__ = ["CALLS", "COMPARISONS", "KINKED", "KNOWN", "PLAIN_CALLS", "names"]
+from ..._deprecated import serve_old_names
+
+__all__ = ["CALL_PRIMITIVES", "COMPARISONS", "KNOWN_PRIMITIVES", "NONSMOOTH_PRIMITIVES", "PLAIN_CALLS", "name_set"]
 
 
-def names(text: str) -> frozenset[str]:
+def name_set(text: str) -> frozenset[str]:
     """Split a text into a set of names."""
     return frozenset(text.split())
 
 
-COMPARISONS = names("eq ne lt le gt ge")
+COMPARISONS = name_set("eq ne lt le gt ge")
 
 # `svd`, `eig` and their kin have kinks where singular values vanish or eigenvalues meet; callbacks cannot be read.
-KINKED = names("""
+NONSMOOTH_PRIMITIVES = name_set("""
     abs max min reduce_max reduce_min cummax cummin reduce_window_max reduce_window_min scatter-max scatter-min
     pmax pmin select_and_scatter select_and_scatter_add select_and_gather_add sort top_k approx_top_k argmax argmin
     sign floor ceil round rem clamp nextafter reduce_precision bitcast_convert_type eq_to le_to lt_to
@@ -25,12 +27,14 @@ KINKED = names("""
 """)
 
 # Each evaluates one inner program on its operands. Inlining a plain call changes no derivative or batching rule.
-PLAIN_CALLS = names("jit call closed_call eval_jaxpr checkpoint remat2")
-CALLS = PLAIN_CALLS | names("composite custom_vmap_call custom_jvp_call custom_vjp_call custom_vjp_call_jaxpr")
+PLAIN_CALLS = name_set("jit call closed_call eval_jaxpr checkpoint remat2")
+CALL_PRIMITIVES = PLAIN_CALLS | name_set(
+    "composite custom_vmap_call custom_jvp_call custom_vjp_call custom_vjp_call_jaxpr"
+)
 
-_CONTROL = names("cond scan while shard_map reduce reduce_window custom_linear_solve linear_solve linear_call")
+_CONTROL = name_set("cond scan while shard_map reduce reduce_window custom_linear_solve linear_solve linear_call")
 
-_SMOOTH = names("""
+_SMOOTH = name_set("""
     add add_any sub mul div neg fma fmuladd pow integer_pow square one_minus_square sqrt rsqrt cbrt polynomial
     exp exp2 expm1 exp2m1 log log2 log1p log2p1 logistic erf erfc erf_inv
     sin cos tan asin acos atan atan2 sinh cosh tanh asinh acosh atanh sinpi cospi tanpi asinpi acospi atanpi atan2pi
@@ -44,7 +48,7 @@ _SMOOTH = names("""
     coo_matmat coo_matvec coo_todense csr_matmat csr_matvec csr_todense
 """)
 
-_MOVES = names("""
+_DATA_MOVEMENT = name_set("""
     broadcast_in_dim reshape squeeze transpose rev pad slice dynamic_slice dynamic_update_slice concatenate split
     stack unstack tile gather scatter scatter-add scatter-sub scatter-mul select_n convert_element_type iota
     copy stage name stop_gradient optimization_barrier empty empty2 zeros_like platform_index
@@ -53,11 +57,16 @@ _MOVES = names("""
 """)
 
 # Their operands are integers, flags or keys, or their results are: a jump is reported where such a value is made.
-_DISCRETE = names("""
+_DISCRETE = name_set("""
     and or not xor reduce_and reduce_or reduce_xor shift_left shift_right_arithmetic shift_right_logical
     clz population_count mulhi is_finite unvmap_all unvmap_any unvmap_max
     random_bits random_clone random_fold_in random_seed random_split random_unwrap random_wrap random_poisson
     threefry2x32 iota_2x32_shape rng_bit_generator
 """)
 
-KNOWN = COMPARISONS | KINKED | CALLS | _CONTROL | _SMOOTH | _MOVES | _DISCRETE
+KNOWN_PRIMITIVES = (
+    COMPARISONS | NONSMOOTH_PRIMITIVES | CALL_PRIMITIVES | _CONTROL | _SMOOTH | _DATA_MOVEMENT | _DISCRETE
+)
+
+
+serve_old_names(__name__)

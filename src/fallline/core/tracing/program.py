@@ -25,18 +25,27 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike, PyTree
 
+from ..._deprecated import serve_old_names
 from ._traversal import Atom, array_type
-from .layout import opened, reverse_pass, run
-from .primitives import KNOWN
-from .smoothness import kinks
-from .sums_of_squares import Term, squares, values_of
+from .layout import constants_to_inputs, evaluate_jaxpr, trace_custom_vjp
+from .primitives import KNOWN_PRIMITIVES
+from .smoothness import find_nonsmooth_primitives
+from .sums_of_squares import Term, compute_square_bases, match_sum_of_squares
 
-__all__ = ["MIXED_PRECISION", "Identity", "Program", "Reader", "Static", "mixes_precisions", "trace"]
+__all__ = [
+    "MIXED_PRECISION_MESSAGE",
+    "IdentityKey",
+    "JaxprKeyBuilder",
+    "Program",
+    "StaticPart",
+    "mixes_precisions",
+    "trace_to_program",
+]
 
-MIXED_PRECISION = "captures a NumPy array that JAX has already compiled in another precision"
+MIXED_PRECISION_MESSAGE = "captures a NumPy array that JAX has already compiled in another precision"
 
 
-class Identity:
+class IdentityKey:
     """A key that is equal only for the same object, or for the same method of the same object."""
 
     def __init__(self, fn: object):
@@ -44,7 +53,7 @@ class Identity:
         self.ids = (id(fn.__self__), id(fn.__func__)) if isinstance(fn, types.MethodType) else (id(fn),)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Identity) and self.ids == other.ids
+        return isinstance(other, IdentityKey) and self.ids == other.ids
 
     def __hash__(self) -> int:
         return hash(self.ids)
@@ -61,7 +70,7 @@ _MAX_DERIVATIVE_ORDER = 3  # of the objective that any oracle takes
 def _array_key(array: Array | np.ndarray | np.generic) -> Hashable:
     """Return a key that is equal for arrays with the same bits. A tracer equals only itself."""
     if isinstance(array, jax.core.Tracer):
-        return Identity(array)
+        return IdentityKey(array)
     if isinstance(array, jax.Array) and jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
         return (str(array.dtype), _array_key(jax.random.key_data(array)))
     array = np.asarray(array)
@@ -72,18 +81,18 @@ def _type_key(aval: jax.core.AbstractValue) -> Hashable:
     return (getattr(aval, "shape", None), str(getattr(aval, "dtype", aval)), getattr(aval, "weak_type", False))
 
 
-class Reader:
+class JaxprKeyBuilder:
     """Builds a hashable key from the structure of a jaxpr. Equal keys mean equal functions and derivatives."""
 
     def __init__(self) -> None:
         self._derivative_order = 0
         self._jit_depth = 0
 
-    def array(self, value: Array | np.ndarray | np.generic) -> Hashable:
+    def array_key(self, value: Array | np.ndarray | np.generic) -> Hashable:
         """Return the key of an array."""
         return _array_key(value)
 
-    def parameter(self, value: object) -> Hashable:
+    def parameter_key(self, value: object) -> Hashable:
         """Return a hashable key for one parameter of an equation, which may be a container or an inner program."""
         type_name = type(value).__name__
         if isinstance(value, _COMPARED_BY_VALUE):
@@ -91,31 +100,31 @@ class Reader:
         if isinstance(value, float | complex):  # by text, so that NaN equals NaN, and −0 differs from 0
             return (type_name, repr(value))
         if isinstance(value, jex.ClosedJaxpr):
-            return ("closed", self.jaxpr(value.jaxpr), tuple(map(self.array, value.consts)))
+            return ("closed", self.jaxpr_key(value.jaxpr_key), tuple(map(self.array_key, value.consts)))
         if isinstance(value, jex.Jaxpr):
-            return ("jaxpr", self.jaxpr(value))
+            return ("jaxpr", self.jaxpr_key(value))
         if isinstance(value, tuple | list):
-            return (type_name, *map(self.parameter, value))
+            return (type_name, *map(self.parameter_key, value))
         if isinstance(value, dict):
-            return ("dict", *((name, self.parameter(item)) for name, item in sorted(value.items())))
+            return ("dict", *((name, self.parameter_key(item)) for name, item in sorted(value.items())))
         if isinstance(value, np.ndarray | np.generic | jax.Array):
-            return self.array(value)
+            return self.array_key(value)
         if isinstance(value, jax.core.AbstractValue):
             return _type_key(value)
         if type(value).__module__.startswith("jax.") and type_name in _COMPARED_BY_TEXT:
             return (type_name, str(value))
-        return self.unknown(value)
+        return self.opaque_key(value)
 
-    def unknown(self, value: object) -> Hashable:
+    def opaque_key(self, value: object) -> Hashable:
         """Return the key of any other parameter: its identity, or that of the callback which JAX has wrapped in it."""
         if isinstance(value, _FlatCallback):
-            return (Identity(value.callback_func), self.parameter(value.in_tree))
+            return (IdentityKey(value.callback_func), self.parameter_key(value.in_tree))
         if isinstance(value, types.FunctionType) and value.__module__ == "jax._src.debugging":
             captured = [cell.cell_contents for cell in value.__closure__ or ()]
-            return (value.__code__, *map(self.parameter, captured))
-        return Identity(value)
+            return (value.__code__, *map(self.parameter_key, captured))
+        return IdentityKey(value)
 
-    def parameters(self, eqn: jex.JaxprEqn) -> Hashable:
+    def equation_parameters_key(self, eqn: jex.JaxprEqn) -> Hashable:
         """Return a hashable key for the parameters of an equation, including its inner programs and derivative rules.
 
         Two equations of the same primitive with equal keys compute the same function, with the same derivatives.
@@ -128,18 +137,18 @@ class Reader:
             return self._custom_vjp_key(eqn)
 
         # An unknown primitive is compared by identity, since another library could use the same name for another one.
-        primitive_key = None if name in KNOWN else Identity(eqn.primitive)
+        primitive_key = None if name in KNOWN_PRIMITIVES else IdentityKey(eqn.primitive)
 
         # Track the nesting of `jit` calls for the test above, while the inner program is read.
         outer_depth = self._jit_depth
         if name == "jit":
             self._jit_depth += 1
         try:
-            return (primitive_key, self.parameter(dict(eqn.params)))
+            return (primitive_key, self.parameter_key(dict(eqn.params)))
         finally:
             self._jit_depth = outer_depth
 
-    def jaxpr(self, jaxpr: jex.Jaxpr) -> Hashable:
+    def jaxpr_key(self, jaxpr: jex.Jaxpr) -> Hashable:
         """Return a hashable key that is equal for programs with the same operations, wiring, types and literals.
 
         Variables enter the key by their number, so that two traces of the same code get equal keys.
@@ -148,7 +157,7 @@ class Reader:
 
         def atom_key(atom: Atom) -> Hashable:
             if isinstance(atom, jex.Literal):
-                return ("literal", self.array(np.asarray(atom.val)), _type_key(atom.aval))
+                return ("literal", self.array_key(np.asarray(atom.val)), _type_key(atom.aval))
             return variable_numbers.setdefault(atom, len(variable_numbers))
 
         def definition_key(variables: Sequence[jex.Var]) -> Hashable:
@@ -159,7 +168,7 @@ class Reader:
         for eqn in jaxpr.eqns:
             operands = tuple(map(atom_key, eqn.invars))
             results = definition_key(eqn.outvars)
-            equations.append((eqn.primitive.name, self.parameters(eqn), operands, results))
+            equations.append((eqn.primitive.name, self.equation_parameters_key(eqn), operands, results))
         outputs = tuple(map(atom_key, jaxpr.outvars))
         return (len(jaxpr.constvars), inputs, tuple(equations), outputs)
 
@@ -172,8 +181,8 @@ class Reader:
         function = eqn.params["call_jaxpr"]
         rule_thunk = eqn.params["jvp_jaxpr_fun"]
         uses_symbolic_zeros = eqn.params["symbolic_zeros"]
-        function_key = (self.parameter(function), eqn.params.get("num_consts"), uses_symbolic_zeros)
-        key_by_identity = (*function_key, Identity(rule_thunk))
+        function_key = (self.parameter_key(function), eqn.params.get("num_consts"), uses_symbolic_zeros)
+        key_by_identity = (*function_key, IdentityKey(rule_thunk))
 
         # Such a rule may branch on which tangents are known to be zero, so that one trace does not describe it.
         if uses_symbolic_zeros:
@@ -187,7 +196,7 @@ class Reader:
         try:
             no_tangent_is_zero = [False] * len(function.in_avals)
             rule, constants, zero_outputs = rule_thunk.call_wrapped(*no_tangent_is_zero)
-            return (*function_key, self.jaxpr(rule), tuple(map(self.array, constants)), tuple(zero_outputs))
+            return (*function_key, self.jaxpr_key(rule), tuple(map(self.array_key, constants)), tuple(zero_outputs))
         except Exception:  # the rule's thunk is no public interface
             return key_by_identity
         finally:
@@ -199,11 +208,11 @@ class Reader:
         Where the rule cannot be traced, the key is that of the equation's raw parameters. These compare the rule by
         identity, which is safe but shares less compiled code.
         """
-        function_key = self.parameter(eqn.params["call_jaxpr"])
+        function_key = self.parameter_key(eqn.params["call_jaxpr"])
 
         # Such a rule may branch on which cotangents are known to be zero, so that one trace does not describe it.
         if eqn.params["symbolic_zeros"]:
-            return self.parameter(dict(eqn.params))
+            return self.parameter_key(dict(eqn.params))
 
         # Rules may call each other or themselves. Stop the recursion at the highest derivative that the library takes.
         if self._derivative_order == _MAX_DERIVATIVE_ORDER:
@@ -211,9 +220,9 @@ class Reader:
 
         self._derivative_order += 1
         try:
-            return (function_key, self.parameter(reverse_pass(eqn)))
+            return (function_key, self.parameter_key(trace_custom_vjp(eqn)))
         except Exception:  # a rule that fails here does so again where the run needs it
-            return self.parameter(dict(eqn.params))
+            return self.parameter_key(dict(eqn.params))
         finally:
             self._derivative_order -= 1
 
@@ -231,8 +240,8 @@ def _hoist_constants(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
 
     Return the new program and the values of those inputs.
     """
-    # `opened` does this for the program's own constants; its original arguments follow them.
-    jaxpr, constants = opened(closed)
+    # `constants_to_inputs` does this for the program's own constants; its original arguments follow them.
+    jaxpr, constants = constants_to_inputs(closed)
     value_by_input = dict(zip(jaxpr.invars, constants, strict=False))
     arguments = jaxpr.invars[len(constants) :]
 
@@ -276,7 +285,7 @@ class Program:
         self.in_tree = in_tree
         self.out_tree = out_tree
         try:
-            code_key = Reader().jaxpr(jaxpr)
+            code_key = JaxprKeyBuilder().jaxpr_key(jaxpr)
         except _UNKNOWN_LAYOUT:
             code_key = object()  # equals no other
         self.key = (code_key, in_tree, out_tree)
@@ -296,10 +305,10 @@ class Program:
         leaves, structure = jax.tree.flatten(args)
         if structure != self.in_tree:
             raise TypeError(f"this program was traced for {self.in_tree}, not {structure}")
-        return jax.tree.unflatten(self.out_tree, run(self.jaxpr, [*consts, *leaves]))
+        return jax.tree.unflatten(self.out_tree, evaluate_jaxpr(self.jaxpr, [*consts, *leaves]))
 
     @property
-    def results(self) -> list[jax.ShapeDtypeStruct]:
+    def output_types(self) -> list[jax.ShapeDtypeStruct]:
         """The shape and dtype of each array that the function returns."""
         return [jax.ShapeDtypeStruct(aval.shape, aval.dtype) for aval in map(array_type, self.jaxpr.outvars)]
 
@@ -307,25 +316,27 @@ class Program:
     def _constant_count(self) -> int:
         return len(self.jaxpr.invars) - self.in_tree.num_leaves
 
-    def kinks(self) -> list[str]:
+    def nonsmooth_operations(self) -> list[str]:
         """Name the operations that may make the function non-smooth in its first argument."""
         first_argument_size = self.in_tree.children()[0].num_leaves
         first_argument = range(self._constant_count, self._constant_count + first_argument_size)
-        return kinks(self.jaxpr, [index in first_argument for index in range(len(self.jaxpr.invars))])
+        return find_nonsmooth_primitives(
+            self.jaxpr, [index in first_argument for index in range(len(self.jaxpr.invars))]
+        )
 
-    def squares(self, *, up_to_constant: bool = True) -> tuple[Term, ...]:
+    def find_square_terms(self, *, up_to_constant: bool = True) -> tuple[Term, ...]:
         """Return the terms of the function if it is a sum of squares, by default up to a constant; else no terms."""
         try:
-            return squares(self.jaxpr, self._constant_count, up_to_constant=up_to_constant)
+            return match_sum_of_squares(self.jaxpr, self._constant_count, up_to_constant=up_to_constant)
         except _UNKNOWN_LAYOUT:
             return ()
 
-    def squared(self, terms: tuple[Term, ...], consts: Sequence[ArrayLike], *args: PyTree) -> list[Array]:
+    def evaluate_square_bases(self, terms: tuple[Term, ...], consts: Sequence[ArrayLike], *args: PyTree) -> list[Array]:
         """Compute at `args` the arrays that these terms square."""
-        return values_of(self.jaxpr, terms, [*consts, *jax.tree.leaves(args)])
+        return compute_square_bases(self.jaxpr, terms, [*consts, *jax.tree.leaves(args)])
 
 
-def trace(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program, list[PyTree]]:
+def trace_to_program(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program, list[PyTree]]:
     """Trace `fn` once, at the shapes of `args`.
 
     **Returns:** the program and the arrays that `fn` captured.
@@ -334,7 +345,7 @@ def trace(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program, list[PyTre
     try:
         jaxpr, constants = _hoist_constants(closed)
     except _UNKNOWN_LAYOUT:  # inner calls keep their arrays, which then are part of the program's key
-        jaxpr, constants = opened(closed)
+        jaxpr, constants = constants_to_inputs(closed)
     program = Program(jaxpr, jax.tree.structure(args), jax.tree.structure(output_shapes))
     arrays = [value if isinstance(value, jax.Array | jax.core.Tracer) else np.asarray(value) for value in constants]
     return program, arrays
@@ -350,25 +361,25 @@ def mixes_precisions(program: Program, consts: Sequence[ArrayLike]) -> bool:
         return False
     input_types = [variable.aval for variable in program.jaxpr.invars]
     try:
-        jax.make_jaxpr(lambda *arrays: run(program.jaxpr, arrays))(*input_types)
+        jax.make_jaxpr(lambda *arrays: evaluate_jaxpr(program.jaxpr, arrays))(*input_types)
     except TypeError:
         return True
     return False
 
 
-class Static:
+class StaticPart:
     """Everything of a pytree but its arrays, as one hashable argument of a compiled function.
 
     The pytree is flattened only once, so that a compiled function that is called often takes a flat list of arrays.
-    `rest` has its leaves, with a placeholder for each array, and `tree` its structure.
+    `static_leaves` has its leaves, with a placeholder for each array, and `treedef` its structure.
     """
 
     def __init__(self, rest: tuple[object, ...], tree: PyTree):
-        self.rest = rest
-        self.tree = tree
+        self.static_leaves = rest
+        self.treedef = tree
 
     @staticmethod
-    def split(tree: PyTree) -> tuple[list[PyTree], Static]:
+    def split(tree: PyTree) -> tuple[list[PyTree], StaticPart]:
         """Split a pytree into its array leaves and the static rest."""
         leaves, structure = jax.tree.flatten(tree)
         arrays = []
@@ -379,18 +390,26 @@ class Static:
                 rest.append(_ARRAY)
             else:
                 rest.append(leaf)
-        return arrays, Static(tuple(rest), structure)
+        return arrays, StaticPart(tuple(rest), structure)
 
     def join(self, arrays: Sequence[PyTree]) -> PyTree:
         """Rebuild the pytree with these arrays."""
         remaining = iter(arrays)
-        return jax.tree.unflatten(self.tree, [next(remaining) if leaf is _ARRAY else leaf for leaf in self.rest])
+        return jax.tree.unflatten(
+            self.treedef, [next(remaining) if leaf is _ARRAY else leaf for leaf in self.static_leaves]
+        )
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Static) and (self.rest, self.tree) == (other.rest, other.tree)
+        return isinstance(other, StaticPart) and (self.static_leaves, self.treedef) == (
+            other.static_leaves,
+            other.treedef,
+        )
 
     def __hash__(self) -> int:
-        return hash((self.rest, self.tree))
+        return hash((self.static_leaves, self.treedef))
 
 
 _ARRAY = enum.Enum("_Place", "ARRAY").ARRAY  # stands for an array among the static leaves
+
+
+serve_old_names(__name__)

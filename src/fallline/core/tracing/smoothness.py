@@ -16,31 +16,51 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
-from ._traversal import Atom, Interpreter, array_type, bare_jaxpr, has_reference, inner_programs, uses
-from .primitives import CALLS, COMPARISONS, KINKED, KNOWN
+from ..._deprecated import serve_old_names
+from ._traversal import (
+    Atom,
+    Interpreter,
+    array_type,
+    bare_jaxpr,
+    find_used_variables,
+    inner_programs,
+    uses_mutable_array,
+)
+from .primitives import CALL_PRIMITIVES, COMPARISONS, KNOWN_PRIMITIVES, NONSMOOTH_PRIMITIVES
 
-__all__ = ["KinkMap", "Site", "bodies", "call_name", "has_norm", "is_square_root", "judge", "kinks", "kinks_of", "uses"]
+__all__ = [
+    "KinkMap",
+    "KinkSite",
+    "call_name",
+    "classify_equation",
+    "find_nonsmooth_operations",
+    "find_nonsmooth_primitives",
+    "find_used_variables",
+    "is_square_root",
+    "list_inner_programs",
+    "may_contain_norm",
+]
 
 # Smooth functions whose implementation subtracts a maximum to prevent overflow.
 _SMOOTH_CALLS = frozenset({"logaddexp", "logaddexp2", "_softmax"})
 _SUMS = ("reduce_sum", "add", "dot_general", "broadcast_in_dim", "reshape")  # the last two may follow a sum
-_NESTED = CALLS | {"cond", "scan", "while"}  # without their inner programs nothing is known of them
+_NESTED = CALL_PRIMITIVES | {"cond", "scan", "while"}  # without their inner programs nothing is known of them
 
 
-def kinks(jaxpr: jex.ClosedJaxpr | jex.Jaxpr, active: list[bool]) -> list[str]:
+def find_nonsmooth_primitives(jaxpr: jex.ClosedJaxpr | jex.Jaxpr, input_varies: list[bool]) -> list[str]:
     """Name the primitives that may make the program non-smooth as a function of its active inputs.
 
-    **Arguments:** `jaxpr`; `active[i]` says whether input `i` varies.
+    **Arguments:** `jaxpr`; `input_varies[i]` says whether input `i` varies.
 
     **Returns:** sorted names; empty if every operation is smooth where it is defined.
     """
-    return sorted(KinkMap(jaxpr, active).names)
+    return sorted(KinkMap(jaxpr, input_varies).kink_names)
 
 
-def kinks_of(fn: Callable[[PyTree], PyTree], x: PyTree) -> list[str]:
+def find_nonsmooth_operations(fn: Callable[[PyTree], PyTree], x: PyTree) -> list[str]:
     """Name the primitives that may make a function of the point `x` non-smooth."""
     jaxpr = jax.make_jaxpr(fn)(x).jaxpr
-    return kinks(jaxpr, [True] * len(jaxpr.invars))
+    return find_nonsmooth_primitives(jaxpr, [True] * len(jaxpr.invars))
 
 
 def _is_only_used_smoothly(absolute: jex.Var, jaxpr: jex.Jaxpr) -> bool:
@@ -58,7 +78,7 @@ def _removes_kink_of_abs(eqn: jex.JaxprEqn, positions: list[int]) -> bool:
     """Tell whether an equation is smooth in z, if its operands at these positions are |z|."""
     name = eqn.primitive.name
     if name == "jit":  # jnp.square, for one, is jitted
-        called = bodies(eqn, [True] * len(eqn.invars))
+        called = list_inner_programs(eqn, [True] * len(eqn.invars))
         if not called:
             return False
         body = called[0][0].jaxpr
@@ -69,43 +89,43 @@ def _removes_kink_of_abs(eqn: jex.JaxprEqn, positions: list[int]) -> bool:
     return name in ("square", "log") or is_even_power or is_product_with_itself
 
 
-class Site(NamedTuple):
+class KinkSite(NamedTuple):
     """What is known of an equation whose results vary with the point.
 
-    **Fields:** `kink` — the name of its own kink, or ""; `is_switch` — whether it compares real numbers, and so locates
-    the kink of a later `where`; `may_be_norm` — whether it is a square root; `inner` — the maps of its inner programs.
+    **Fields:** `kink_name` — the name of its own kink, or ""; `compares_reals` — whether it compares real numbers, and so locates
+    the kink of a later `where`; `may_be_norm` — whether it is a square root; `inner_kink_maps` — the maps of its inner programs.
     """
 
-    kink: str
-    is_switch: bool
+    kink_name: str
+    compares_reals: bool
     may_be_norm: bool
-    inner: list[KinkMap]
+    inner_kink_maps: list[KinkMap]
 
 
 class KinkMap(Interpreter[bool]):
     """The kinks of a program, as a function of its `active` inputs. It runs the program on flags "varies or not".
 
-    **Attributes:** `sites` — a `Site` for each equation that varies; `varies` — a flag for each variable; `names` —
+    **Attributes:** `sites` — a `KinkSite` for each equation that varies; `varies` — a flag for each variable; `kink_names` —
     those of all kinks, also in inner programs; `differentiated` — the variables that reach an output without
     `stop_gradient`.
     """
 
     skips_unused = True
 
-    def __init__(self, program: jex.ClosedJaxpr | jex.Jaxpr, active: list[bool]):
+    def __init__(self, program: jex.ClosedJaxpr | jex.Jaxpr, input_varies: list[bool]):
         self.program = program
         self._jaxpr = bare_jaxpr(program)
-        _, self.differentiated = uses(self._jaxpr)
-        self.sites: dict[jex.JaxprEqn, Site] = {}
+        _, self.differentiated = find_used_variables(self._jaxpr)
+        self.sites: dict[jex.JaxprEqn, KinkSite] = {}
         self.varies: dict[jex.Var, bool] = {}
-        self.names: set[str] = set()
-        self._output_varies = self.run(program, active, self.varies)
+        self.kink_names: set[str] = set()
+        self._output_varies = self.run(program, input_varies, self.varies)
 
     def constant(self, atom: Atom, value: ArrayLike) -> bool:
         return False
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[bool]) -> list[bool]:
-        """Record the kinks of an equation in `sites` and `names`, and return which of its results vary with the point.
+        """Record the kinks of an equation in `sites` and `kink_names`, and return which of its results vary with the point.
 
         This interpreter runs on flags instead of arrays: `operands` says for each operand whether it varies.
         """
@@ -113,22 +133,24 @@ class KinkMap(Interpreter[bool]):
 
         # `kink` is the name of the equation's own kink, or "" if it has none. Values can pass through a mutable array
         # unseen, so it always counts as a kink.
-        if has_reference(eqn):
+        if uses_mutable_array(eqn):
             kink, varies = "a mutable array", True
         elif any(operands):
-            kink, varies = judge(eqn, operands, self.differentiated, self._jaxpr)
+            kink, varies = classify_equation(eqn, operands, self.differentiated, self._jaxpr)
         else:
             kink, varies = "", False
         if not varies:
             return [False] * result_count
 
         # Analyze the bodies of a call, a branch or a loop recursively.
-        inner_maps = [KinkMap(body, active) for body, active in bodies(eqn, operands)]
-        self.sites[eqn] = Site(kink, is_switch=_compares_reals(eqn), may_be_norm=is_square_root(eqn), inner=inner_maps)
+        inner_maps = [KinkMap(body, active) for body, active in list_inner_programs(eqn, operands)]
+        self.sites[eqn] = KinkSite(
+            kink, compares_reals=_compares_reals(eqn), may_be_norm=is_square_root(eqn), inner_kink_maps=inner_maps
+        )
         if kink:
-            self.names.add(kink)
+            self.kink_names.add(kink)
         for inner in inner_maps:
-            self.names.update(inner.names)
+            self.kink_names.update(inner.kink_names)
 
         # A result of a smooth call or branch varies only if it does in one of the bodies.
         flags_by_body = [inner._output_varies for inner in inner_maps]
@@ -137,9 +159,12 @@ class KinkMap(Interpreter[bool]):
         return [True] * result_count
 
     @property
-    def has_switch(self) -> bool:
+    def has_real_comparison(self) -> bool:
         """Whether real numbers are compared. The `where` that has the kink may be outside of this program."""
-        return any(site.is_switch or any(body.has_switch for body in site.inner) for site in self.sites.values())
+        return any(
+            site.compares_reals or any(body.has_real_comparison for body in site.inner_kink_maps)
+            for site in self.sites.values()
+        )
 
     @property
     def has_norm(self) -> bool:
@@ -147,18 +172,20 @@ class KinkMap(Interpreter[bool]):
         sums = {id(eqn.outvars[0]) for eqn in self.sites if eqn.primitive.name in _SUMS}
         if any(site.may_be_norm and id(eqn.invars[0]) in sums for eqn, site in self.sites.items()):
             return True
-        calls = (site for eqn, site in self.sites.items() if eqn.primitive.name in CALLS)
-        return any(body.has_norm for site in calls for body in site.inner)
+        calls = (site for eqn, site in self.sites.items() if eqn.primitive.name in CALL_PRIMITIVES)
+        return any(body.has_norm for site in calls for body in site.inner_kink_maps)
 
 
 def _compares_reals(eqn: jex.JaxprEqn) -> bool:
     return eqn.primitive.name in COMPARISONS and bool(jnp.issubdtype(array_type(eqn.invars[0]).dtype, jnp.floating))
 
 
-def judge(eqn: jex.JaxprEqn, ins: list[bool], differentiated: set[jex.Var], jaxpr: jex.Jaxpr) -> tuple[str, bool]:
+def classify_equation(
+    eqn: jex.JaxprEqn, operand_varies: list[bool], differentiated: set[jex.Var], jaxpr: jex.Jaxpr
+) -> tuple[str, bool]:
     """Return the name of the kink that an equation itself may have, or "", and whether its results vary with the point.
 
-    **Arguments:** `ins` says which of its operands vary; `differentiated` has the variables that reach an output of
+    **Arguments:** `operand_varies` says which of its operands vary; `differentiated` has the variables that reach an output of
     the enclosing `jaxpr` without `stop_gradient`.
     """
     name = eqn.primitive.name
@@ -178,15 +205,15 @@ def judge(eqn: jex.JaxprEqn, ins: list[bool], differentiated: set[jex.Var], jaxp
         return "", True
 
     # An unknown primitive is assumed to have a kink.
-    if name in KINKED or name not in KNOWN:
+    if name in NONSMOOTH_PRIMITIVES or name not in KNOWN_PRIMITIVES:
         return name, True
-    if name in _NESTED and not _pair_bodies_with_inputs(eqn, ins):  # its inner programs cannot be read
+    if name in _NESTED and not _pair_bodies_with_inputs(eqn, operand_varies):  # its inner programs cannot be read
         return name, True
 
     # The first operand of `cond` and `select_n` chooses the branch. If it varies, the result may jump.
-    if name == "cond" and ins[0]:
+    if name == "cond" and operand_varies[0]:
         return "cond", True
-    if name == "select_n" and ins[0]:
+    if name == "select_n" and operand_varies[0]:
         return "where", True
     if name == "convert_element_type":
         if jnp.issubdtype(array_type(eqn.invars[0]).dtype, jnp.bool_):
@@ -204,7 +231,7 @@ def is_square_root(eqn: jex.JaxprEqn) -> bool:
     return eqn.primitive.name == "sqrt"
 
 
-def has_norm(jaxpr: jex.Jaxpr) -> bool:
+def may_contain_norm(jaxpr: jex.Jaxpr) -> bool:
     """Tell whether a program may take the square root of a sum, which has a kink where a sum of squares is 0."""
     return KinkMap(jaxpr, [True] * len(jaxpr.invars)).has_norm
 
@@ -216,16 +243,16 @@ def call_name(eqn: jex.JaxprEqn) -> str:
     return getattr(debug_info, "func_name", "") or eqn.params.get("name", "")
 
 
-def bodies(eqn: jex.JaxprEqn, ins: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
-    """List the programs inside an equation, each with flags for the inputs that vary, given `ins` for the operands.
+def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
+    """List the programs inside an equation, each with flags for the inputs that vary, given `operand_varies` for the operands.
 
     The list is empty for a function that is known to be smooth although its program has operations with kinks.
     """
     name = eqn.primitive.name
     is_known_smooth = name == "custom_jvp_call" and call_name(eqn) in _SMOOTH_CALLS
-    if is_known_smooth or name not in KNOWN:
+    if is_known_smooth or name not in KNOWN_PRIMITIVES:
         return []
-    return _pair_bodies_with_inputs(eqn, ins)
+    return _pair_bodies_with_inputs(eqn, operand_varies)
 
 
 def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
@@ -238,7 +265,7 @@ def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> l
     programs = inner_programs(eqn)
     if name == "cond":
         input_varies = operand_varies[1:]  # the first operand selects the branch
-    elif name not in CALLS:  # a loop or the like, in which all inputs are assumed to vary
+    elif name not in CALL_PRIMITIVES:  # a loop or the like, in which all inputs are assumed to vary
         return [(body, [True] * len(body.jaxpr.invars)) for body in programs]
     elif len(programs) == 1:
         input_varies = operand_varies
@@ -248,3 +275,6 @@ def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> l
     if any(len(body.jaxpr.invars) != len(input_varies) for body in programs):
         return []
     return [(body, input_varies) for body in programs]
+
+
+serve_old_names(__name__)

@@ -18,13 +18,15 @@ import jax
 import jax.core
 import jax.extend.core as jex
 
-__all__ = ["sparsity_library"]
+from ..._deprecated import serve_old_names
+
+__all__ = ["import_asdex"]
 
 _IMPORT_LOCK = threading.Lock()  # the import changes two other modules for a moment
 
 
 @functools.cache
-def sparsity_library() -> Any:
+def import_asdex() -> Any:
     """Import and return the module `asdex`. Where it does not work with this JAX, warn and return None."""
     try:
         with _IMPORT_LOCK, jax.core.eval_context(), _lend_closed_jaxpr():
@@ -68,3 +70,6 @@ def _import_with_cache_folder() -> ModuleType:
         return importlib.import_module("asdex")
     finally:
         numba_settings["CACHE_DIR"] = original_folder
+
+
+serve_old_names(__name__)

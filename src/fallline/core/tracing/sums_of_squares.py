@@ -12,10 +12,11 @@ import jax.extend.core as jex
 import numpy as np
 from jaxtyping import Array, ArrayLike
 
+from ..._deprecated import serve_old_names
 from ._traversal import Atom, array_type
-from .layout import run
+from .layout import evaluate_jaxpr
 
-__all__ = ["Term", "squares", "values_of"]
+__all__ = ["Term", "compute_square_bases", "match_sum_of_squares"]
 
 _INPUT = -1  # in the place of an equation's index
 
@@ -33,14 +34,14 @@ class Term(NamedTuple):
     weight: float
 
 
-def squares(jaxpr: jex.Jaxpr, constants: int, *, up_to_constant: bool = True) -> tuple[Term, ...]:
+def match_sum_of_squares(jaxpr: jex.Jaxpr, num_constants: int, *, up_to_constant: bool = True) -> tuple[Term, ...]:
     """Return the terms of a program that computes a sum of squares, up to a constant; no terms for any other program.
 
-    Its first inputs, `constants` of them, are captured arrays.
+    Its first inputs, `num_constants` of them, are captured arrays.
     """
     if len(jaxpr.outvars) != 1:
         return ()
-    matcher = _SquareMatcher(jaxpr, constants, up_to_constant)
+    matcher = _SquareMatcher(jaxpr, num_constants, up_to_constant)
     is_sum_of_squares = matcher.match(jaxpr.outvars[0], weight=1.0)
     return tuple(matcher.terms) if is_sum_of_squares else ()
 
@@ -139,10 +140,13 @@ def _read_number(atom: Atom) -> float | None:
     return None
 
 
-def values_of(jaxpr: jex.Jaxpr, terms: Sequence[Term], inputs: Sequence[ArrayLike]) -> list[Array]:
+def compute_square_bases(jaxpr: jex.Jaxpr, terms: Sequence[Term], inputs: Sequence[ArrayLike]) -> list[Array]:
     """Compute the array that each term squares, for these inputs of the program."""
     bases = []
     for term in terms:
         variables = jaxpr.invars if term.equation == _INPUT else jaxpr.eqns[term.equation].outvars
         bases.append(variables[term.place])
-    return run(jaxpr.replace(outvars=bases), inputs)
+    return evaluate_jaxpr(jaxpr.replace(outvars=bases), inputs)
+
+
+serve_old_names(__name__)

@@ -1,4 +1,4 @@
-"""Test the remedy of a suspected fault (a `Sign`) by continuing the training with it and without it."""
+"""Test the remedy of a suspected fault (a `FaultSign`) by continuing the training with it and without it."""
 
 from __future__ import annotations
 
@@ -9,37 +9,39 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .. import layers, measurements, trials
-from ..evidence import CLEAR_GAIN, RELEVANT_GAIN
+from ..evidence import MIN_CLEAR_GAIN, MIN_RELEVANT_GAIN
 from ..result import Trial
 from ..training import Training
-from .label_checks import unexplained
-from .passes import Passes
-from .signs import Remedy, Sign
+from .label_checks import compute_unexplained_variance
+from .passes import PassRecorder
+from .signs import FaultSign, Remedy
 
 CONFIRMED = "confirmed"
 
 
-class Confirmation(NamedTuple):
+class RemedyTestResult(NamedTuple):
     """The `sign` with the outcome in its finding, and the trials without and with its remedy, by name."""
 
-    sign: Sign
-    helps: bool
+    sign: FaultSign
+    does_remedy_help: bool
     trials: dict[str, Trial]
 
 
-def confirm(passes: Passes, sign: Sign, steps: int, trained_on: range, held_out: range) -> Confirmation | None:
+def run_remedy_trials(
+    passes: PassRecorder, sign: FaultSign, steps: int, training_batches: range, held_out_batches: range
+) -> RemedyTestResult | None:
     """Test the remedy of a suspected fault: train for `steps` with and without it, and compare held-out losses.
 
-    `trained_on` and `held_out` are ranges of batch indices. Both trials start at the present weights; if that shows no
+    `training_batches` and `held_out_batches` are ranges of batch indices. Both trials start at the present weights; if that shows no
     gain they start again at new ones, since a fault may have done lasting damage. Return the first comparison in which
     the remedy helps, or else the first one made. Return None if there is no remedy that can be applied.
     """
     remedy = sign.remedy
-    repaired_training = None if remedy is None else passes.with_remedy(remedy)
+    repaired_training = None if remedy is None else passes.make_repaired_training(remedy)
     if remedy is None or repaired_training is None:
         return None
 
-    if remedy.rescales:  # it rescales the data, so the present weights no longer fit
+    if remedy.changes_loss_unit:  # it rescales the data, so the present weights no longer fit
         new_weight_choices = [True]
     elif sign.frozen:  # new weights would overwrite frozen, possibly pretrained ones
         new_weight_choices = [False]
@@ -48,62 +50,79 @@ def confirm(passes: Passes, sign: Sign, steps: int, trained_on: range, held_out:
 
     # With sorted examples, the last batches hold labels that the others lack. So a trial of shuffling trains on all
     # batches.
-    changes_order = remedy.batches is not None and not remedy.rescales
+    changes_order = remedy.transform_batches is not None and not remedy.changes_loss_unit
 
     first_outcome = None
     for uses_new_weights in new_weight_choices:
         # The held-out losses without the remedy, and then with it.
         losses: list[np.ndarray] = []
         for training in (passes.training, repaired_training):
-            start = training.begun(layers.renewed(training)) if uses_new_weights else training.run
-            batch_indices = range(len(training.batches)) if changes_order else trained_on
-            x = trials.follow(training, start, steps, batch_indices)
-            losses.append(_score(passes, training, repaired_training, remedy, x, held_out))
+            start = training.begun(layers.reinitialize_parameters(training)) if uses_new_weights else training.run
+            batch_indices = range(len(training.batches)) if changes_order else training_batches
+            x = trials.run_trial(training, start, steps, batch_indices)
+            losses.append(_compute_held_out_losses(passes, training, repaired_training, remedy, x, held_out_batches))
 
-        outcome = _compare(sign, remedy, losses[0], losses[1], steps, is_new=uses_new_weights)
-        if outcome.helps:
+        outcome = _judge_remedy(sign, remedy, losses[0], losses[1], steps, from_new_weights=uses_new_weights)
+        if outcome.does_remedy_help:
             return outcome
         first_outcome = first_outcome or outcome
     return first_outcome
 
 
-def _score(
-    passes: Passes, training: Training, repaired: Training, remedy: Remedy, x: PyTree, held_out: range
+def _compute_held_out_losses(
+    passes: PassRecorder, training: Training, repaired_training: Training, remedy: Remedy, x: PyTree, held_out: range
 ) -> np.ndarray:
     """Score the end point x of a trial on each held-out batch, so that trials with and without a remedy compare.
 
     Where the remedy changes the loss, the repaired loss scores both. Where it changes the unit of the targets, the
     score is the unexplained fraction of their variance.
     """
-    if remedy.rescales:
-        return np.array([unexplained(passes.trace(training.batches[i], x).comparisons[0]) for i in held_out])
-    keeps_loss = remedy.is_internal or (remedy.edit is None and remedy.batches is None)
-    return measurements.losses(training if keeps_loss else repaired, x, held_out)
+    if remedy.changes_loss_unit:
+        return np.array(
+            [
+                compute_unexplained_variance(passes.record_trace(training.batches[i], x).loss_function_calls[0])
+                for i in held_out
+            ]
+        )
+    keeps_loss = remedy.is_internal or (remedy.edit is None and remedy.transform_batches is None)
+    return measurements.compute_batch_losses(training if keeps_loss else repaired_training, x, held_out)
 
 
-def _compare(
-    sign: Sign, remedy: Remedy, usual_losses: np.ndarray, repaired_losses: np.ndarray, steps: int, *, is_new: bool
-) -> Confirmation:
+def _judge_remedy(
+    sign: FaultSign,
+    remedy: Remedy,
+    usual_losses: np.ndarray,
+    repaired_losses: np.ndarray,
+    steps: int,
+    *,
+    from_new_weights: bool,
+) -> RemedyTestResult:
     """Decide from the held-out losses after training without and with a remedy whether the remedy helps.
 
     It helps if the gain exceeds two standard errors and a minimal fraction of the loss. Return that verdict, both
-    trials, and `sign` with the outcome added to its finding. `is_new` says that the trials started at new weights.
+    trials, and `sign` with the outcome added to its finding. `from_new_weights` says that the trials started at new weights.
     """
-    usual = Trial(steps, measurements.estimate(usual_losses), measurements.gain(usual_losses, usual_losses))
-    repaired = Trial(steps, measurements.estimate(repaired_losses), measurements.gain(repaired_losses, usual_losses))
+    usual = Trial(
+        steps, measurements.estimate_mean(usual_losses), measurements.estimate_loss_gain(usual_losses, usual_losses)
+    )
+    repaired = Trial(
+        steps,
+        measurements.estimate_mean(repaired_losses),
+        measurements.estimate_loss_gain(repaired_losses, usual_losses),
+    )
 
     # An uncertain sign also occurs in healthy trainings, so it needs a larger gain, unless it concerns frozen layers.
-    min_fraction = RELEVANT_GAIN if sign.is_certain or sign.frozen else 3 * CLEAR_GAIN
+    min_fraction = MIN_RELEVANT_GAIN if sign.is_certain or sign.frozen else 3 * MIN_CLEAR_GAIN
     gain = repaired.gain
     is_large = gain.value >= min_fraction * abs(usual.loss.value) or np.isinf(gain.value)
     helps = gain.value > 2 * gain.error and is_large
 
     verdict = CONFIRMED if helps else "a trial does not show a gain yet"
-    start = " from new weights" if is_new else ""
-    measure = "the unexplained fraction of the variance" if remedy.rescales else "the loss"
+    start = " from new weights" if from_new_weights else ""
+    measure = "the unexplained fraction of the variance" if remedy.changes_loss_unit else "the loss"
     sentence = (
         f"{verdict}: after {steps} steps{start} {measure} is {repaired.loss} {remedy.name}, and otherwise {usual.loss}"
     )
     finding = dataclasses.replace(sign.finding, trial=sentence)
     named_trials = {f"{sign.finding.name}, as it is": usual, remedy.name: repaired}
-    return Confirmation(sign._replace(finding=finding), helps, named_trials)
+    return RemedyTestResult(sign._replace(finding=finding), helps, named_trials)

@@ -9,12 +9,14 @@ from typing import NamedTuple, Protocol, cast
 import numpy as np
 
 from ...core.models.tensors import is_tensor
-from ..batches import host
+from ..batches import batch_array_to_numpy
 
-ENOUGH_EXAMPLES = 32  # a pattern that holds in so many examples is no accident
-_MAX_SHOWN = 120  # characters of each part of a decoded example, so that a long prompt leaves room for the answer
-_MAX_PARTS = 6  # of a decoded example: three turns of a dialog
-_MAX_WRAPPERS = 3  # around a collator or a tokenizer: a loader, the `Trainer`'s filter of columns, and a processor
+MIN_EXAMPLES_FOR_PATTERN = 32  # a pattern that holds in so many examples is no accident
+_MAX_SHOWN_CHARACTERS = (
+    120  # characters of each part of a decoded example, so that a long prompt leaves room for the answer
+)
+_MAX_SHOWN_PARTS = 6  # of a decoded example: three turns of a dialog
+_MAX_WRAPPER_DEPTH = 3  # around a collator or a tokenizer: a loader, the `Trainer`'s filter of columns, and a processor
 
 
 class Tokenizer(Protocol):
@@ -23,7 +25,7 @@ class Tokenizer(Protocol):
     def decode(self, token_ids: list[int]) -> str: ...
 
 
-class Example(NamedTuple):
+class TokenizedExample(NamedTuple):
     """One row of a batch.
 
     `tokens` are those that the model attends to, and `masked_tokens` the others, which should be padding. `labels`
@@ -37,8 +39,8 @@ class Example(NamedTuple):
     decoder_labels: np.ndarray | None = None
 
 
-def read_examples(batch: object) -> list[Example]:
-    """Split a batch in the format of Hugging Face Transformers into one `Example` for each row.
+def read_tokenized_examples(batch: object) -> list[TokenizedExample]:
+    """Split a batch in the format of Hugging Face Transformers into one `TokenizedExample` for each row.
 
     The batch is a mapping with `input_ids`, `labels` or both, and perhaps an `attention_mask`. Any other batch gives an
     empty list. A negative label is one that the loss ignores.
@@ -56,7 +58,9 @@ def read_examples(batch: object) -> list[Example]:
     mask = _read_integer_matrix(batch.get("attention_mask"))
     has_mask = mask is not None and mask.shape == tokens.shape
     is_attended = np.asarray(mask, bool) if has_mask else np.ones(tokens.shape, bool)
-    examples = [Example(row[attended], row[~attended]) for row, attended in zip(tokens, is_attended, strict=True)]
+    examples = [
+        TokenizedExample(row[attended], row[~attended]) for row, attended in zip(tokens, is_attended, strict=True)
+    ]
     if labels is None or len(labels) != len(tokens):
         return examples
 
@@ -71,13 +75,13 @@ def _read_integer_matrix(array: object) -> np.ndarray | None:
     """Return a copy of a tensor on the host if it is a matrix of integers or booleans, and otherwise None."""
     if not is_tensor(array) or getattr(array, "ndim", None) != 2:
         return None
-    matrix = np.array(host(array))
+    matrix = np.array(batch_array_to_numpy(array))
     return matrix if matrix.dtype.kind in "iub" else None
 
 
 def find_tokenizer(holder: object) -> Tokenizer | None:
     """Return the tokenizer that `holder` is or contains, as a loader does in its collator; None if there is none."""
-    for _ in range(_MAX_WRAPPERS + 1):
+    for _ in range(_MAX_WRAPPER_DEPTH + 1):
         if hasattr(holder, "decode") and hasattr(holder, "convert_ids_to_tokens"):
             return cast(Tokenizer, holder)
         parts = (getattr(holder, name, None) for name in ("tokenizer", "collate_fn", "data_collator", "processor"))
@@ -85,42 +89,42 @@ def find_tokenizer(holder: object) -> Tokenizer | None:
     return None
 
 
-def name_token(token: int, tokenizer: Tokenizer | None) -> str:
+def describe_token(token: int, tokenizer: Tokenizer | None) -> str:
     """Return a token's number, and its text where a tokenizer is at hand."""
     if tokenizer is None:
         return str(token)
     return f"{token} ({tokenizer.decode([int(token)])!r})"
 
 
-def decode_example(example: Example, tokenizer: Tokenizer) -> str:
+def decode_example(example: TokenizedExample, tokenizer: Tokenizer) -> str:
     """Return an example as one line of text, in which the tokens that the loss ignores stand in ⟦brackets⟧.
 
     An example without a label for each token is shown as "input → target", or as its input alone.
     """
     if example.labels is None:
-        text = _decode_briefly(example.tokens, tokenizer)
+        text = _decode_truncated(example.tokens, tokenizer)
         if example.decoder_labels is None:
             return text
-        return f"{text} → {_decode_briefly(example.decoder_labels, tokenizer)}".lstrip()
+        return f"{text} → {_decode_truncated(example.decoder_labels, tokenizer)}".lstrip()
 
     # Decode each run of ignored (negative) or of counted labels separately.
     parts: list[str] = []
     start = 0
     for is_ignored, run in itertools.groupby(example.labels < 0):
         end = start + len(list(run))
-        text = _decode_briefly(example.tokens[start:end], tokenizer)
+        text = _decode_truncated(example.tokens[start:end], tokenizer)
         parts.append(f"⟦{text}⟧" if is_ignored else text)
         start = end
 
     # Shorten a long dialog to its first and last parts.
-    if len(parts) > _MAX_PARTS:
-        parts = [*parts[: _MAX_PARTS // 2], "…", *parts[-_MAX_PARTS // 2 :]]
+    if len(parts) > _MAX_SHOWN_PARTS:
+        parts = [*parts[: _MAX_SHOWN_PARTS // 2], "…", *parts[-_MAX_SHOWN_PARTS // 2 :]]
     return " ".join(parts)
 
 
-def _decode_briefly(tokens: np.ndarray, tokenizer: Tokenizer) -> str:
+def _decode_truncated(tokens: np.ndarray, tokenizer: Tokenizer) -> str:
     """Return the text of some tokens in one line, without its middle if it is long."""
     text = tokenizer.decode(tokens.tolist()).replace("\n", "\\n")
-    if len(text) <= _MAX_SHOWN:
+    if len(text) <= _MAX_SHOWN_CHARACTERS:
         return text
-    return f"{text[: _MAX_SHOWN // 2]} … {text[-_MAX_SHOWN // 2 :]}"
+    return f"{text[: _MAX_SHOWN_CHARACTERS // 2]} … {text[-_MAX_SHOWN_CHARACTERS // 2 :]}"

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from ..result import listed
+from ..result import format_name_list
 from .graph import Node, Trace
-from .signs import Sign, fault_sign
+from .signs import FaultSign, make_fault_sign
 
-_AT_ZERO = "keep its argument away from 0, by a small constant inside it or by clamping"
-_ADVICE = {
+_SINGULARITY_ADVICE = "keep its argument away from 0, by a small constant inside it or by clamping"
+_ADVICE_BY_OP = {
     **dict.fromkeys(("log", "log2", "log10", "log1p"), "use log_softmax or a loss of logits, or clamp its argument"),
-    **dict.fromkeys(("sqrt", "rsqrt", "pow", "norm", "std", "linalg_norm", "linalg_vector_norm"), _AT_ZERO),
+    **dict.fromkeys(("sqrt", "rsqrt", "pow", "norm", "std", "linalg_norm", "linalg_vector_norm"), _SINGULARITY_ADVICE),
     **dict.fromkeys(("div", "reciprocal"), "keep the denominator away from 0, and look for empty masks"),
     **dict.fromkeys(("acos", "asin", "atanh", "arccos"), "clamp its argument to just inside (-1, 1)"),
     **dict.fromkeys(("softmax", "multi_head_attention_forward"), "look for a row that is masked entirely"),
@@ -21,32 +21,38 @@ _ADVICE = {
     "exp": "subtract the maximum first, or use logsumexp, softplus or a loss of logits",
     "ctc_loss": "make each input longer than its target, or pass zero_infinity=True",
 }
-SINGULAR = frozenset(_ADVICE) - {"softmax", "multi_head_attention_forward", "cross_entropy", "nll_loss", "mean"}
+SINGULAR_OPS = frozenset(_ADVICE_BY_OP) - {
+    "softmax",
+    "multi_head_attention_forward",
+    "cross_entropy",
+    "nll_loss",
+    "mean",
+}
 """Operations whose value or derivative is infinite at some finite argument."""
 
 
-def data_sign(name: str, values: np.ndarray, place: str = "") -> Sign:
+def make_nonfinite_data_sign(name: str, values: np.ndarray, location: str = "") -> FaultSign:
     """Return the sign for an array of a batch that is not finite."""
     positions = np.argwhere(~np.isfinite(values))
     sentence = f"the data are not finite: {name} has {len(positions)} NaN or inf of {values.size}"
     if values.ndim:
         sentence += f", the first at {positions[0].tolist()}"
     advice = "drop or fill in missing values, and look for a division by a standard deviation of 0 in the preprocessing"
-    return fault_sign("data not finite", sentence, advice, place or name)
+    return make_fault_sign("data not finite", sentence, advice, location or name)
 
 
-def weights_sign(kinds: Mapping[str, str], *, can_watch: bool = True) -> Sign:
-    """Return the sign for parameters that are not finite. `kinds` has "NaN" or "inf" for each of their names."""
-    sentence = f"the weights {listed(list(kinds))} are {' or '.join(sorted(set(kinds.values())))}"
+def make_nonfinite_weights_sign(nonfinite_kinds: Mapping[str, str], *, can_watch: bool = True) -> FaultSign:
+    """Return the sign for parameters that are not finite. `nonfinite_kinds` has "NaN" or "inf" for each of their names."""
+    sentence = f"the weights {format_name_list(list(nonfinite_kinds))} are {' or '.join(sorted(set(nonfinite_kinds.values())))}"
     tool = "watch" if can_watch else "jax.debug_nans"
     advice = (
         f"go back to finite weights and diagnose those, or train under `{tool}` to see the first such step; "
         "the usual cause is a learning rate that is too high"
     )
-    return fault_sign("weights not finite", sentence, advice, next(iter(kinds)))
+    return make_fault_sign("weights not finite", sentence, advice, next(iter(nonfinite_kinds)))
 
 
-def _trace_back(node: Node) -> list[Node]:
+def _trace_nonfinite_to_origin(node: Node) -> list[Node]:
     """Return the chain from a node that is not finite back to one whose operands all are. NaN is followed first."""
     chain = [node]
     while nonfinite_inputs := [parent for parent in chain[-1].inputs if parent.flaw]:
@@ -54,15 +60,15 @@ def _trace_back(node: Node) -> list[Node]:
     return chain
 
 
-def operation_signs(trace: Trace, batch_name: str) -> Sequence[Sign]:
-    """Explain why the loss or the gradient of a recorded pass is not finite. Return at most one `Sign` of a fault.
+def find_nonfinite_operation(trace: Trace, batch_name: str) -> Sequence[FaultSign]:
+    """Explain why the loss or the gradient of a recorded pass is not finite. Return at most one `FaultSign` of a fault.
 
-    The trace must have been recorded with checks: a node's `flaw` is then "NaN", "inf" or empty, and `bad_gradient` is
+    The trace must have been recorded with checks: a node's `flaw` is then "NaN", "inf" or empty, and `nonfinite_gradient_node` is
     the operation whose derivative first was not finite. `batch_name` names the batch in the message.
     """
-    if trace.loss is not None and trace.loss.flaw:
-        return [_explain_nonfinite_value(trace.loss, batch_name)]
-    node = trace.bad_gradient
+    if trace.loss_node is not None and trace.loss_node.flaw:
+        return [_explain_nonfinite_value(trace.loss_node, batch_name)]
+    node = trace.nonfinite_gradient_node
     if node is None:
         return []
 
@@ -72,39 +78,43 @@ def operation_signs(trace: Trace, batch_name: str) -> Sequence[Sign]:
             return [_explain_nonfinite_value(operand, batch_name)]
 
     sentence = f"the loss is finite, but the derivative of {node} is not, on {batch_name}"
-    advice = f"{_ADVICE.get(node.op, _AT_ZERO)}; a `where` after it does not protect the gradient"
-    return [fault_sign("gradient not finite", sentence, advice, node.where)]
+    advice = f"{_ADVICE_BY_OP.get(node.op, _SINGULARITY_ADVICE)}; a `location` after it does not protect the gradient"
+    return [make_fault_sign("gradient not finite", sentence, advice, node.location)]
 
 
-def _explain_nonfinite_value(node: Node, batch_name: str) -> Sign:
+def _explain_nonfinite_value(node: Node, batch_name: str) -> FaultSign:
     """Follow the NaN or inf in a node's result back to its origin, and blame the data, the weights or an operation.
 
     A node's `flaw` is "NaN" or "inf". `batch_name` names the batch in the message.
     """
     # The chain leads backward, from `node` to the first value that was not finite.
-    chain = _trace_back(node)
+    chain = _trace_nonfinite_to_origin(node)
     origin = chain[-1]
     consumer = chain[-2] if len(chain) > 1 else origin
     if origin.op == "data":
         sentence = f"the data are not finite: {batch_name}{origin.name} has {origin.flaw}"
-        return fault_sign("data not finite", sentence, "drop or fill in missing values", consumer.where)
+        return make_fault_sign("data not finite", sentence, "drop or fill in missing values", consumer.location)
     if origin.op in ("parameter", "unregistered"):
-        return weights_sign({origin.name or "outside the model": origin.flaw})
+        return make_nonfinite_weights_sign({origin.name or "outside the model": origin.flaw})
 
     # An inf that comes neither from a singular operation (log, division, …) nor from an overflow in float16 is probably
     # an intended mask. Then blame the earliest operation that turned it into NaN.
     nan_operations = [link for link in chain if link.flaw == "NaN" and link.inputs]
-    is_origin_to_blame = origin.op in SINGULAR or origin.dtype == "float16" or not nan_operations
+    is_origin_to_blame = origin.op in SINGULAR_OPS or origin.dtype == "float16" or not nan_operations
     culprit = origin if is_origin_to_blame else nan_operations[-1]
 
     # A culprit without inputs is a constant array, such as a buffer.
     if not culprit.inputs and len(chain) > 1:
         sentence = f"an array that enters {consumer} has {origin.flaw}, on {batch_name}"
-        return fault_sign("data not finite", sentence, "check the targets, masks and buffers there", consumer.where)
+        return make_fault_sign(
+            "data not finite", sentence, "check the targets, masks and buffers there", consumer.location
+        )
 
     operands = "finite operands" if culprit is origin else f"the {origin.flaw} of {origin}"
     sentence = f"{culprit} makes {culprit.flaw} from {operands}, on {batch_name}"
-    advice = _ADVICE.get(culprit.op, "look at the size of its operands: the weights or the inputs may be too large")
+    advice = _ADVICE_BY_OP.get(
+        culprit.op, "look at the size of its operands: the weights or the inputs may be too large"
+    )
     if culprit.dtype == "float16" and culprit.flaw == "inf":
         advice = "float16 ends at 65504: compute this in float32 or bfloat16"
-    return fault_sign("operation not finite", sentence, advice, culprit.where)
+    return make_fault_sign("operation not finite", sentence, advice, culprit.location)

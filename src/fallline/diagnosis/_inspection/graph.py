@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
     AnyArray: TypeAlias = Tensor  # of PyTorch, JAX or NumPy
 
-Kind = Literal["logits", "log probabilities", "binary logits", "probabilities", "values"]
+PredictionKind = Literal["logits", "log probabilities", "binary logits", "probabilities", "values"]
 
-LOSSES: dict[str, Kind] = {
+PREDICTION_KIND_BY_LOSS: dict[str, PredictionKind] = {
     **dict.fromkeys(("cross_entropy", "log_softmax", "softmax_cross_entropy", "safe_softmax_cross_entropy"), "logits"),
     "softmax_cross_entropy_with_integer_labels": "logits",
     **dict.fromkeys(("nll_loss", "kl_div", "kl_divergence"), "log probabilities"),
@@ -30,7 +30,7 @@ LOSSES: dict[str, Kind] = {
 }
 """What each loss function expects of its predictions."""
 
-RANGES = {
+ACTIVATION_RANGES = {
     "softmax": (0.0, 1.0),
     "sigmoid": (0.0, 1.0),
     "hardsigmoid": (0.0, 1.0),
@@ -42,28 +42,28 @@ RANGES = {
 }
 """The values that each activation can take."""
 
-RESHAPES = frozenset({"view", "reshape", "view_as", "reshape_as", "flatten", "unflatten"})
-MOVES = RESHAPES | {
+RESHAPE_OPS = frozenset({"view", "reshape", "view_as", "reshape_as", "flatten", "unflatten"})
+DATA_MOVEMENT_OPS = RESHAPE_OPS | {
     *("squeeze", "unsqueeze", "permute", "transpose", "t", "T", "mT", "movedim", "contiguous", "clone", "getitem"),
     *("to", "float", "double", "half", "type", "type_as", "cpu", "cuda", "dropout", "expand", "stack", "cat"),
     *("convert_element_type", "broadcast_in_dim", "slice", "dynamic_slice", "copy", "pad", "long", "concatenate"),
 }
 """Operations that move or convert entries without computing with them."""
 
-ADDITIONS = frozenset({"add", "sub", "rsub"})
+ADDITION_OPS = frozenset({"add", "sub", "rsub"})
 """Operations that join two terms."""
 
-CLAMPS = frozenset({"clamp", "clip", "clamp_min", "clamp_max", "max", "min", "maximum", "minimum"})
+CLAMP_OPS = frozenset({"clamp", "clip", "clamp_min", "clamp_max", "max", "min", "maximum", "minimum"})
 """Operations that only narrow the range of their operand."""
 
 _EVEN_FUNCTIONS = frozenset({"pow", "square", "integer_pow", "abs", "norm", "linalg_norm", "linalg_vector_norm"})
-_ARITHMETIC = frozenset({"mean", "sum", "reduce_sum", "add", "sub", "rsub", "mul", "div", "neg", "sqrt", "log"})
+_ARITHMETIC_OPS = frozenset({"mean", "sum", "reduce_sum", "add", "sub", "rsub", "mul", "div", "neg", "sqrt", "log"})
 _LIBRARY_PREFIXES = tuple(
     {sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")}
     | {os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep, "<frozen"}
 )
 _MAX_COPIED_ENTRIES = 2**20  # of an operand that is copied to the host
-_OUTLINE_CLASSES = 8  # a few classes of each prediction show whether it has changed
+_NUM_SAMPLED_CLASSES = 8  # a few classes of each prediction show whether it has changed
 SAMPLE_SIZE = 4096  # entries from which the changed fraction of an array is estimated, to about 1%
 
 
@@ -79,41 +79,43 @@ class Node:
     shape: tuple[int, ...] = ()
     dtype: str = ""
     name: str = ""  # of a leaf
-    place: str = ""  # the line of the user's code
-    layer: str = ""  # the module that ran the operation
+    source_line: str = ""  # the line of the user's code
+    layer_name: str = ""  # the module that ran the operation
     index: int = -1  # in the order of the pass
-    is_trained: bool = False  # whether its value depends on parameters
+    depends_on_parameters: bool = False  # whether its value depends on parameters
     passes_gradient: bool = False  # whether a gradient flows through it
-    sources: frozenset[str] = frozenset()  # the paths of the batch's arrays that it depends on
+    batch_input_paths: frozenset[str] = frozenset()  # the paths of the batch's arrays that it depends on
     flaw: str = ""  # "NaN" or "inf" if it has such entries and that was checked
-    axis: int = -1  # of the classes, in a softmax or a loss function
-    ignored: int | None = None  # the label that a loss function ignores
+    class_axis: int = -1  # of the classes, in a softmax or a loss function
+    ignore_index: int | None = None  # the label that a loss function ignores
     operands: tuple[np.ndarray | None, ...] = ()  # their first rows, for loss functions, embeddings and first layers
     outline: np.ndarray | None = None  # a few classes of all predictions that enter a loss function
     sample: np.ndarray | None = None  # some entries of the result, on request
-    summands: tuple[float, float] | None = None  # of a sum of two numbers: the one without a gradient, and the other
+    summand_values: tuple[float, float] | None = (
+        None  # of a sum of two numbers: the one without a gradient, and the other
+    )
 
     @property
     def size(self) -> int:
         return math.prod(self.shape)
 
     @property
-    def trained_inputs(self) -> list[Node]:
+    def parameter_dependent_inputs(self) -> list[Node]:
         """The operands that depend on parameters."""
-        return [operand for operand in self.inputs if operand.is_trained]
+        return [operand for operand in self.inputs if operand.depends_on_parameters]
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         """The layer and the line, as far as they are known."""
-        layer = f"layer {self.layer}" if self.layer else ""
-        return ", ".join(filter(None, (layer, self.place)))
+        layer = f"layer {self.layer_name}" if self.layer_name else ""
+        return ", ".join(filter(None, (layer, self.source_line)))
 
     def __str__(self) -> str:
-        is_unrecorded_output = self.op == "constant" and self.is_trained
+        is_unrecorded_output = self.op == "constant" and self.depends_on_parameters
         return self.name or ("the model" if is_unrecorded_output else self.op)
 
 
-class Comparison(NamedTuple):
+class LossFunctionCall(NamedTuple):
     """A loss function, which compares predictions with targets, and its operands.
 
     `predicted_values` and `target_values` have the first rows of the two operands, or are None where those are not
@@ -121,62 +123,68 @@ class Comparison(NamedTuple):
     """
 
     node: Node
-    kind: Kind
-    predictions: Node
-    targets: Node | None
+    prediction_kind: PredictionKind
+    prediction_node: Node
+    target_node: Node | None
     predicted_values: np.ndarray | None
     target_values: np.ndarray | None
 
     @property
-    def has_classes(self) -> bool:
-        return self.kind in ("logits", "log probabilities")
+    def has_class_axis(self) -> bool:
+        return self.prediction_kind in ("logits", "log probabilities")
 
 
 @dataclasses.dataclass
 class Trace:
-    """The operations of a pass in their order, and the `loss` among them, which has the `value`.
+    """The operations of a pass in their order, and the `loss_node` among them, which has the `loss_value`.
 
-    `escapes` are the operations whose result left the framework, as by `item`. Where the backward pass was checked:
+    `escaping_nodes` are the operations whose result left the framework, as by `item`. Where the backward pass was checked:
 
-    - `bad_gradient` is its first operation that turned a finite gradient into one that is not.
-    - `underflow` is its first operation whose gradient is lost in float16.
-    - `toward_targets` has, for each product of probabilities p with targets y of zeros and ones, the cosine between
+    - `nonfinite_gradient_node` is its first operation that turned a finite gradient into one that is not.
+    - `underflow_node` is its first operation whose gradient is lost in float16.
+    - `target_gradient_cosines` has, for each product of probabilities p with targets y of zeros and ones, the cosine between
       y − p and the gradient by p.
     """
 
     nodes: list[Node] = dataclasses.field(default_factory=list)
-    loss: Node | None = None
-    value: float = math.nan
-    escapes: list[Node] = dataclasses.field(default_factory=list)
-    bad_gradient: Node | None = None
-    underflow: Node | None = None
-    toward_targets: dict[Node, float] = dataclasses.field(default_factory=dict[Node, float])
+    loss_node: Node | None = None
+    loss_value: float = math.nan
+    escaping_nodes: list[Node] = dataclasses.field(default_factory=list)
+    nonfinite_gradient_node: Node | None = None
+    underflow_node: Node | None = None
+    target_gradient_cosines: dict[Node, float] = dataclasses.field(default_factory=dict[Node, float])
 
     @functools.cached_property
-    def ancestors(self) -> list[Node]:
+    def loss_ancestors(self) -> list[Node]:
         """The loss and all that it depends on."""
-        return [] if self.loss is None else list(upstream([self.loss]))
+        return [] if self.loss_node is None else list(walk_ancestors([self.loss_node]))
 
     @functools.cached_property
-    def formula(self) -> list[Node]:
+    def loss_formula_nodes(self) -> list[Node]:
         """The operations from which the loss follows by sums, products and powers alone."""
-        formula_ops = _ARITHMETIC | _EVEN_FUNCTIONS | MOVES | LOSSES.keys()
-        return [] if self.loss is None else list(upstream([self.loss], lambda node: node.op in formula_ops))
+        formula_ops = _ARITHMETIC_OPS | _EVEN_FUNCTIONS | DATA_MOVEMENT_OPS | PREDICTION_KIND_BY_LOSS.keys()
+        return (
+            []
+            if self.loss_node is None
+            else list(walk_ancestors([self.loss_node], lambda node: node.op in formula_ops))
+        )
 
     @functools.cached_property
-    def comparisons(self) -> list[Comparison]:
+    def loss_function_calls(self) -> list[LossFunctionCall]:
         """The loss functions that the loss is made of: the last one first, but a mere `log_softmax` after others."""
-        if self.loss is None:
+        if self.loss_node is None:
             return []
         # A difference is a loss function only if its square or its absolute value is taken.
-        squared = {producer(node.inputs[0]) for node in self.formula if node.inputs and _is_even_function(node)}
+        squared = {
+            find_producer(node.inputs[0]) for node in self.loss_formula_nodes if node.inputs and _is_even_function(node)
+        }
 
         # Nothing with parameters comes after a loss function.
-        after_layers = upstream([self.loss], lambda node: not has_parameters(node))
-        candidates = [node for node in after_layers if node.operands and node.op in LOSSES]
+        after_layers = walk_ancestors([self.loss_node], lambda node: not has_parameter_operand(node))
+        candidates = [node for node in after_layers if node.operands and node.op in PREDICTION_KIND_BY_LOSS]
         losses = [node for node in candidates if node.op != "sub" or node in squared]
         losses.sort(key=lambda node: (node.op == "log_softmax", -node.index))
-        return [_read_comparison(node) for node in losses]
+        return [_read_loss_function_call(node) for node in losses]
 
 
 def _is_even_function(node: Node) -> bool:
@@ -184,28 +192,30 @@ def _is_even_function(node: Node) -> bool:
     return node.op in _EVEN_FUNCTIONS or (node.op == "mul" and len(set(node.inputs)) == 1)
 
 
-def _read_comparison(node: Node) -> Comparison:
+def _read_loss_function_call(node: Node) -> LossFunctionCall:
     """Tell the predictions of a loss function from its targets, and move the axis of the classes to the end."""
     operands = list(zip(node.inputs, node.operands, strict=False))[:2]
-    operands.sort(key=lambda operand: not operand[0].is_trained)  # the predictions depend on parameters
+    operands.sort(key=lambda operand: not operand[0].depends_on_parameters)  # the predictions depend on parameters
     predictions, predicted_values = operands[0]
     targets, target_values = operands[1] if len(operands) > 1 else (None, None)
 
-    kind = LOSSES[node.op]
+    kind = PREDICTION_KIND_BY_LOSS[node.op]
     if kind in ("logits", "log probabilities") and predicted_values is not None and predicted_values.ndim:
-        predicted_values = np.moveaxis(predicted_values, node.axis, -1)
+        predicted_values = np.moveaxis(predicted_values, node.class_axis, -1)
         if target_values is not None and target_values.ndim == predicted_values.ndim:
-            target_values = np.moveaxis(target_values, node.axis, -1)
-    return Comparison(node, kind, predictions, targets, predicted_values, target_values)
+            target_values = np.moveaxis(target_values, node.class_axis, -1)
+    return LossFunctionCall(node, kind, predictions, targets, predicted_values, target_values)
 
 
-def upstream(starts: Iterable[Node], continues_at: Callable[[Node], bool] = lambda _: True) -> Iterator[Node]:
-    """Yield some nodes and their ancestors, breadth first. Only where `continues_at(node)` are its inputs visited."""
-    queue = list(starts)
+def walk_ancestors(
+    start_nodes: Iterable[Node], should_descend: Callable[[Node], bool] = lambda _: True
+) -> Iterator[Node]:
+    """Yield some nodes and their ancestors, breadth first. Only where `should_descend(node)` are its inputs visited."""
+    queue = list(start_nodes)
     visited = set(queue)
     for node in queue:
         yield node
-        if not continues_at(node):
+        if not should_descend(node):
             continue
         for parent in node.inputs:
             if parent not in visited:
@@ -213,33 +223,33 @@ def upstream(starts: Iterable[Node], continues_at: Callable[[Node], bool] = lamb
                 queue.append(parent)
 
 
-def producer(node: Node) -> Node:
+def find_producer(node: Node) -> Node:
     """Return the operation that computed the entries of a node, before any reshapes and conversions."""
-    while node.op in MOVES and node.inputs:
+    while node.op in DATA_MOVEMENT_OPS and node.inputs:
         node = node.inputs[0]
     return node
 
 
-def producer_before_clamps(node: Node) -> Node:
+def find_producer_before_clamps(node: Node) -> Node:
     """Return the operation that computed the entries of a node, before any reshapes, conversions and clamps."""
-    node = producer(node)
-    while node.op in CLAMPS and len(node.trained_inputs) == 1:
-        node = producer(node.trained_inputs[0])
+    node = find_producer(node)
+    while node.op in CLAMP_OPS and len(node.parameter_dependent_inputs) == 1:
+        node = find_producer(node.parameter_dependent_inputs[0])
     return node
 
 
 def find_log_softmax(node: Node) -> Node | None:
     """If a node holds the logarithms of a softmax, return that `log_softmax` or `softmax`; otherwise None."""
-    source = producer_before_clamps(node)
+    source = find_producer_before_clamps(node)
     if source.op == "log_softmax":
         return source
     if source.op != "log" or not source.inputs:
         return None
 
-    argument = producer_before_clamps(source.inputs[0])
+    argument = find_producer_before_clamps(source.inputs[0])
     arrays = [operand for operand in argument.inputs if operand.size > 1]
     if argument.op == "add" and len(arrays) == 1:  # a small constant guards against log 0
-        argument = producer_before_clamps(arrays[0])
+        argument = find_producer_before_clamps(arrays[0])
     return argument if argument.op == "softmax" else None
 
 
@@ -247,44 +257,44 @@ def _find_factor_of_data(node: Node) -> Node | None:
     """If an operation multiplies a factor with data of its shape, which no parameter affects, return the factor."""
     if node.op != "mul" or len(node.inputs) != 2 or node.inputs[0].shape != node.inputs[1].shape:
         return None
-    factor, data = sorted(node.inputs, key=lambda operand: not operand.is_trained)
-    return None if data.is_trained else factor
+    factor, data = sorted(node.inputs, key=lambda operand: not operand.depends_on_parameters)
+    return None if data.depends_on_parameters else factor
 
 
 def is_log_likelihood(node: Node) -> bool:
     """Return whether an operation multiplies predicted log probabilities with data, as a cross entropy does."""
     predictions = _find_factor_of_data(node)
-    return predictions is not None and predictions.is_trained and find_log_softmax(predictions) is not None
+    return predictions is not None and predictions.depends_on_parameters and find_log_softmax(predictions) is not None
 
 
-def is_overlap(node: Node) -> bool:
+def is_probability_overlap(node: Node) -> bool:
     """Return whether an operation multiplies predicted probabilities with data, as the Dice score does."""
     predictions = _find_factor_of_data(node)
     if predictions is None:
         return False
-    return predictions.passes_gradient and producer(predictions).op in ("sigmoid", "softmax")
+    return predictions.passes_gradient and find_producer(predictions).op in ("sigmoid", "softmax")
 
 
-def is_assembled(comparison: Comparison) -> bool:
+def has_concatenated_logits(loss_call: LossFunctionCall) -> bool:
     """Return whether logits are concatenated after the last layer. Contrastive losses so put the right class first."""
-    after_layers = upstream([comparison.predictions], lambda node: not has_parameters(node))
-    return comparison.has_classes and any(node.op in ("cat", "concatenate") for node in after_layers)
+    after_layers = walk_ancestors([loss_call.prediction_node], lambda node: not has_parameter_operand(node))
+    return loss_call.has_class_axis and any(node.op in ("cat", "concatenate") for node in after_layers)
 
 
-def is_residual(trace: Trace) -> bool:
+def is_equation_residual_loss(trace: Trace) -> bool:
     """Return whether a regression may compare the residual of an equation with zeros, so that its targets are equal.
 
     Such a loss has several terms, or predictions that are computed further after the last layer.
     """
-    comparisons = trace.comparisons
-    if not comparisons or comparisons[0].kind != "values":
+    comparisons = trace.loss_function_calls
+    if not comparisons or comparisons[0].prediction_kind != "values":
         return False
-    return len(comparisons) > 1 or not has_parameters(producer(comparisons[0].predictions))
+    return len(comparisons) > 1 or not has_parameter_operand(find_producer(comparisons[0].prediction_node))
 
 
-def has_parameters(node: Node) -> bool:
+def has_parameter_operand(node: Node) -> bool:
     """Return whether a parameter is an operand of an operation."""
-    return any(producer(parent).op in ("parameter", "unregistered") for parent in node.inputs)
+    return any(find_producer(parent).op in ("parameter", "unregistered") for parent in node.inputs)
 
 
 @functools.cache
@@ -294,19 +304,19 @@ def is_user_file(filename: str) -> bool:
     return not is_installed and not filename.startswith(_LIBRARY_PREFIXES)
 
 
-def place_of(filename: str, line: int) -> str:
+def format_source_line(filename: str, line: int) -> str:
     """Name a line of code as editors link it; relative to the working directory if it lies there."""
     return f"{filename.removeprefix(os.getcwd() + os.sep)}:{line}"
 
 
-def keeps_operands(node: Node) -> bool:
+def needs_operand_values(node: Node) -> bool:
     """Return whether an operation may be a loss function, so that the checks need its operands."""
     if node.op == "sub":
-        return len(node.inputs) == 2 and len(node.trained_inputs) == 1 and node.size > 1
-    return (node.op in LOSSES and node.is_trained) or is_log_likelihood(node)
+        return len(node.inputs) == 2 and len(node.parameter_dependent_inputs) == 1 and node.size > 1
+    return (node.op in PREDICTION_KIND_BY_LOSS and node.depends_on_parameters) or is_log_likelihood(node)
 
 
-def first_rows(array: AnyArray) -> AnyArray | None:
+def take_first_rows(array: AnyArray) -> AnyArray | None:
     """Return the first rows of an array, about a million entries at most; None if one row is far larger."""
     if not array.ndim:
         return array
@@ -316,12 +326,12 @@ def first_rows(array: AnyArray) -> AnyArray | None:
     return array[: max(_MAX_COPIED_ENTRIES // row_size, 1)]
 
 
-def outline(predictions: AnyArray, class_axis: int) -> AnyArray:
+def sample_class_columns(predictions: AnyArray, class_axis: int) -> AnyArray:
     """Return a few evenly spaced classes of all predictions, with the classes along the last axis."""
     if predictions.ndim < 2:
         return predictions.reshape(-1, 1)
     class_axis %= predictions.ndim
-    stride = max(predictions.shape[class_axis] // _OUTLINE_CLASSES, 1)
+    stride = max(predictions.shape[class_axis] // _NUM_SAMPLED_CLASSES, 1)
     thinned = predictions[(slice(None),) * class_axis + (slice(None, None, stride),)]
 
     # Unlike `moveaxis`, `swapaxes` is a method of the arrays of every framework.
@@ -330,6 +340,6 @@ def outline(predictions: AnyArray, class_axis: int) -> AnyArray:
     return thinned
 
 
-def sample_positions(size: int) -> np.ndarray:
+def choose_sample_indices(size: int) -> np.ndarray:
     """Return positions in a flattened array: all of a small one, and for a large one random ones, always the same."""
     return np.arange(size) if size <= SAMPLE_SIZE else np.random.default_rng(0).integers(0, size, SAMPLE_SIZE)

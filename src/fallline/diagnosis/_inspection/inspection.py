@@ -1,4 +1,4 @@
-"""Inspect about ten forward and backward passes of a training for evidence of bugs, each reported as a `Sign`."""
+"""Inspect about ten forward and backward passes of a training for evidence of bugs, each reported as a `FaultSign`."""
 
 from __future__ import annotations
 
@@ -12,53 +12,58 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import trees
-from ...core.errors import InputError, in_one_line
-from ...core.models.tensors import arrays_in, is_array, is_tensor, is_torch_module
+from ...core.errors import InputError, summarize_error
+from ...core.models.tensors import arrays_by_path, is_array, is_tensor, is_torch_module
 from ...core.models.torch_model import TorchModel
 from .. import batches as batching
-from .._torch_optimizer import held_by, schedulers_of, steps_of
-from ..torch_steps import TorchSteps
-from ..training import Stopped, Training
+from .._torch_optimizer import count_optimizer_steps, find_schedulers, list_optimized_parameters
+from ..torch_steps import TorchOptimizerAdapter
+from ..training import DiagnosisInterrupted, Training
 from . import finite_checks, properties, torch_checks
-from .examples import ENOUGH_EXAMPLES, Example, read_examples
-from .flow_checks import Probe, cut_signs, dependence_signs
-from .graph import Trace, is_assembled, is_overlap, is_residual
-from .label_checks import TARGET_ADVICE, find_badly_scaled_targets, input_signs, label_signs
-from .loss_checks import direction_signs, loss_signs
-from .modes import count_steps, measure_modes
-from .order_checks import order_sign
-from .passes import Passes
-from .signs import Remedy, Sign, fault_sign
-from .target_checks import SETTLED_STEPS, Targets, read_targets, target_signs
-from .terms import find_drowned, find_inert, list_inert
-from .token_checks import show_example, token_signs
-from .torch_trace import nonfinite_kind
+from .examples import MIN_EXAMPLES_FOR_PATTERN, TokenizedExample, read_tokenized_examples
+from .flow_checks import ModelRerunner, check_prediction_dependence, find_gradient_cuts
+from .graph import Trace, has_concatenated_logits, is_equation_residual_loss, is_probability_overlap
+from .label_checks import (
+    STANDARDIZE_TARGETS_ADVICE,
+    check_first_layer_inputs,
+    check_ignored_labels,
+    find_badly_scaled_targets,
+)
+from .loss_checks import check_loss_direction, check_loss_formula
+from .modes import compute_train_and_eval_losses, count_trained_steps
+from .order_checks import check_label_order
+from .passes import PassRecorder
+from .signs import FaultSign, Remedy, make_fault_sign
+from .target_checks import MIN_STEPS_TO_LEARN_LABELS, PerTargetResults, check_learned_targets, read_per_target_results
+from .terms import find_dominated_terms, find_gradient_free_terms, list_gradient_free_terms
+from .token_checks import check_tokens_and_labels, format_first_example
+from .torch_trace import classify_nonfinite_tensor
 from .updates import find_bad_updates
-from .weight_checks import frozen_head_signs, silent_matrix_signs, untrained_model_signs
+from .weight_checks import check_pretrained_weights, find_frozen_random_head, find_matrices_without_gradient
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
-_LOSS_SCALE = 2.0**16  # the first one of `torch.amp.GradScaler`
-_MIN_KEPT_ENTRIES = 0.9  # of a gradient in float16: if fewer are left without a loss scale, it underflows
+_INITIAL_LOSS_SCALE = 2.0**16  # the first one of `torch.amp.GradScaler`
+_MIN_NONZERO_FRACTION = 0.9  # of a gradient in float16: if fewer are left without a loss scale, it underflows
 _EXPLOSION_FACTOR = 100.0  # times the first loss: a failure after such growth is one of the learning rate
 _MAX_NORM_BATCHES = 6  # whose gradients are compared with those that the loop has left
 
 # These two checks say nothing where no loss function was recognized.
-_LOSS_CHECK = "what enters the loss"
-_DEPENDENCE_CHECK = "what each prediction depends on"
+_LOSS_CHECK_NAME = "what enters the loss"
+_DEPENDENCE_CHECK_NAME = "what each prediction depends on"
 
 
 def _classify_nonfinite(array: PyTree) -> str:
     """Return "NaN" if an array of any library has such an entry, else "inf" if it has one, else ""."""
     if is_tensor(array):
-        return nonfinite_kind(array)
+        return classify_nonfinite_tensor(array)
     if not trees.is_floating(array) or np.isfinite(array).all():
         return ""
     return "NaN" if np.isnan(array).any() else "inf"
 
 
-def weights_signs(model: PyTree) -> list[Sign]:
+def check_weights_finite(model: PyTree) -> list[FaultSign]:
     """Return a list with one sign of a fault if the model has weights that are not finite, and else an empty list.
 
     The model is a PyTorch module or a JAX pytree.
@@ -69,7 +74,7 @@ def weights_signs(model: PyTree) -> list[Sign]:
             is_readable = (
                 type(parameter).__name__ == "Parameter"
             )  # lazy and sharded parameters have other types, and cannot be read
-            if is_readable and (kind := nonfinite_kind(parameter)):
+            if is_readable and (kind := classify_nonfinite_tensor(parameter)):
                 nonfinite_kinds[name] = kind
     else:
         for path, leaf in jax.tree_util.tree_leaves_with_path(model):
@@ -77,30 +82,34 @@ def weights_signs(model: PyTree) -> list[Sign]:
             if is_array(leaf) and _classify_nonfinite(leaf) == "NaN":
                 name = jax.tree_util.keystr(path, simple=True, separator=".") or "x"
                 nonfinite_kinds[name.removesuffix(".value")] = "NaN"
-    return [finite_checks.weights_sign(nonfinite_kinds, can_watch=is_torch_module(model))] if nonfinite_kinds else []
+    return (
+        [finite_checks.make_nonfinite_weights_sign(nonfinite_kinds, can_watch=is_torch_module(model))]
+        if nonfinite_kinds
+        else []
+    )
 
 
 class Inspection:
-    """`signs` grows as the checks run, and `report` gets each at once. `checked` names the checks that were made."""
+    """`signs` grows as the checks run, and `report` gets each at once. `completed_checks` names the checks that were made."""
 
-    def __init__(self, training: Training, report: Callable[[Sign], None]):
+    def __init__(self, training: Training, report: Callable[[FaultSign], None]):
         self.training = training
-        self.passes = Passes(training)
-        self.signs: list[Sign] = []
-        self.checked: list[str] = []
+        self.pass_recorder = PassRecorder(training)
+        self.signs: list[FaultSign] = []
+        self.completed_checks: list[str] = []
         self.is_finite = True
-        self.example = ""  # the first one as text, where a tokenizer is at hand
-        self._report = report
+        self.example_text = ""  # the first one as text, where a tokenizer is at hand
+        self._report_sign = report
 
         # The recorded pass and the gradient of the first batch.
-        self._trace = Trace()
-        self._gradient = None
+        self._first_batch_trace = Trace()
+        self._first_batch_gradient = None
 
     @property
     def has_certain_sign(self) -> bool:
         return any(sign.is_certain for sign in self.signs)
 
-    def add(self, signs: Iterable[Sign]) -> None:
+    def record_signs(self, signs: Iterable[FaultSign]) -> None:
         """Keep and report the first sign of each name. A certain sign replaces a note of its name."""
         for sign in signs:
             name = sign.finding.name
@@ -108,7 +117,7 @@ class Inspection:
                 self.signs = [other for other in self.signs if other.is_certain or other.finding.name != name]
             if all(other.finding.name != name for other in self.signs):
                 self.signs.append(sign)
-                self._report(sign)
+                self._report_sign(sign)
 
     def run(self) -> None:
         """Run all checks that need no trial training, and collect their signs of faults in `signs`.
@@ -117,16 +126,16 @@ class Inspection:
         """
         self._run_check("numbers that are not finite", self._check_finite)
 
-        # Each check comes with the name under which it is listed in `checked`. One with an empty name is not listed.
-        checks: list[tuple[str, Callable[[], Iterable[Sign]]]] = [
-            (_LOSS_CHECK, self._check_loss),
+        # Each check comes with the name under which it is listed in `completed_checks`. One with an empty name is not listed.
+        checks: list[tuple[str, Callable[[], Iterable[FaultSign]]]] = [
+            (_LOSS_CHECK_NAME, self._check_loss),
             ("the gradient's path", self._check_gradient_path),
             ("the labels' order", self._check_label_order),
-            (_DEPENDENCE_CHECK, self._check_dependence),
+            (_DEPENDENCE_CHECK_NAME, self._check_prediction_dependence),
         ]
         if isinstance(self.training.model, TorchModel):
             checks.append(("modes, precision, the scheduler and leftover gradients", self._check_torch_setup))
-            if read_examples(self.training.batches[0]):
+            if read_tokenized_examples(self.training.batches[0]):
                 checks.append(("the tokens and their labels", self._check_tokens))
         checks.append(("", self._check_one_step))
 
@@ -134,97 +143,124 @@ class Inspection:
             if self.is_finite:
                 self._run_check(name, check)
 
-    def check_causes(self, steps: int, scale: float, *, has_labels: bool) -> None:
-        """Check the properties whose failure would pass for a wrong hyperparameter. `scale` is that of the loss."""
+    def check_hidden_causes(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
+        """Check the properties whose failure would pass for a wrong hyperparameter. `loss_magnitude` is that of the loss."""
         is_torch = isinstance(self.training.model, TorchModel)
-        self._run_check(properties.UPDATES, lambda: find_bad_updates(self.training, steps, scale, is_torch=is_torch))
+        self._run_check(
+            properties.UPDATE_CHECK,
+            lambda: find_bad_updates(self.training, trial_steps, loss_magnitude, is_torch=is_torch),
+        )
         if has_labels:
-            self.checked.append(properties.INPUTS)  # the examination has shuffled them
-            self._run_check(properties.TERMS, lambda: find_drowned(self.passes, self._trace, steps, has_labels=True))
+            self.completed_checks.append(properties.INPUT_DEPENDENCE_CHECK)  # the examination has shuffled them
+            self._run_check(
+                properties.TERM_BALANCE_CHECK,
+                lambda: find_dominated_terms(self.pass_recorder, self._first_batch_trace, trial_steps, has_labels=True),
+            )
 
-    def check_properties(self, steps: int, scale: float, *, has_labels: bool) -> None:
+    def check_health_properties(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
         """Check the general properties of a healthy training, for a trained model in which the trials found no fault.
 
-        `steps` is the length of a trial, and `scale` the size of the loss, against which changes are judged.
-        `has_labels` says that the batches have labels that can be shuffled; `check_causes` has then covered the first
+        `trial_steps` is the length of a trial, and `loss_magnitude` the size of the loss, against which changes are judged.
+        `has_labels` says that the batches have labels that can be shuffled; `check_hidden_causes` has then covered the first
         and the third property below.
         """
-        passes = self.passes
+        passes = self.pass_recorder
 
         # The predictions correlate with their targets.
-        if not has_labels and self._trace.comparisons:
-            self._run_check(properties.INPUTS, lambda: properties.find_collapse(passes, steps))
+        if not has_labels and self._first_batch_trace.loss_function_calls:
+            self._run_check(
+                properties.INPUT_DEPENDENCE_CHECK, lambda: properties.find_collapsed_predictions(passes, trial_steps)
+            )
 
         # The model can fit a single batch.
-        self._run_check(properties.ONE_BATCH, lambda: properties.find_misfit(passes, steps, scale))
+        self._run_check(
+            properties.SINGLE_BATCH_FIT_CHECK,
+            lambda: properties.find_bounded_logits(passes, trial_steps, loss_magnitude),
+        )
 
         # No term of the loss is drowned by the others.
         if not has_labels and not self.has_certain_sign:
-            self._run_check(properties.TERMS, lambda: find_drowned(passes, self._trace, steps, has_labels=False))
+            self._run_check(
+                properties.TERM_BALANCE_CHECK,
+                lambda: find_dominated_terms(passes, self._first_batch_trace, trial_steps, has_labels=False),
+            )
 
         # No label or position stays unlearned.
         if isinstance(self.training.model, TorchModel):
             self._run_check("", self._check_learned_targets)
 
         # The loss in evaluation mode is not much higher than in training mode.
-        losses_by_mode = measure_modes(passes)
+        losses_by_mode = compute_train_and_eval_losses(passes)
         if losses_by_mode is not None:
             self._run_check(
-                properties.MODES, lambda: properties.find_mode_gap(*losses_by_mode, scale, count_steps(self.training))
+                properties.EVALUATION_MODE_CHECK,
+                lambda: properties.find_mode_gap(*losses_by_mode, loss_magnitude, count_trained_steps(self.training)),
             )
 
     @property
-    def unmeasured(self) -> tuple[str, ...]:
+    def unmeasured_properties(self) -> tuple[str, ...]:
         """The properties of a sound training that were not measured."""
-        names = properties.INPUTS, properties.MODES, properties.TERMS, properties.UPDATES, properties.ONE_BATCH
-        return tuple(name for name in names if name not in self.checked)
+        names = (
+            properties.INPUT_DEPENDENCE_CHECK,
+            properties.EVALUATION_MODE_CHECK,
+            properties.TERM_BALANCE_CHECK,
+            properties.UPDATE_CHECK,
+            properties.SINGLE_BATCH_FIT_CHECK,
+        )
+        return tuple(name for name in names if name not in self.completed_checks)
 
-    def _run_check(self, name: str, check: Callable[[], Iterable[Sign]]) -> None:
+    def _run_check(self, name: str, check: Callable[[], Iterable[FaultSign]]) -> None:
         """Keep the signs of a check, and list its name, if it has one. A check that fails only gives a warning."""
         try:
-            self.add(check())
-        except (Stopped, InputError):
+            self.record_signs(check())
+        except (DiagnosisInterrupted, InputError):
             raise
         except Exception as error:
-            warnings.warn(f"diagnose could not check {name or 'a step'}: {in_one_line(error)}", stacklevel=2)
+            warnings.warn(f"diagnose could not check {name or 'a step'}: {summarize_error(error)}", stacklevel=2)
         else:
-            had_nothing_to_check = name in (_LOSS_CHECK, _DEPENDENCE_CHECK) and not self._trace.comparisons
+            had_nothing_to_check = (
+                name in (_LOSS_CHECK_NAME, _DEPENDENCE_CHECK_NAME) and not self._first_batch_trace.loss_function_calls
+            )
             if name and not had_nothing_to_check:
-                self.checked.append(name)
+                self.completed_checks.append(name)
 
-    def explain_nonfinite_batch(self, i: int) -> list[Sign]:
-        """Return the cause of a loss or gradient that is not finite on batch `i`: its data, or else an operation.
+    def explain_nonfinite_batch(self, batch_index: int) -> list[FaultSign]:
+        """Return the cause of a loss or gradient that is not finite on batch `batch_index`: its data, or else an operation.
 
         The list has one sign. This also clears `is_finite`, which ends the inspection.
         """
-        batch = self.training.batches[i]
-        batch_name = f"batches[{i}]"
+        batch = self.training.batches[batch_index]
+        batch_name = f"batches[{batch_index}]"
         self.is_finite = False
 
-        checked_trace = self.passes.trace(batch, seed=i, checks=True)
-        signs = finite_checks.operation_signs(checked_trace, batch_name)
+        checked_trace = self.pass_recorder.record_trace(batch, seed=batch_index, checks=True)
+        signs = finite_checks.find_nonfinite_operation(checked_trace, batch_name)
 
         # NaN in the data is always to blame. An inf may be a mask, so it counts only if the traced pass blames the
         # data.
-        arrays = arrays_in(batch)
+        arrays = arrays_by_path(batch)
         bad_paths = [path for path, array in arrays.items() if _classify_nonfinite(array) == "NaN"]
         if not bad_paths and signs and signs[0].finding.name == "data not finite":
             bad_paths = [path for path, array in arrays.items() if _classify_nonfinite(array)]
         if bad_paths:
-            return [finite_checks.data_sign(f"{batch_name}{bad_paths[0]}", batching.host(arrays[bad_paths[0]]))]
+            return [
+                finite_checks.make_nonfinite_data_sign(
+                    f"{batch_name}{bad_paths[0]}", batching.batch_array_to_numpy(arrays[bad_paths[0]])
+                )
+            ]
         if signs:
             return list(signs)
         advice = "look for logarithms, roots, norms and quotients at 0"
-        return [fault_sign("gradient not finite", f"the gradient is not finite on {batch_name}", advice)]
+        return [make_fault_sign("gradient not finite", f"the gradient is not finite on {batch_name}", advice)]
 
-    def _has_finite_gradient(self, i: int) -> bool:
-        """Return whether the loss and the gradient of batch `i` are finite. The gradient of batch 0 is kept."""
-        loss, gradient = self.training.gradient(self.training.x, i)
-        if i == 0:
-            self._gradient = self.training.own(gradient)
+    def _has_finite_gradient(self, batch_index: int) -> bool:
+        """Return whether the loss and the gradient of batch `batch_index` are finite. The gradient of batch 0 is kept."""
+        loss, gradient = self.training.gradient(self.training.x, batch_index)
+        if batch_index == 0:
+            self._first_batch_gradient = self.training.own(gradient)
         return bool(np.isfinite(float(loss)) and self.training.is_finite(gradient))
 
-    def _check_finite(self) -> Iterator[Sign]:
+    def _check_finite(self) -> Iterator[FaultSign]:
         """Check that loss and gradient are finite, on batch 0 and on the first batches whose data contain NaN or inf.
 
         Yield the causes for the first batch that fails.
@@ -232,213 +268,252 @@ class Inspection:
         # Map each kind of data ("NaN", "inf", or "" for finite) to the index of the first batch that has it.
         first_batch_with = {"": 0}
         for i, batch in enumerate(self.training.batches):
-            for array in arrays_in(batch).values():
+            for array in arrays_by_path(batch).values():
                 first_batch_with.setdefault(_classify_nonfinite(array), i)
 
         for i in sorted(set(first_batch_with.values())):
             if self._has_finite_gradient(i):  # NaN or inf in the data is harmless if the loss masks it
                 continue
             causes = self.explain_nonfinite_batch(i)
-            trace = self.passes.trace(self.training.batches[i], seed=i)
+            trace = self.pass_recorder.record_trace(self.training.batches[i], seed=i)
             # A fault in the labels or in the loss is the deeper cause of an operation that fails.
             if causes[0].finding.name != "data not finite":
-                yield from (sign for sign in (*label_signs(trace), *loss_signs(trace)) if sign.is_certain)
+                yield from (
+                    sign for sign in (*check_ignored_labels(trace), *check_loss_formula(trace)) if sign.is_certain
+                )
             yield from causes
             return
 
-    def _check_loss(self) -> Iterator[Sign]:
+    def _check_loss(self) -> Iterator[FaultSign]:
         """Record a pass on the first batch, and check its loss functions, labels, inputs and targets."""
         first_batch = self.training.batches[0]
-        trace = self._trace = self.passes.trace(first_batch)
-        yield from loss_signs(trace)
-        yield from label_signs(trace)
-        if not trace.comparisons and any(map(is_overlap, trace.ancestors)):
-            yield from direction_signs(self.passes.trace(first_batch, checks=True))
+        trace = self._first_batch_trace = self.pass_recorder.record_trace(first_batch)
+        yield from check_loss_formula(trace)
+        yield from check_ignored_labels(trace)
+        if not trace.loss_function_calls and any(map(is_probability_overlap, trace.loss_ancestors)):
+            yield from check_loss_direction(self.pass_recorder.record_trace(first_batch, checks=True))
 
         # The scale of the inputs is judged by a trial of the examination.
-        yield from (sign for sign in input_signs(trace) if sign.finding.name != "badly scaled inputs")
+        yield from (sign for sign in check_first_layer_inputs(trace) if sign.finding.name != "badly scaled inputs")
         yield from _check_target_scale(trace)
 
-    def _check_gradient_path(self) -> Iterator[Sign]:
+    def _check_gradient_path(self) -> Iterator[FaultSign]:
         """Check that the gradient reaches every parameter that should learn, from every term of the loss.
 
-        It uses the recorded pass `_trace` and the flat gradient `_gradient` of the first batch, in which `layer.place`
+        It uses the recorded pass `_first_batch_trace` and the flat gradient `_first_batch_gradient` of the first batch, in which `layer.place`
         is the slice of one array of parameters.
         """
         training = self.training
         model = training.model
-        trace = self._trace
+        trace = self._first_batch_trace
 
         # In float16, underflow could pass for a missing gradient, so first scale the loss if necessary.
         if isinstance(model, TorchModel) and any(node.dtype == "float16" for node in trace.nodes):
             self._choose_loss_scale(model)
 
-        assert self._gradient is not None
-        not_optimized = frozenset[str]() if training.optimizer is None else training.optimizer.left_out
-        with_gradient = [layer.name for layer in training.layers if bool(self._gradient[layer.place].any())]
+        assert self._first_batch_gradient is not None
+        not_optimized = frozenset[str]() if training.optimizer is None else training.optimizer.unoptimized_names
+        with_gradient = [layer.name for layer in training.layers if bool(self._first_batch_gradient[layer.place].any())]
         accounted_for = not_optimized.union(with_gradient)
         without_gradient = [layer.name for layer in training.layers if layer.name not in accounted_for]
-        yield from cut_signs(trace, without_gradient, are_all=not with_gradient)
+        yield from find_gradient_cuts(trace, without_gradient, affects_all_parameters=not with_gradient)
 
         # An inert term is a summand of the loss without a gradient. It is a fault only if it changes with the batch, so
         # record two more batches.
-        if list_inert(trace):
-            later_traces = [self.passes.trace(batch, seed=i) for i, batch in enumerate(training.batches[1:3], 1)]
-            yield from find_inert([trace, *later_traces])
+        if list_gradient_free_terms(trace):
+            later_traces = [
+                self.pass_recorder.record_trace(batch, seed=i) for i, batch in enumerate(training.batches[1:3], 1)
+            ]
+            yield from find_gradient_free_terms([trace, *later_traces])
         if isinstance(model, TorchModel):
             yield from self._check_torch_parameters(model, with_gradient, without_gradient)
 
     def _check_torch_parameters(
-        self, model: TorchModel, with_gradient: list[str], without_gradient: list[str]
-    ) -> Iterator[Sign]:
+        self, model: TorchModel, names_with_gradient: list[str], names_without_gradient: list[str]
+    ) -> Iterator[FaultSign]:
         """Check that a PyTorch model's weights are loaded, trainable, registered, and in its optimizer."""
-        yield from untrained_model_signs(model.module)
-        yield from frozen_head_signs(self._trace, model.module)
-        if with_gradient:
-            yield from silent_matrix_signs(dict(model.module.named_parameters()), without_gradient)
+        yield from check_pretrained_weights(model.module)
+        yield from find_frozen_random_head(self._first_batch_trace, model.module)
+        if names_with_gradient:
+            yield from find_matrices_without_gradient(dict(model.module.named_parameters()), names_without_gradient)
 
         optimizer = self._get_torch_optimizer()
-        optimized_ids = {id(p) for p in held_by(optimizer)}
-        yield from torch_checks.registration_signs(self._trace, self.passes.unregistered, [model.module], optimized_ids)
+        optimized_ids = {id(p) for p in list_optimized_parameters(optimizer)}
+        yield from torch_checks.find_unregistered_weights(
+            self._first_batch_trace, self.pass_recorder.unregistered_tensors, [model.module], optimized_ids
+        )
         if optimizer is not None:
-            signs = torch_checks.stale_signs(model.parameters, optimizer, with_gradient, optimized_ids, ())
+            signs = torch_checks.find_unoptimized_parameters(
+                model.parameters, optimizer, names_with_gradient, optimized_ids, ()
+            )
             yield from (sign for sign in signs if sign.is_certain)  # a trial decides on the others
 
     def _choose_loss_scale(self, model: TorchModel) -> None:
         """Set `model.loss_scale`, as `GradScaler` would, if over a tenth of the gradient underflows in float16.
 
-        In that case `_gradient` becomes the gradient computed with the scale, and a note is added. Otherwise the scale
+        In that case `_first_batch_gradient` becomes the gradient computed with the scale, and a note is added. Otherwise the scale
         is 1.
         """
-        assert self._gradient is not None
-        unscaled_gradient = self._gradient
+        assert self._first_batch_gradient is not None
+        unscaled_gradient = self._first_batch_gradient
         unscaled_nonzero_count = int((unscaled_gradient != 0).sum())
 
-        for scale in (_LOSS_SCALE, _LOSS_SCALE**0.5):  # the first one may overflow
+        for scale in (_INITIAL_LOSS_SCALE, _INITIAL_LOSS_SCALE**0.5):  # the first one may overflow
             model.loss_scale = scale
 
-            # This call also stores the new gradient in `_gradient`.
+            # This call also stores the new gradient in `_first_batch_gradient`.
             is_finite = self._has_finite_gradient(0)
-            if is_finite and _MIN_KEPT_ENTRIES * int((self._gradient != 0).sum()) > unscaled_nonzero_count:
+            if (
+                is_finite
+                and _MIN_NONZERO_FRACTION * int((self._first_batch_gradient != 0).sum()) > unscaled_nonzero_count
+            ):
                 sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
-                self.add([fault_sign("underflow", sentence, "use torch.amp.GradScaler, or bfloat16", certain=False)])
+                self.record_signs(
+                    [make_fault_sign("underflow", sentence, "use torch.amp.GradScaler, or bfloat16", is_certain=False)]
+                )
                 return
 
         model.loss_scale = 1.0
-        self._gradient = unscaled_gradient
+        self._first_batch_gradient = unscaled_gradient
 
     def _get_torch_optimizer(self) -> Optimizer | None:
-        return self.training.optimizer.given if isinstance(self.training.optimizer, TorchSteps) else None
+        return (
+            self.training.optimizer.user_optimizer
+            if isinstance(self.training.optimizer, TorchOptimizerAdapter)
+            else None
+        )
 
     def _find_label_paths(self) -> list[str]:
         """Return the paths of the batch's labels: what only the targets come from, or else what is named as labels."""
-        comparisons = self._trace.comparisons
-        if comparisons and comparisons[0].targets is not None:
-            return sorted(comparisons[0].targets.sources - comparisons[0].predictions.sources)
-        read_paths = {node.name for node in self._trace.ancestors if node.op == "data"}
-        return [path for path in batching.label_paths(self.training.batches[0]) if path in read_paths]
+        comparisons = self._first_batch_trace.loss_function_calls
+        if comparisons and comparisons[0].target_node is not None:
+            return sorted(
+                comparisons[0].target_node.batch_input_paths - comparisons[0].prediction_node.batch_input_paths
+            )
+        read_paths = {node.name for node in self._first_batch_trace.loss_ancestors if node.op == "data"}
+        return [path for path in batching.find_label_paths(self.training.batches[0]) if path in read_paths]
 
-    def _check_label_order(self) -> Iterator[Sign]:
+    def _check_label_order(self) -> Iterator[FaultSign]:
         """Check that the batches' one array of labels varies, and that the examples are not sorted by it."""
         paths = self._find_label_paths()
         if len(paths) != 1:
             return
-        labels = [batching.host(arrays_in(batch)[paths[0]]) for batch in self.training.batches]
-        shuffling = Remedy("with shuffled examples", batches=batching.reshuffled)
-        sign = order_sign(labels, f"batch{paths[0]}", shuffling)
+        labels = [batching.batch_array_to_numpy(arrays_by_path(batch)[paths[0]]) for batch in self.training.batches]
+        shuffling = Remedy("with shuffled examples", transform_batches=batching.reshuffle_examples)
+        sign = check_label_order(labels, f"batch{paths[0]}", shuffling)
         if sign is None:
             return
 
         # Constant labels are only a suspicion if the loss function is unknown, compares a residual with zeros, or has
         # concatenated logits with the right class first (contrastive losses); or if shuffled data have a rare class.
-        loss_functions = self._trace.comparisons
-        may_be_intended = not loss_functions or is_residual(self._trace) or is_assembled(loss_functions[0])
-        may_lack_rare_class = bool(loss_functions) and self.training.is_shuffled and loss_functions[0].kind != "values"
+        loss_functions = self._first_batch_trace.loss_function_calls
+        may_be_intended = (
+            not loss_functions
+            or is_equation_residual_loss(self._first_batch_trace)
+            or has_concatenated_logits(loss_functions[0])
+        )
+        may_lack_rare_class = (
+            bool(loss_functions) and self.training.is_shuffled and loss_functions[0].prediction_kind != "values"
+        )
         if sign.finding.name == "constant labels" and (may_be_intended or may_lack_rare_class):
             sign = sign._replace(is_certain=False)
         yield sign
 
-    def _check_dependence(self) -> Iterator[Sign]:
-        probe = Probe(self.passes.predictions, self.training.batches[0], self.training.loader_size)
-        return dependence_signs(self._trace, probe)
+    def _check_prediction_dependence(self) -> Iterator[FaultSign]:
+        probe = ModelRerunner(
+            self.pass_recorder.record_predictions, self.training.batches[0], self.training.loader_batch_size
+        )
+        return check_prediction_dependence(self._first_batch_trace, probe)
 
-    def _check_tokens(self) -> Iterator[Sign]:
+    def _check_tokens(self) -> Iterator[FaultSign]:
         """Check the tokens and labels of the first examples of a text model."""
         training = self.training
         assert isinstance(training.model, TorchModel)
-        examples: list[Example] = []
+        examples: list[TokenizedExample] = []
         for batch in training.batches:
-            if len(examples) < ENOUGH_EXAMPLES:
-                examples += read_examples(batch)
+            if len(examples) < MIN_EXAMPLES_FOR_PATTERN:
+                examples += read_tokenized_examples(batch)
         if training.tokenizer is not None:
-            self.example = show_example(examples, training.model.module, training.tokenizer)
-        return token_signs(examples, training.model.module, training.tokenizer)
+            self.example_text = format_first_example(examples, training.model.module, training.tokenizer)
+        return check_tokens_and_labels(examples, training.model.module, training.tokenizer)
 
-    def _check_learned_targets(self) -> Iterator[Sign]:
+    def _check_learned_targets(self) -> Iterator[FaultSign]:
         """Look for labels and sequence positions that a trained PyTorch model has not learned.
 
         It reads the cross entropy of each single target on some batches, and does nothing for other kinds of loss.
         """
         training = self.training
         assert isinstance(training.model, TorchModel)
-        targets_by_batch: list[Targets] = []
-        for i, batch in enumerate(training.batches[: training.effort.batches // 2]):
-            # `tick` advances the progress bar and may stop the diagnosis. `at` loads the parameters, with the dropout
+        targets_by_batch: list[PerTargetResults] = []
+        for i, batch in enumerate(training.batches[: training.budget.max_batches // 2]):
+            # `before_each_pass` advances the progress bar and may stop the diagnosis. `using_parameters` loads the parameters, with the dropout
             # seed i.
-            training.tick()
-            with training.model.at(training.x, i):
-                targets = read_targets(training.model.value(batch), batching.rows_of(batch))
+            training.before_each_pass()
+            with training.model.using_parameters(training.x, i):
+                targets = read_per_target_results(
+                    training.model.loss_tensor(batch), batching.count_batch_examples(batch)
+                )
             if targets is None:
                 return
             targets_by_batch.append(targets)
 
         # The layer and the source line of the loss function, for the message.
-        place = self._trace.comparisons[0].node.where if self._trace.comparisons else ""
-        yield from target_signs(
-            targets_by_batch, training.tokenizer, place, is_settled=count_steps(training) >= SETTLED_STEPS
+        place = (
+            self._first_batch_trace.loss_function_calls[0].node.location
+            if self._first_batch_trace.loss_function_calls
+            else ""
+        )
+        yield from check_learned_targets(
+            targets_by_batch,
+            training.tokenizer,
+            place,
+            has_trained_enough=count_trained_steps(training) >= MIN_STEPS_TO_LEARN_LABELS,
         )
 
-    def _check_torch_setup(self) -> Iterator[Sign]:
+    def _check_torch_setup(self) -> Iterator[FaultSign]:
         """Check a PyTorch setup: the precision, the train and eval modes, leftover gradients, and the scheduler."""
         model = self.training.model
         optimizer = self._get_torch_optimizer()
         if optimizer is None or not isinstance(model, TorchModel):
             return
 
-        yield from torch_checks.precision_signs(model.parameters, optimizer)
+        yield from torch_checks.check_half_precision_updates(model.parameters, optimizer)
         has_stepped = bool(optimizer.state) and not self.training.is_fresh
-        yield from torch_checks.mode_signs(model.module, has_stepped)
-        yield from torch_checks.statistics_signs(model.module)
+        yield from torch_checks.find_batch_norm_in_eval_mode(model.module, has_stepped)
+        yield from torch_checks.find_frozen_running_statistics(model.module)
         if any(p.grad is not None for p in model.parameters.values()):
             yield from self._check_leftover_gradients(model, optimizer)
 
-        optimizer_steps = steps_of(optimizer)
+        optimizer_steps = count_optimizer_steps(optimizer)
         if optimizer_steps:
-            schedules = [torch_checks.Schedule.of(scheduler, optimizer) for scheduler in schedulers_of(optimizer)]
-            yield from torch_checks.schedule_signs(schedules, optimizer_steps)
+            schedules = [
+                torch_checks.SchedulerState.from_scheduler(scheduler, optimizer)
+                for scheduler in find_schedulers(optimizer)
+            ]
+            yield from torch_checks.check_scheduler_step_counts(schedules, optimizer_steps)
 
-    def _check_leftover_gradients(self, model: TorchModel, optimizer: Optimizer) -> Iterator[Sign]:
+    def _check_leftover_gradients(self, model: TorchModel, optimizer: Optimizer) -> Iterator[FaultSign]:
         """Check that the gradients which the user's loop has left are not far larger than those of any batch."""
         training = self.training
-        assert self._gradient is not None
-        largest_norm = float(self._gradient @ self._gradient) ** 0.5 * training.accumulation
-        if not any(torch_checks.leftover_signs(model.parameters, optimizer, largest_norm)):
+        assert self._first_batch_gradient is not None
+        largest_norm = float(self._first_batch_gradient @ self._first_batch_gradient) ** 0.5 * training.batches_per_step
+        if not any(torch_checks.find_uncleared_gradients(model.parameters, optimizer, largest_norm)):
             return
 
         # The first batch may be an easy one.
         for i in range(1, min(len(training.batches), _MAX_NORM_BATCHES)):
             _, gradient = training.gradient(training.x, i)
             largest_norm = max(largest_norm, float(gradient @ gradient) ** 0.5)
-        yield from torch_checks.leftover_signs(model.parameters, optimizer, largest_norm)
+        yield from torch_checks.find_uncleared_gradients(model.parameters, optimizer, largest_norm)
 
-    def _check_one_step(self) -> Iterator[Sign]:
+    def _check_one_step(self) -> Iterator[FaultSign]:
         """Check that one optimizer step with the first batch's finite gradient gives finite weights.
 
-        This consumes the stored `_gradient`, and is skipped once another fault is certain.
+        This consumes the stored `_first_batch_gradient`, and is skipped once another fault is certain.
         """
         training = self.training
-        gradient = self._gradient
-        self._gradient = None  # the step may overwrite it, and no later check needs it
+        gradient = self._first_batch_gradient
+        self._first_batch_gradient = None  # the step may overwrite it, and no later check needs it
         if training.optimizer is None or gradient is None or self.has_certain_sign:
             return
 
@@ -449,18 +524,18 @@ class Inspection:
             self.is_finite = False
             sentence = "weights and gradient are finite, but one step of the optimizer makes the weights NaN or inf"
             advice = "look for an eps of 0, a rate that is not finite, or NaN in a state that was loaded"
-            yield fault_sign("optimizer step not finite", sentence, advice)
+            yield make_fault_sign("optimizer step not finite", sentence, advice)
 
-    def explain_nonfinite_trial(self, steps: int, batches: range) -> list[Sign]:
+    def explain_nonfinite_trial(self, trial_steps: int, batches: range) -> list[FaultSign]:
         """Repeat a trial training that ended in NaN or inf, and return a sign for the operation that caused it.
 
-        The trial makes `steps` steps, cycling through the indices `batches`. The list is empty if the failure does not
+        The trial makes `trial_steps` steps, cycling through the indices `batches`. The list is empty if the failure does not
         recur, or if the loss or the weights exploded before it, since the learning rate is then to blame.
         """
         training = self.training
         run = training.run
         losses: list[float] = []
-        for step in range(steps):
+        for step in range(trial_steps):
             batch_index = batches[step % len(batches)]
             loss, gradient = training.gradient(run.x, batch_index)
             if np.isfinite(float(loss)) and training.is_finite(gradient):
@@ -472,8 +547,8 @@ class Inspection:
             # This step has failed. Unless the run had exploded, record the pass to locate the operation.
             if not losses or self._has_exploded(losses, run.x):
                 return []
-            trace = self.passes.trace(training.batches[batch_index], run.x, seed=batch_index, checks=True)
-            signs = finite_checks.operation_signs(trace, f"batches[{batch_index}] after {step} more steps")
+            trace = self.pass_recorder.record_trace(training.batches[batch_index], run.x, seed=batch_index, checks=True)
+            signs = finite_checks.find_nonfinite_operation(trace, f"batches[{batch_index}] after {step} more steps")
             return [sign for sign in signs if sign.is_certain and sign.finding.name != "weights not finite"]
         return []
 
@@ -485,21 +560,25 @@ class Inspection:
         return has_loss_exploded or not largest_after < _EXPLOSION_FACTOR * largest_before
 
 
-def _check_target_scale(trace: Trace) -> Iterator[Sign]:
+def _check_target_scale(trace: Trace) -> Iterator[FaultSign]:
     """Yield an uncertain sign if a regression's targets are far from order 1, with standardization as its remedy."""
     badly_scaled = find_badly_scaled_targets(trace)
     if badly_scaled is None:
         return
     comparison, sentence = badly_scaled
 
-    # `sources` are the paths of the batch's arrays that a node depends on. Standardize only arrays that are targets and
+    # `batch_input_paths` are the paths of the batch's arrays that a node depends on. Standardize only arrays that are targets and
     # not also inputs, as those of an autoencoder are.
     target_only_paths = (
-        comparison.targets.sources - comparison.predictions.sources if comparison.targets else frozenset[str]()
+        comparison.target_node.batch_input_paths - comparison.prediction_node.batch_input_paths
+        if comparison.target_node
+        else frozenset[str]()
     )
     remedy = None
     if target_only_paths:
-        standardize = functools.partial(batching.centered, paths=target_only_paths)
-        remedy = Remedy("with standardized targets", batches=standardize, rescales=True)
-    place = comparison.node.where
-    yield fault_sign("badly scaled targets", sentence, TARGET_ADVICE, place, certain=False, remedy=remedy)
+        standardize = functools.partial(batching.standardize_arrays_at, paths=target_only_paths)
+        remedy = Remedy("with standardized targets", transform_batches=standardize, changes_loss_unit=True)
+    place = comparison.node.location
+    yield make_fault_sign(
+        "badly scaled targets", sentence, STANDARDIZE_TARGETS_ADVICE, place, is_certain=False, remedy=remedy
+    )

@@ -6,28 +6,32 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from .graph import Comparison, Node, Trace
-from .signs import Sign, fault_sign
+from .graph import LossFunctionCall, Node, Trace
+from .signs import FaultSign, make_fault_sign
 
-TARGET_ADVICE = "subtract their mean and divide them by their standard deviation"
+STANDARDIZE_TARGETS_ADVICE = "subtract their mean and divide them by their standard deviation"
 
-_MIN_AGREEMENT = 0.95  # of the labels equal the tokens at one offset; masked language models leave up to 88% unchanged
+_MIN_LABEL_TOKEN_AGREEMENT = (
+    0.95  # of the labels equal the tokens at one offset; masked language models leave up to 88% unchanged
+)
 _MIN_COMPARED_LABELS = 16  # from which an agreement is no chance
 _MIN_PADDING_FRACTION = 0.5  # of the counted labels: with more padding the loss mostly rewards predicting it
-_MIN_PADDED_INPUTS = 0.8  # of the tokens under trailing labels are equal if the inputs are padded there too
+_MIN_PADDED_INPUT_FRACTION = 0.8  # of the tokens under trailing labels are equal if the inputs are padded there too
 _MAX_SIZE_RATIO = 30.0  # between the size of data and 1, as `batches.UNEVEN`
-_MIN_UNEXPLAINED = 0.25  # of the targets' variance: a model that leaves less copes with their scale
+_MIN_UNEXPLAINED_VARIANCE = 0.25  # of the targets' variance: a model that leaves less copes with their scale
 _MIN_EXAMPLES = 4  # from which a mean and a spread say something
 
 
-def _pair_tokens_with_labels(trace: Trace, comparison: Comparison) -> Iterator[tuple[Node, np.ndarray, np.ndarray]]:
+def _pair_tokens_with_labels(
+    trace: Trace, loss_call: LossFunctionCall
+) -> Iterator[tuple[Node, np.ndarray, np.ndarray]]:
     """Yield (embedding node, its input tokens, labels) for each embedding whose tokens line up with the labels.
 
-    `comparison` is a loss function of the recorded pass, and must have integer class labels. These are reshaped to
+    `loss_call` is a loss function of the recorded pass, and must have integer class labels. These are reshaped to
     (examples, positions), like the tokens.
     """
-    targets = comparison.target_values
-    if targets is None or targets.dtype.kind not in "iu" or not comparison.has_classes:
+    targets = loss_call.target_values
+    if targets is None or targets.dtype.kind not in "iu" or not loss_call.has_class_axis:
         return
     for node in trace.nodes:
         tokens = node.operands[0] if node.op == "embedding" and node.operands else None
@@ -41,14 +45,14 @@ def _pair_tokens_with_labels(trace: Trace, comparison: Comparison) -> Iterator[t
             yield node, tokens, labels
 
 
-def label_offsets(trace: Trace, comparison: Comparison) -> dict[int, Node]:
+def find_label_offsets(trace: Trace, loss_call: LossFunctionCall) -> dict[int, Node]:
     """Find the offsets k at which the labels repeat the input tokens: the label at position i is the token at i + k.
 
     Return a dictionary from each such k to the node that embeds those tokens. A language model should have k = 1.
-    `comparison` is the loss function whose labels are examined.
+    `loss_call` is the loss function whose labels are examined.
     """
     embedding_by_offset: dict[int, Node] = {}
-    for embedding, tokens, labels in _pair_tokens_with_labels(trace, comparison):
+    for embedding, tokens, labels in _pair_tokens_with_labels(trace, loss_call):
         agreeing_offsets: list[int] = []
         for k in (-1, 0, 1, 2):
             # Compare the positions i at which both the label and the token i + k exist.
@@ -57,9 +61,9 @@ def label_offsets(trace: Trace, comparison: Comparison) -> dict[int, Node]:
             compared_labels = labels[:, start:stop]
             shifted_tokens = tokens[:, start + k : stop + k]
 
-            is_counted = (compared_labels >= 0) & (compared_labels != comparison.node.ignored)
+            is_counted = (compared_labels >= 0) & (compared_labels != loss_call.node.ignore_index)
             agrees = compared_labels[is_counted] == shifted_tokens[is_counted]
-            if agrees.size >= _MIN_COMPARED_LABELS and np.mean(agrees) >= _MIN_AGREEMENT:
+            if agrees.size >= _MIN_COMPARED_LABELS and np.mean(agrees) >= _MIN_LABEL_TOKEN_AGREEMENT:
                 agreeing_offsets.append(k)
 
         # Constant rows agree at several offsets, which shows nothing.
@@ -68,52 +72,58 @@ def label_offsets(trace: Trace, comparison: Comparison) -> dict[int, Node]:
     return embedding_by_offset
 
 
-def shift_signs(trace: Trace, is_causal: bool | None) -> Iterator[Sign]:
+def check_label_shift(trace: Trace, is_causal: bool | None) -> Iterator[FaultSign]:
     """Yield a sign if a language model's labels are shifted wrongly, or if the model can see them.
 
     An offset k means that the label at position i is the input token at i + k; the right one is 1. `is_causal` says
     whether the predictions ignore later tokens, and is None if that is unknown.
     """
-    offsets = {offset for comparison in trace.comparisons for offset in label_offsets(trace, comparison)}
+    offsets = {offset for comparison in trace.loss_function_calls for offset in find_label_offsets(trace, comparison)}
     if not offsets:
         return
-    place = trace.comparisons[0].node.where
+    place = trace.loss_function_calls[0].node.location
 
     if 1 in offsets:
         if is_causal is False:
             sentence = "each label is the next input token, and the prediction for a position changes with later tokens"
             advice = "apply a causal mask, along the axis of the positions"
-            yield fault_sign("model sees its labels", sentence, advice, place)
+            yield make_fault_sign("model sees its labels", sentence, advice, place)
     elif 2 in offsets:
         sentence = "the label of each position is the input token two positions later"
         advice = "shift the labels once: Hugging Face models shift them themselves, so pass labels=input_ids"
-        yield fault_sign("labels shifted wrongly", sentence, advice, place)
+        yield make_fault_sign("labels shifted wrongly", sentence, advice, place)
     else:
         # The offset is 0 or −1. That is certainly a fault only in a causal model.
         token = "its own" if 0 in offsets else "the previous"
         sentence = f"the label of each position is {token} input token, so the model learns to copy"
         advice = "compare the predictions at [:-1] with the tokens at [1:]"
-        yield fault_sign("labels shifted wrongly", sentence, advice, place, certain=bool(is_causal))
+        yield make_fault_sign("labels shifted wrongly", sentence, advice, place, is_certain=bool(is_causal))
 
 
-def label_signs(trace: Trace) -> Iterator[Sign]:
+def check_ignored_labels(trace: Trace) -> Iterator[FaultSign]:
     """Yield signs of class labels that a loss function wrongly ignores, or of padding that it wrongly counts.
 
-    `trace.comparisons` are the loss functions of the recorded pass, and a node's `ignored` is its `ignore_index`.
+    `trace.loss_function_calls` are the loss functions of the recorded pass, and a node's `ignore_index` is its `ignore_index`.
     """
-    for comparison in trace.comparisons:
+    for comparison in trace.loss_function_calls:
         loss_function = comparison.node
         labels = comparison.target_values
-        if labels is None or comparison.targets is None or labels.dtype.kind not in "iu":
+        if labels is None or comparison.target_node is None or labels.dtype.kind not in "iu":
             continue
-        if labels.size < comparison.targets.size:  # the recording has kept only the first rows of a large array
+        if labels.size < comparison.target_node.size:  # the recording has kept only the first rows of a large array
             continue
 
-        if labels.size and np.all(labels == loss_function.ignored):
-            sentence = f"all {labels.size} labels of a batch are {loss_function.ignored}, which {loss_function} ignores"
+        if labels.size and np.all(labels == loss_function.ignore_index):
+            sentence = (
+                f"all {labels.size} labels of a batch are {loss_function.ignore_index}, which {loss_function} ignores"
+            )
             advice = "check the masking of the labels, and that truncation leaves some of them"
-            yield fault_sign(
-                "all labels ignored", sentence, advice, loss_function.where, certain=len(trace.comparisons) == 1
+            yield make_fault_sign(
+                "all labels ignored",
+                sentence,
+                advice,
+                loss_function.location,
+                is_certain=len(trace.loss_function_calls) == 1,
             )
             continue
 
@@ -123,63 +133,65 @@ def label_signs(trace: Trace) -> Iterator[Sign]:
         yield from _find_ignored_class(trace, loss_function, labels)
 
 
-def _find_counted_padding(trace: Trace, comparison: Comparison) -> Iterator[Sign]:
+def _find_counted_padding(trace: Trace, loss_call: LossFunctionCall) -> Iterator[FaultSign]:
     """Yield a sign if most labels that a loss function counts are padding at the ends of the rows.
 
-    `comparison.node.ignored` is the loss function's `ignore_index`. The input tokens must be padded at the same places.
+    `loss_call.node.ignore_index` is the loss function's `ignore_index`. The input tokens must be padded at the same places.
     """
-    node = comparison.node
-    for _, tokens, labels in _pair_tokens_with_labels(trace, comparison):
+    node = loss_call.node
+    for _, tokens, labels in _pair_tokens_with_labels(trace, loss_call):
         if len(np.unique(tokens)) <= 2:  # these are the numbers of segments, which are constant where words vary
             continue
 
         # The padding is the most frequent last label, repeated up to the end of a row.
         padding = np.bincount(np.maximum(labels[:, -1], 0)).argmax()
         is_trailing = np.cumprod(labels[:, ::-1] == padding, axis=1).astype(bool)[:, ::-1]
-        fraction = is_trailing.sum() / max(np.sum(labels != node.ignored), 1)
+        fraction = is_trailing.sum() / max(np.sum(labels != node.ignore_index), 1)
 
         # The inputs count as padded if they are nearly all the same token at those positions.
         width = min(tokens.shape[1], labels.shape[1])
         tokens_under_padding = tokens[:, :width][is_trailing[:, :width]]
         has_padded_inputs = (
             tokens_under_padding.size
-            and np.mean(tokens_under_padding == np.median(tokens_under_padding)) > _MIN_PADDED_INPUTS
+            and np.mean(tokens_under_padding == np.median(tokens_under_padding)) > _MIN_PADDED_INPUT_FRACTION
         )
 
-        if padding != node.ignored and fraction >= _MIN_PADDING_FRACTION and has_padded_inputs:
+        if padding != node.ignore_index and fraction >= _MIN_PADDING_FRACTION and has_padded_inputs:
             sentence = (
                 f"{fraction:.0%} of the labels that {node} counts are the padding {padding} at the ends of the rows"
             )
             advice = f"pass ignore_index={padding}, or set these labels to -100"
-            yield fault_sign("padding in the loss", sentence, advice, node.where)
+            yield make_fault_sign("padding in the loss", sentence, advice, node.location)
             return
 
 
-def _find_ignored_class(trace: Trace, loss_function: Node, labels: np.ndarray) -> Iterator[Sign]:
+def _find_ignored_class(trace: Trace, loss_function: Node, labels: np.ndarray) -> Iterator[FaultSign]:
     """Yield a note if `ignore_index` is a real class, in a task with one label for each example and so no padding."""
-    ignored = loss_function.ignored
+    ignored = loss_function.ignore_index
     ignores_class = ignored is not None and ignored >= 0 and np.any(labels == ignored)
-    row_counts = {leaf.shape[0] for leaf in trace.ancestors if leaf.op == "data" and leaf.shape}
+    row_counts = {leaf.shape[0] for leaf in trace.loss_ancestors if leaf.op == "data" and leaf.shape}
     if ignores_class and row_counts == {labels.size}:
         fraction = np.mean(labels == ignored)
         sentence = f"{loss_function} ignores the class {ignored}, which {fraction:.0%} of a batch have"
-        yield fault_sign("class ignored", sentence, "leave ignore_index at -100", loss_function.where, certain=False)
+        yield make_fault_sign(
+            "class ignored", sentence, "leave ignore_index at -100", loss_function.location, is_certain=False
+        )
 
 
-def find_badly_scaled_targets(trace: Trace) -> tuple[Comparison, str] | None:
+def find_badly_scaled_targets(trace: Trace) -> tuple[LossFunctionCall, str] | None:
     """Find a regression loss whose targets are far from order 1, and which the model does not fit anyway.
 
     Return that loss function with a sentence on the targets' mean and standard deviation, or None.
     """
-    for comparison in trace.comparisons:
+    for comparison in trace.loss_function_calls:
         targets = comparison.target_values
 
         # The kind "values" marks a regression loss.
-        if comparison.kind != "values" or targets is None or targets.size < _MIN_EXAMPLES:
+        if comparison.prediction_kind != "values" or targets is None or targets.size < _MIN_EXAMPLES:
             continue
 
-        # `unexplained` is the mean squared error over the targets' variance. If it is small, the scale does no harm.
-        if unexplained(comparison) < _MIN_UNEXPLAINED:
+        # `compute_unexplained_variance` is the mean squared error over the targets' variance. If it is small, the scale does no harm.
+        if compute_unexplained_variance(comparison) < _MIN_UNEXPLAINED_VARIANCE:
             continue
 
         mean = float(np.mean(targets))
@@ -191,10 +203,10 @@ def find_badly_scaled_targets(trace: Trace) -> tuple[Comparison, str] | None:
     return None
 
 
-def unexplained(comparison: Comparison) -> float:
+def compute_unexplained_variance(loss_call: LossFunctionCall) -> float:
     """Return the mean squared error of a regression over the variance of its targets; 0 where that is not known."""
-    predictions = comparison.predicted_values
-    targets = comparison.target_values
+    predictions = loss_call.predicted_values
+    targets = loss_call.target_values
     if predictions is None or targets is None or predictions.size != targets.size or not np.var(targets) > 0:
         return 0.0
     with np.errstate(over="ignore", invalid="ignore"):
@@ -203,17 +215,17 @@ def unexplained(comparison: Comparison) -> float:
     return fraction if np.isfinite(fraction) else np.inf
 
 
-def input_signs(trace: Trace) -> Iterator[Sign]:
+def check_first_layer_inputs(trace: Trace) -> Iterator[FaultSign]:
     """Check the data as the first layer with weights receives them, after any scaling inside the model."""
     for node in trace.nodes:
         is_layer = node.op.startswith(("linear", "conv", "lstm", "gru"))
         inputs = node.operands[0] if is_layer and node.operands else None
-        if inputs is not None and node.sources and inputs.ndim >= 2 and len(inputs) >= _MIN_EXAMPLES:
+        if inputs is not None and node.batch_input_paths and inputs.ndim >= 2 and len(inputs) >= _MIN_EXAMPLES:
             yield from _check_layer_inputs(node, inputs)
             return
 
 
-def _check_layer_inputs(layer: Node, inputs: np.ndarray) -> Iterator[Sign]:
+def _check_layer_inputs(layer: Node, inputs: np.ndarray) -> Iterator[FaultSign]:
     """Yield a sign if a layer's inputs are equal for all examples, far from order 1, or images without contrast.
 
     `inputs` has one example in each entry of its first axis.
@@ -222,11 +234,11 @@ def _check_layer_inputs(layer: Node, inputs: np.ndarray) -> Iterator[Sign]:
     if np.all(inputs == inputs[0]):
         sentence = f"all {len(inputs)} examples of a batch reach {layer} with the same values"
         advice = "print a batch: look for a reused buffer, an index that is ignored, or an integer division"
-        yield fault_sign("identical inputs", sentence, advice, layer.where, certain=False)
+        yield make_fault_sign("identical inputs", sentence, advice, layer.location, is_certain=False)
     elif not 1 / _MAX_SIZE_RATIO < rms < _MAX_SIZE_RATIO:
         sentence = f"the inputs of {layer} have the size {rms:.3g} (root mean square)"
         advice = "subtract the mean of each input and divide it by its standard deviation"
-        yield fault_sign("badly scaled inputs", sentence, advice, layer.where, certain=False)
+        yield make_fault_sign("badly scaled inputs", sentence, advice, layer.location, is_certain=False)
     elif inputs.ndim == 4:  # examples, channels, rows and columns
         contrast = float(np.max(np.std(inputs, axis=(0, 2, 3))))
         if contrast < rms / _MAX_SIZE_RATIO:
@@ -234,4 +246,4 @@ def _check_layer_inputs(layer: Node, inputs: np.ndarray) -> Iterator[Sign]:
                 f"the images that reach {layer} have the size {rms:.3g}, but vary by only {contrast:.2g} in a channel"
             )
             advice = "look for pixels that are divided by 255 twice, as by ToTensor and an image processor"
-            yield fault_sign("identical inputs", sentence, advice, layer.where)
+            yield make_fault_sign("identical inputs", sentence, advice, layer.location)

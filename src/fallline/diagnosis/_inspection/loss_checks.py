@@ -8,31 +8,33 @@ from collections.abc import Iterator
 import numpy as np
 
 from .graph import (
-    LOSSES,
-    MOVES,
-    RANGES,
+    ACTIVATION_RANGES,
+    DATA_MOVEMENT_OPS,
+    PREDICTION_KIND_BY_LOSS,
     Node,
     Trace,
     find_log_softmax,
-    has_parameters,
+    find_producer,
+    has_parameter_operand,
     is_log_likelihood,
-    producer,
-    upstream,
+    walk_ancestors,
 )
-from .operand_checks import PROBABILITY_ROUNDING, check_operands
-from .signs import Remedy, Sign, edit_of, fault_sign
+from .operand_checks import PROBABILITY_SUM_TOLERANCE, check_loss_operands
+from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit
 
 _ENTRYWISE_KINDS = ("values", "binary logits", "probabilities")  # of losses with one target for each prediction
-_BINARY_OPS = frozenset({"add", "sub", "mul", "div"} | {op for op, kind in LOSSES.items() if kind in _ENTRYWISE_KINDS})
+_BINARY_OPS = frozenset(
+    {"add", "sub", "mul", "div"} | {op for op, kind in PREDICTION_KIND_BY_LOSS.items() if kind in _ENTRYWISE_KINDS}
+)
 _INDEXING_OPS = frozenset({"gather", "getitem", "take_along_dim"})
 _SELECTING_OPS = _INDEXING_OPS | {"mul"}  # a product with one-hot labels selects too
-_LINEAR_OPS = _SELECTING_OPS | MOVES | {"mean", "sum", "reduce_sum", "neg", "div"}
+_LINEAR_OPS = _SELECTING_OPS | DATA_MOVEMENT_OPS | {"mean", "sum", "reduce_sum", "neg", "div"}
 
-_ALIGNED_COSINE = 0.3  # of a gradient with the way to the targets; that with a mere mask is near 0
-_LOG_SUM_ROUNDING = 0.05  # of the logarithm of a sum of probabilities, in bfloat16
+_MIN_ALIGNED_COSINE = 0.3  # of a gradient with the way to the targets; that with a mere mask is near 0
+_LOG_SUM_TOLERANCE = 0.05  # of the logarithm of a sum of probabilities, in bfloat16
 
 
-def loss_signs(trace: Trace) -> Iterator[Sign]:
+def check_loss_formula(trace: Trace) -> Iterator[FaultSign]:
     """Yield the signs of faults in the formula of a pass's loss, and in the operands of each of its loss functions."""
     yield from _find_broadcast(trace)
     yield from _find_negated_loss(trace)
@@ -41,24 +43,24 @@ def loss_signs(trace: Trace) -> Iterator[Sign]:
     yield from _find_hidden_softmax(trace)
     yield from _find_wrong_label_axis(trace)
     yield from _find_unnormalized_ctc(trace)
-    for comparison in trace.comparisons:
-        sign = check_operands(trace, comparison)
+    for comparison in trace.loss_function_calls:
+        sign = check_loss_operands(trace, comparison)
         if sign is not None:
             yield sign
 
 
-def _find_broadcast(trace: Trace) -> Iterator[Sign]:
+def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if predictions and targets of equal size, such as (n, 1) and (n,), broadcast to all their pairs.
 
-    `trace.formula` has the arithmetic operations that lead to the loss. A node `is_trained` if it depends on
+    `trace.loss_formula_nodes` has the arithmetic operations that lead to the loss. A node `depends_on_parameters` if it depends on
     parameters.
     """
-    for node in trace.formula:
+    for node in trace.loss_formula_nodes:
         if node.op not in _BINARY_OPS or len(node.inputs) < 2:
             continue
         first, second = node.inputs[:2]
-        compares_with_data = first.is_trained != second.is_trained
-        compares_two_outputs = first.is_trained and node.op.endswith("_loss")
+        compares_with_data = first.depends_on_parameters != second.depends_on_parameters
+        compares_two_outputs = first.depends_on_parameters and node.op.endswith("_loss")
         if not compares_with_data and not compares_two_outputs:
             continue
         try:
@@ -78,149 +80,155 @@ def _find_broadcast(trace: Trace) -> Iterator[Sign]:
                 "so each prediction meets the targets of all examples, and the model learns their mean"
             )
             advice = "give both the same shape, as by squeeze(-1)"
-            remedy = Remedy("with equal shapes", edit_of(trace.nodes, node, "align"))
-            yield fault_sign("shapes broadcast", sentence, advice, node.where, remedy=remedy)
+            remedy = Remedy("with equal shapes", make_operation_edit(trace.nodes, node, "align"))
+            yield make_fault_sign("shapes broadcast", sentence, advice, node.location, remedy=remedy)
             return
 
 
-def _find_negated_loss(trace: Trace) -> Iterator[Sign]:
+def _find_negated_loss(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if the loss is just the negative of a standard loss function, so that training maximizes that.
 
-    `trace.comparisons` are the recognized loss functions of the pass, and `trace.value` is the loss.
+    `trace.loss_function_calls` are the recognized loss functions of the pass, and `trace.loss_value` is the loss.
     """
-    if len(trace.comparisons) != 1 or not trace.value < 0:
+    if len(trace.loss_function_calls) != 1 or not trace.loss_value < 0:
         return
-    loss_function = trace.comparisons[0].node
+    loss_function = trace.loss_function_calls[0].node
     if loss_function.op in ("sub", "log_softmax"):  # parts of a user's own formula, which may need a minus
         return
 
     # Between the loss function and the loss there must be exactly one negation, and otherwise only averaging.
-    later_operations = [node for node in trace.formula if node.index > loss_function.index and node.is_trained]
+    later_operations = [
+        node for node in trace.loss_formula_nodes if node.index > loss_function.index and node.depends_on_parameters
+    ]
     negations = [node for node in later_operations if node.op == "neg"]
     is_only_averaged = all(node.op in ("neg", "mean", "sum", "reduce_sum", "div") for node in later_operations)
     if len(negations) == 1 and is_only_averaged:
         sentence = f"the loss is the negative of {loss_function}, so that the steps make the predictions worse"
         advice = "remove the minus: optimizers minimize"
-        yield fault_sign("loss has the wrong sign", sentence, advice, negations[0].where)
+        yield make_fault_sign("loss has the wrong sign", sentence, advice, negations[0].location)
 
 
-def direction_signs(trace: Trace) -> Iterator[Sign]:
+def check_loss_direction(trace: Trace) -> Iterator[FaultSign]:
     """After a checked backward pass, yield a sign if a user's own loss rises as the predictions near their targets."""
-    if trace.comparisons or len(trace.toward_targets) != 1:
+    if trace.loss_function_calls or len(trace.target_gradient_cosines) != 1:
         return
-    ((node, cosine),) = trace.toward_targets.items()
-    if cosine > _ALIGNED_COSINE:
+    ((node, cosine),) = trace.target_gradient_cosines.items()
+    if cosine > _MIN_ALIGNED_COSINE:
         sentence = (
             f"the loss rises as the predictions move toward their targets (cosine {cosine:.2f} with its gradient)"
         )
-        yield fault_sign("loss has the wrong sign", sentence, "minimize 1 − score, or its negative", node.where)
+        yield make_fault_sign("loss has the wrong sign", sentence, "minimize 1 − score, or its negative", node.location)
 
 
-def _reads_labels(node: Node) -> bool:
+def _has_label_operand(node: Node) -> bool:
     """Return whether an operand of an operation comes from an array of integers, and not from the model."""
-    data_operands = (operand for operand in node.inputs if not operand.is_trained)
-    leaves = (origin for origin in upstream(data_operands) if origin.op in ("data", "constant"))
+    data_operands = (operand for operand in node.inputs if not operand.depends_on_parameters)
+    leaves = (origin for origin in walk_ancestors(data_operands) if origin.op in ("data", "constant"))
     return any(leaf.dtype.startswith("int") and leaf.size > 1 for leaf in leaves)
 
 
-def _find_unbounded_loss(trace: Trace) -> Iterator[Sign]:
+def _find_unbounded_loss(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if the loss is linear in the raw scores that the labels select, and so has no minimum.
 
     That is a hand-written cross entropy without its `log_softmax`. Passes with a recognized loss function are skipped.
     """
-    if trace.comparisons or trace.loss is None:
+    if trace.loss_function_calls or trace.loss_node is None:
         return
 
     # Walk back from the loss to the last layer with parameters, and give up at any nonlinear operation. `selection` is
     # the operation on the way that picks the scores of the labels.
-    node = trace.loss
+    node = trace.loss_node
     selection = None
-    while not has_parameters(node):
-        parameter_dependent_inputs = node.trained_inputs
+    while not has_parameter_operand(node):
+        parameter_dependent_inputs = node.parameter_dependent_inputs
         if len(parameter_dependent_inputs) != 1 or node.op not in _LINEAR_OPS:
             return
         if node.op == "div" and parameter_dependent_inputs[0] is not node.inputs[0]:  # the scores are the denominator
             return
-        if node.op in _SELECTING_OPS and _reads_labels(node):
+        if node.op in _SELECTING_OPS and _has_label_operand(node):
             selection = node
         node = parameter_dependent_inputs[0]
 
     if selection is not None and node.op in ("linear", "add", "matmul", "dot_general"):
         sentence = f"the loss is linear in the raw scores from {node} that the labels select, so it falls without bound"
-        yield fault_sign("no log probabilities", sentence, "apply log_softmax to the scores first", selection.where)
+        yield make_fault_sign(
+            "no log probabilities", sentence, "apply log_softmax to the scores first", selection.location
+        )
 
 
-def _reaches_parameter(node: Node) -> bool:
+def _has_gradient_path(node: Node) -> bool:
     """Return whether a gradient flows from a node to some parameter."""
-    along_gradient = upstream([node], lambda other: other.passes_gradient)
+    along_gradient = walk_ancestors([node], lambda other: other.passes_gradient)
     return any(other.op == "parameter" and other.passes_gradient for other in along_gradient)
 
 
-def _find_term_without_gradient(trace: Trace) -> Iterator[Sign]:
+def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if one of the loss functions that make up the loss passes no gradient, while the rest does.
 
     The sign blames the operation, such as `detach` or `argmax`, that cuts the gradient.
     """
-    if trace.loss is None or not _reaches_parameter(trace.loss):
+    if trace.loss_node is None or not _has_gradient_path(trace.loss_node):
         return
-    for term in trace.formula:
+    for term in trace.loss_formula_nodes:
         # "sub" and "log_softmax" are listed in LOSSES, but may be mere parts of a hand-written formula.
-        is_loss_function = term.op in LOSSES and term.op not in ("sub", "log_softmax")
-        if not is_loss_function or _reaches_parameter(term):
+        is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in ("sub", "log_softmax")
+        if not is_loss_function or _has_gradient_path(term):
             continue
-        if any(node.op == "constant" and node.passes_gradient for node in upstream([term])):
+        if any(node.op == "constant" and node.passes_gradient for node in walk_ancestors([term])):
             continue  # the term trains a part of the model that was not recorded
 
         # The cut is an earlier operation that passes no gradient, although one of its operands would. It may also be
-        # one of the `escapes`, such as `item`, which take a value out of the framework.
-        for cut in upstream([term, *trace.escapes]):
+        # one of the `escaping_nodes`, such as `item`, which take a value out of the framework.
+        for cut in walk_ancestors([term, *trace.escaping_nodes]):
             if cut.index > term.index or cut.passes_gradient:
                 continue
-            if any(operand.passes_gradient and _reaches_parameter(operand) for operand in cut.inputs):
+            if any(operand.passes_gradient and _has_gradient_path(operand) for operand in cut.inputs):
                 sentence = f"the term {term} of the loss changes no parameter: {cut} passes no gradient"
                 advice = "compute it from the output by differentiable operations"
-                yield fault_sign("no gradient", sentence, advice, cut.where)
+                yield make_fault_sign("no gradient", sentence, advice, cut.location)
                 return
 
 
-def _find_hidden_softmax(trace: Trace) -> Iterator[Sign]:
+def _find_hidden_softmax(trace: Trace) -> Iterator[FaultSign]:
     """Yield a note if a softmax is the activation before a linear layer, which it leaves hardly any signal."""
-    for node in trace.ancestors:
+    for node in trace.loss_ancestors:
         # Attention multiplies a softmax with values, and not with parameters.
-        if node.op not in ("linear", "dot_general") or not has_parameters(node):
+        if node.op not in ("linear", "dot_general") or not has_parameter_operand(node):
             continue
-        source = producer(node.inputs[0])
-        if source.op == "softmax" and source.is_trained:
+        source = find_producer(node.inputs[0])
+        if source.op == "softmax" and source.depends_on_parameters:
             sentence = f"the inputs of {node} come from a softmax, so they are small and sum to 1"
             advice = "use an activation such as ReLU there"
-            remedy = Remedy("without the softmax", edit_of(trace.nodes, source, "skip"), is_internal=True)
-            yield fault_sign("softmax in a hidden layer", sentence, advice, source.where, certain=False, remedy=remedy)
+            remedy = Remedy("without the softmax", make_operation_edit(trace.nodes, source, "skip"), is_internal=True)
+            yield make_fault_sign(
+                "softmax in a hidden layer", sentence, advice, source.location, is_certain=False, remedy=remedy
+            )
             return
 
 
-def _find_wrong_label_axis(trace: Trace) -> Iterator[Sign]:
+def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if a hand-written cross entropy takes its softmax along another axis than that of the classes."""
     # Look for an operation that applies labels to the logarithm of a softmax.
-    for node in trace.ancestors:
-        if not node.trained_inputs:
+    for node in trace.loss_ancestors:
+        if not node.parameter_dependent_inputs:
             continue
-        predictions = node.trained_inputs[0]
+        predictions = node.parameter_dependent_inputs[0]
         softmax = find_log_softmax(predictions)
         if softmax is None or softmax.shape != predictions.shape:
             continue
 
         class_axes = _find_class_axes(node, softmax.shape)
         axis_count = len(softmax.shape)
-        if class_axes and softmax.axis % axis_count not in class_axes:
+        if class_axes and softmax.class_axis % axis_count not in class_axes:
             sentence = (
-                f"{softmax} normalizes axis {softmax.axis} of the shape {softmax.shape}, "
+                f"{softmax} normalizes axis {softmax.class_axis} of the shape {softmax.shape}, "
                 f"but the labels have the classes along axis {class_axes[-1]}"
             )
             remedy = None
             if class_axes[-1] == axis_count - 1:
-                remedy = Remedy("over the classes", edit_of(trace.nodes, softmax, "last axis"))
+                remedy = Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis"))
             advice = "normalize over the classes"
-            yield fault_sign("softmax over the wrong axis", sentence, advice, softmax.where, remedy=remedy)
+            yield make_fault_sign("softmax over the wrong axis", sentence, advice, softmax.location, remedy=remedy)
             return
 
 
@@ -231,7 +239,7 @@ def _find_class_axes(node: Node, shape: tuple[int, ...]) -> list[int]:
     """
     # Indexing a matrix by class numbers leaves one entry for each example. So the class axis is the one whose opposite
     # axis has that length.
-    has_index_array = any(not operand.is_trained and operand.size > 1 for operand in node.inputs)
+    has_index_array = any(not operand.depends_on_parameters and operand.size > 1 for operand in node.inputs)
     if node.op in _INDEXING_OPS and len(shape) == 2 and has_index_array:
         return [axis for axis in (0, 1) if node.size == shape[1 - axis]]
 
@@ -239,31 +247,35 @@ def _find_class_axes(node: Node, shape: tuple[int, ...]) -> list[int]:
         return []
 
     # The labels are the operand that does not depend on the parameters.
-    labels = node.operands[1 if node.inputs[0].is_trained else 0]
+    labels = node.operands[1 if node.inputs[0].depends_on_parameters else 0]
     if labels is None or labels.shape != shape or labels.min() < 0:
         return []
 
     # Along the class axis, some sums must be 1, and all must be 1 or, where masked, 0.
     sums = {axis: labels.sum(axis=axis) for axis, length in enumerate(shape) if length > 1}
-    if not any(np.abs(total - 1).max() < PROBABILITY_ROUNDING for total in sums.values()):
+    if not any(np.abs(total - 1).max() < PROBABILITY_SUM_TOLERANCE for total in sums.values()):
         return []
-    return [axis for axis, total in sums.items() if np.minimum(total, np.abs(total - 1)).max() < PROBABILITY_ROUNDING]
+    return [
+        axis for axis, total in sums.items() if np.minimum(total, np.abs(total - 1)).max() < PROBABILITY_SUM_TOLERANCE
+    ]
 
 
-def _find_unnormalized_ctc(trace: Trace) -> Iterator[Sign]:
+def _find_unnormalized_ctc(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if PyTorch's `ctc_loss` gets scores that are no log probabilities along the last axis."""
-    for node in trace.ancestors:
+    for node in trace.loss_ancestors:
         if node.op != "ctc_loss" or not node.operands or node.operands[0] is None:
             continue
 
         # For log probabilities, the log-sum-exp over the classes is 0. `operands[0]` has the recorded scores.
         log_sums = np.logaddexp.reduce(node.operands[0].astype(float), axis=-1)
-        is_normalized = np.median(np.abs(log_sums)) < _LOG_SUM_ROUNDING
+        is_normalized = np.median(np.abs(log_sums)) < _LOG_SUM_TOLERANCE
 
         # Judge only scores that come straight from a layer or an activation (the keys of RANGES). Those that were
         # processed further, as by subtracting a prior, need not be normalized.
-        source = producer(node.inputs[0])
-        is_raw_output = has_parameters(source) or source.op in RANGES
+        source = find_producer(node.inputs[0])
+        is_raw_output = has_parameter_operand(source) or source.op in ACTIVATION_RANGES
         if is_raw_output and not is_normalized:
             sentence = f"{node} expects log probabilities, but those from {source} do not sum to 1 over the classes"
-            yield fault_sign("no log probabilities", sentence, "apply log_softmax over the last axis", node.where)
+            yield make_fault_sign(
+                "no log probabilities", sentence, "apply log_softmax over the last axis", node.location
+            )

@@ -15,35 +15,35 @@ from jaxtyping import PyTree
 from ...core.arrays.inputs import is_nnx_module
 from ...core.models.torch_model import TorchModel
 from .. import measurements
-from .._torch_optimizer import steps_of
-from ..torch_steps import TorchSteps
-from ..training import Stopped, Training
-from .passes import Passes
+from .._torch_optimizer import count_optimizer_steps
+from ..torch_steps import TorchOptimizerAdapter
+from ..training import DiagnosisInterrupted, Training
+from .passes import PassRecorder
 from .torch_checks import count_tracked_batches
 
-_BATCH_COUNT = 6  # enough for a standard error
+_NUM_BATCHES = 6  # enough for a standard error
 
 
-def measure_modes(passes: Passes) -> tuple[np.ndarray, np.ndarray] | None:
+def compute_train_and_eval_losses(passes: PassRecorder) -> tuple[np.ndarray, np.ndarray] | None:
     """Return the losses of the first few batches as two arrays: in training mode, and in evaluation mode.
 
     Return None if the model has no such modes, if the loss fails in one of them, or if a loss is not finite.
     """
     training = passes.training
-    batches = range(min(_BATCH_COUNT, len(training.batches)))
+    batches = range(min(_NUM_BATCHES, len(training.batches)))
 
     if isinstance(training.model, TorchModel):
-        # `predictions` runs the model in evaluation mode, and returns its trace first, whose `value` is the loss.
-        evaluation_traces = (passes.predictions(training.batches[i], samples=False)[0] for i in batches)
-        evaluation_losses = np.array([trace.value for trace in evaluation_traces])
-        training_losses = measurements.losses(training, training.x, batches)
-    elif _has_modes(training.given_model):
+        # `record_predictions` runs the model in evaluation mode, and returns its trace first, whose `loss_value` is the loss.
+        evaluation_traces = (passes.record_predictions(training.batches[i], samples=False)[0] for i in batches)
+        evaluation_losses = np.array([trace.loss_value for trace in evaluation_traces])
+        training_losses = measurements.compute_batch_losses(training, training.x, batches)
+    elif _has_evaluation_mode(training.user_model):
         try:
-            in_training = training.with_loss(_in_mode(training.given_loss, evaluation=False))
-            in_evaluation = training.with_loss(_in_mode(training.given_loss, evaluation=True))
-            training_losses = measurements.losses(in_training, training.x, batches)
-            evaluation_losses = measurements.losses(in_evaluation, training.x, batches)
-        except Stopped:
+            in_training = training.with_loss(_make_loss_in_mode(training.user_loss, in_evaluation_mode=False))
+            in_evaluation = training.with_loss(_make_loss_in_mode(training.user_loss, in_evaluation_mode=True))
+            training_losses = measurements.compute_batch_losses(in_training, training.x, batches)
+            evaluation_losses = measurements.compute_batch_losses(in_evaluation, training.x, batches)
+        except DiagnosisInterrupted:
             raise
         except Exception:  # the loss may work in only one mode, as when it passes no key for dropout
             return None
@@ -54,30 +54,30 @@ def measure_modes(passes: Passes) -> tuple[np.ndarray, np.ndarray] | None:
     return losses if np.isfinite(losses).all() else None
 
 
-def count_steps(training: Training) -> int:
+def count_trained_steps(training: Training) -> int:
     """Return the number of steps that the model has been trained for, as far as it or its optimizer has counted."""
-    if isinstance(training.model, TorchModel) and isinstance(training.optimizer, TorchSteps):
-        return steps_of(training.optimizer.given) or count_tracked_batches(training.model.module)
+    if isinstance(training.model, TorchModel) and isinstance(training.optimizer, TorchOptimizerAdapter):
+        return count_optimizer_steps(training.optimizer.user_optimizer) or count_tracked_batches(training.model.module)
     with contextlib.suppress(TypeError):  # a count that is no number
         counts = optax.tree_utils.tree_get_all_with_path(training.run.state, "count")
         return max((int(count) for _, count in counts), default=0)
     return 0
 
 
-def _has_modes(model: PyTree) -> bool:
+def _has_evaluation_mode(model: PyTree) -> bool:
     """Return whether a model is of Flax NNX or Equinox. The mode of plain parameters is hidden in the loss."""
     parts = jax.tree.leaves(model, is_leaf=lambda part: isinstance(part, eqx.Module))
     return is_nnx_module(model) or any(isinstance(part, eqx.Module) for part in parts)
 
 
-def _in_mode(loss: Callable[..., object], *, evaluation: bool) -> Callable[..., object]:
+def _make_loss_in_mode(loss: Callable[..., object], *, in_evaluation_mode: bool) -> Callable[..., object]:
     """Return a loss function that first puts its model, which is a copy, into evaluation or into training mode."""
 
     @functools.wraps(loss)  # its signature says whether it takes a key
     def loss_in_mode(model: PyTree, *args: object) -> object:
         if not is_nnx_module(model):
-            return loss(eqx.nn.inference_mode(model, evaluation), *args)
-        if evaluation:
+            return loss(eqx.nn.inference_mode(model, in_evaluation_mode), *args)
+        if in_evaluation_mode:
             model.eval()
         else:
             model.train()

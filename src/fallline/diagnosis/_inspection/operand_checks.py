@@ -1,212 +1,235 @@
-"""Check that a loss function (a `Comparison`) gets the kind and range of predictions and targets that it expects."""
+"""Check that a loss function (a `LossFunctionCall`) gets the kind and range of predictions and targets that it expects."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from .graph import CLAMPS, RANGES, Comparison, Node, Trace, has_parameters, producer, producer_before_clamps, upstream
-from .signs import Remedy, Sign, edit_of, fault_sign
+from .graph import (
+    ACTIVATION_RANGES,
+    CLAMP_OPS,
+    LossFunctionCall,
+    Node,
+    Trace,
+    find_producer,
+    find_producer_before_clamps,
+    has_parameter_operand,
+    walk_ancestors,
+)
+from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit
 
-PROBABILITY_ROUNDING = 0.02  # of a sum of probabilities, in bfloat16
+PROBABILITY_SUM_TOLERANCE = 0.02  # of a sum of probabilities, in bfloat16
 
-_MIN_PILED_FRACTION = 0.2  # of the logits at one end of their range: a ReLU leaves about half there, rounding none
-_MIN_PILED_LOGITS = 4  # so many equal logits are no chance
+_MIN_CLIPPED_FRACTION = 0.2  # of the logits at one end of their range: a ReLU leaves about half there, rounding none
+_MIN_CLIPPED_LOGITS = 4  # so many equal logits are no chance
 _SATURATED_LOGIT = 5.0  # beyond this bound probabilities are within 1% of 0 or 1: a mask, or a guard
 _MIN_FORCED_ERROR = 0.05  # of the targets' variance: an activation that forces a smaller error does no harm
 
 # An example has several labels if its targets sum to more than this, and the loss is wrong if many examples have.
-_SEVERAL_LABELS = 1.5
+_MULTI_LABEL_SUM_THRESHOLD = 1.5
 _MIN_MULTI_LABEL_FRACTION = 0.1
 
 _NORMALIZING_OPS = ("normalize", "cosine_similarity")
-_EXTRA_ACTIVATION = "activation before the loss"
+_EXTRA_ACTIVATION_FINDING = "activation before the loss"
 
 
-def check_operands(trace: Trace, comparison: Comparison) -> Sign | None:
+def check_loss_operands(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return the sign of the first fault in the predictions or the targets of one loss function, if there is any."""
     return (
-        _check_class_count(comparison)
-        or _check_argument_order(comparison)
-        or _check_logits(trace, comparison)
-        or _check_cut_off_logits(trace, comparison)
-        or _check_log_probabilities(trace, comparison)
-        or _check_sigmoid_input(trace, comparison)
-        or _check_reachable_targets(trace, comparison)
-        or _check_target_range(comparison)
+        _check_class_count(loss_call)
+        or _check_argument_order(loss_call)
+        or _check_logits(trace, loss_call)
+        or _check_clipped_logits(trace, loss_call)
+        or _check_log_probabilities(trace, loss_call)
+        or _check_sigmoid_input(trace, loss_call)
+        or _check_reachable_targets(trace, loss_call)
+        or _check_target_range(loss_call)
     )
 
 
-def _skip(trace: Trace, node: Node) -> Remedy:
+def _make_skip_remedy(trace: Trace, node: Node) -> Remedy:
     """Return the remedy that leaves out one operation."""
-    return Remedy(f"without the {node}", edit_of(trace.nodes, node, "skip"))
+    return Remedy(f"without the {node}", make_operation_edit(trace.nodes, node, "skip"))
 
 
 def _are_probabilities(values: np.ndarray | None) -> bool:
     """Return whether an array has no negative entry, and sums to 1 along its last axis."""
     if values is None or values.ndim < 1 or values.shape[-1] < 2:
         return False
-    return bool(values.min() >= 0 and np.abs(values.sum(axis=-1) - 1).max() < PROBABILITY_ROUNDING)
+    return bool(values.min() >= 0 and np.abs(values.sum(axis=-1) - 1).max() < PROBABILITY_SUM_TOLERANCE)
 
 
 def _describe_range(values: np.ndarray | None) -> str:
     return "" if values is None else f" (they lie between {values.min():.3g} and {values.max():.3g})"
 
 
-def _check_class_count(comparison: Comparison) -> Sign | None:
+def _check_class_count(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a softmax, inside the loss function or just before it, normalizes over a single class."""
-    # A loss that takes logits applies a softmax itself. `producer` looks past reshapes and casts.
-    softmaxes = [comparison.node] if comparison.kind == "logits" else []
-    source = producer(comparison.predictions)
+    # A loss that takes logits applies a softmax itself. `find_producer` looks past reshapes and casts.
+    softmaxes = [loss_call.node] if loss_call.prediction_kind == "logits" else []
+    source = find_producer(loss_call.prediction_node)
     if source.op in ("softmax", "log_softmax"):
         softmaxes.append(source)
 
     for softmax in softmaxes:
         shape = softmax.inputs[0].shape if softmax.inputs else ()
-        if shape and shape[softmax.axis] == 1:
+        if shape and shape[softmax.class_axis] == 1:
             sentence = f"{softmax} normalizes the shape {shape} over an axis of length 1, so its result is constant"
             advice = "give the model one output for each class, or use a sigmoid loss with a single output"
-            return fault_sign("softmax over one class", sentence, advice, softmax.where)
+            return make_fault_sign("softmax over one class", sentence, advice, softmax.location)
     return None
 
 
-def _check_argument_order(comparison: Comparison) -> Sign | None:
+def _check_argument_order(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a cross entropy gets the targets in place of the predictions."""
-    node = comparison.node
+    node = loss_call.node
     is_cross_entropy = node.op in ("cross_entropy", "binary_cross_entropy", "binary_cross_entropy_with_logits")
-    if not is_cross_entropy or node.inputs[0].is_trained:
+    if not is_cross_entropy or node.inputs[0].depends_on_parameters:
         return None
     sentence = f"the first argument of {node} does not depend on the model, and the second does"
-    return fault_sign("arguments swapped", sentence, "pass the predictions first, and the targets second", node.where)
+    return make_fault_sign(
+        "arguments swapped", sentence, "pass the predictions first, and the targets second", node.location
+    )
 
 
-def _check_logits(trace: Trace, comparison: Comparison) -> Sign | None:
+def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a loss function that expects logits gets bounded values instead.
 
-    These may be the output of an activation (a key of `RANGES`), probabilities, or cosines. `comparison` describes the
+    These may be the output of an activation (a key of `ACTIVATION_RANGES`), probabilities, or cosines. `loss_call` describes the
     loss function and its operands in the recorded pass `trace`.
     """
-    if comparison.kind not in ("logits", "binary logits"):
+    if loss_call.prediction_kind not in ("logits", "binary logits"):
         return None
-    loss_function = comparison.node
-    values = comparison.predicted_values
+    loss_function = loss_call.node
+    values = loss_call.predicted_values
 
     # The operation that computed the predictions, looking past reshapes, casts and clamps.
-    source = producer_before_clamps(comparison.predictions)
+    source = find_producer_before_clamps(loss_call.prediction_node)
 
     # Log probabilities are valid logits, provided that they are normalized over the class axis.
-    if source.op == "log_softmax" and comparison.kind == "logits":
-        return _check_softmax_axis(trace, comparison, source)
-    if source.op in RANGES:
-        return _blame_activation(trace, comparison, source)
+    if source.op == "log_softmax" and loss_call.prediction_kind == "logits":
+        return _check_softmax_axis(trace, loss_call, source)
+    if source.op in ACTIVATION_RANGES:
+        return _blame_activation(trace, loss_call, source)
 
     if _are_probabilities(values):
         sentence = f"{loss_function} expects logits, but gets probabilities: each row is positive and sums to 1"
 
         # Blame an activation after the last layer with parameters, if there is one.
-        after_layers = upstream([source], lambda other: not has_parameters(other))
-        activation = next((other for other in after_layers if other.op in RANGES), None)
+        after_layers = walk_ancestors([source], lambda other: not has_parameter_operand(other))
+        activation = next((other for other in after_layers if other.op in ACTIVATION_RANGES), None)
         if activation is not None:
-            return fault_sign(_EXTRA_ACTIVATION, sentence, f"remove this {activation}", activation.where)
-        return fault_sign(
-            _EXTRA_ACTIVATION, sentence, "pass the scores before the softmax", source.where or loss_function.where
+            return make_fault_sign(
+                _EXTRA_ACTIVATION_FINDING, sentence, f"remove this {activation}", activation.location
+            )
+        return make_fault_sign(
+            _EXTRA_ACTIVATION_FINDING,
+            sentence,
+            "pass the scores before the softmax",
+            source.location or loss_function.location,
         )
 
-    operand_ops = [producer(operand).op for operand in source.inputs]
+    operand_ops = [find_producer(operand).op for operand in source.inputs]
     multiplies_unit_vectors = len(operand_ops) == 2 and all(op in _NORMALIZING_OPS for op in operand_ops)
     if source.op in _NORMALIZING_OPS or multiplies_unit_vectors:
         sentence = f"the logits of {loss_function} are cosines{_describe_range(values)}, so the loss cannot approach 0"
         advice = "divide them by a temperature, such as 0.05"
-        return fault_sign("bounded logits", sentence, advice, source.where, certain=False)
+        return make_fault_sign("bounded logits", sentence, advice, source.location, is_certain=False)
     return None
 
 
-def _blame_activation(trace: Trace, comparison: Comparison, activation: Node) -> Sign:
-    """Return the sign for an activation whose output is passed as logits to the loss function `comparison`."""
-    # `RANGES` has the interval of each activation's values. An upper end above 1 marks a ReLU or a relative.
-    _, upper_bound = RANGES[activation.op]
+def _blame_activation(trace: Trace, loss_call: LossFunctionCall, activation: Node) -> FaultSign:
+    """Return the sign for an activation whose output is passed as logits to the loss function `loss_call`."""
+    # `ACTIVATION_RANGES` has the interval of each activation's values. An upper end above 1 marks a ReLU or a relative.
+    _, upper_bound = ACTIVATION_RANGES[activation.op]
     effect = "classes at 0 get no gradient" if upper_bound > 1 else "the loss cannot approach 0"
     sentence = (
-        f"{comparison.node} expects logits, but gets the output of "
-        f"{activation}{_describe_range(comparison.predicted_values)}, so {effect}"
+        f"{loss_call.node} expects logits, but gets the output of "
+        f"{activation}{_describe_range(loss_call.predicted_values)}, so {effect}"
     )
 
     # If a clamp follows, removing only the activation would leave another fault, so no remedy is offered for a trial.
-    is_clamped = activation is not producer(comparison.predictions)
+    is_clamped = activation is not find_producer(loss_call.prediction_node)
     if is_clamped:
         advice = f"remove this {activation} and the clamp after it"
-        return fault_sign(_EXTRA_ACTIVATION, sentence, advice, activation.where)
+        return make_fault_sign(_EXTRA_ACTIVATION_FINDING, sentence, advice, activation.location)
     advice = f"remove this {activation}"
-    return fault_sign(_EXTRA_ACTIVATION, sentence, advice, activation.where, remedy=_skip(trace, activation))
+    return make_fault_sign(
+        _EXTRA_ACTIVATION_FINDING, sentence, advice, activation.location, remedy=_make_skip_remedy(trace, activation)
+    )
 
 
-def _check_cut_off_logits(trace: Trace, comparison: Comparison) -> Sign | None:
+def _check_clipped_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if many logits equal their minimum or their maximum, as after a ReLU or a clamp.
 
     This test looks at the values, so it works whichever operation has cut them off. Large bounds are ignored, since
     they are masks or harmless guards.
     """
-    source = producer(comparison.predictions)
-    logits = comparison.predicted_values
-    if comparison.kind not in ("logits", "binary logits") or logits is None or logits.size < 2:
+    source = find_producer(loss_call.prediction_node)
+    logits = loss_call.predicted_values
+    if loss_call.prediction_kind not in ("logits", "binary logits") or logits is None or logits.size < 2:
         return None
-    if has_parameters(source) or not source.inputs:
+    if has_parameter_operand(source) or not source.inputs:
         return None  # a layer can also give equal logits: for inputs of 0 it repeats its bias
 
     for bound in (logits.min(), logits.max()):
         is_at_bound = logits == bound
         count = int(is_at_bound.sum())
-        are_many_at_bound = count >= max(_MIN_PILED_FRACTION * logits.size, _MIN_PILED_LOGITS)
+        are_many_at_bound = count >= max(_MIN_CLIPPED_FRACTION * logits.size, _MIN_CLIPPED_LOGITS)
         differs_between_examples = np.any(is_at_bound != is_at_bound[0])  # false for a zero-initialized layer
         if abs(bound) < _SATURATED_LOGIT and are_many_at_bound and differs_between_examples:
             sentence = (
-                f"{comparison.node} expects logits, but {source} cuts {count / logits.size:.0%} of them off at "
+                f"{loss_call.node} expects logits, but {source} cuts {count / logits.size:.0%} of them off at "
                 f"{bound:.3g}, where they get no gradient"
             )
             operand = source.inputs[0]
-            is_removable = source.op in CLAMPS and operand.is_trained and operand.shape == source.shape
-            remedy = _skip(trace, source) if is_removable else None
-            return fault_sign(_EXTRA_ACTIVATION, sentence, f"remove this {source}", source.where, remedy=remedy)
+            is_removable = source.op in CLAMP_OPS and operand.depends_on_parameters and operand.shape == source.shape
+            remedy = _make_skip_remedy(trace, source) if is_removable else None
+            return make_fault_sign(
+                _EXTRA_ACTIVATION_FINDING, sentence, f"remove this {source}", source.location, remedy=remedy
+            )
     return None
 
 
-def _check_softmax_axis(trace: Trace, comparison: Comparison, softmax: Node) -> Sign | None:
+def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node) -> FaultSign | None:
     """Return a sign if the `log_softmax` node `softmax` normalizes another axis than the loss function's class axis."""
     # The recorded predictions have the classes on their last axis. If they sum to 1 there, all is well.
-    log_probabilities = comparison.predicted_values
+    log_probabilities = loss_call.predicted_values
     if log_probabilities is None or _are_probabilities(np.exp(log_probabilities)):
         return None
 
     # After a reshape, the two axis numbers cannot be compared.
     axis_count = len(softmax.shape)
-    is_reshaped = softmax.shape != comparison.predictions.shape
-    if is_reshaped or softmax.axis % axis_count == comparison.node.axis % axis_count:
+    is_reshaped = softmax.shape != loss_call.prediction_node.shape
+    if is_reshaped or softmax.class_axis % axis_count == loss_call.node.class_axis % axis_count:
         return None
 
     sentence = (
-        f"{softmax} normalizes axis {softmax.axis} of the shape {softmax.shape}, "
-        f"but {comparison.node} has the classes along axis {comparison.node.axis}"
+        f"{softmax} normalizes axis {softmax.class_axis} of the shape {softmax.shape}, "
+        f"but {loss_call.node} has the classes along axis {loss_call.node.class_axis}"
     )
-    remedy = Remedy("over the classes", edit_of(trace.nodes, softmax, "last axis")) if axis_count == 2 else None
+    remedy = (
+        Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis")) if axis_count == 2 else None
+    )
     advice = "normalize over the classes"
-    return fault_sign("softmax over the wrong axis", sentence, advice, softmax.where, remedy=remedy)
+    return make_fault_sign("softmax over the wrong axis", sentence, advice, softmax.location, remedy=remedy)
 
 
-def _check_log_probabilities(trace: Trace, comparison: Comparison) -> Sign | None:
+def _check_log_probabilities(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a loss function that expects log probabilities, such as `nll_loss`, gets positive numbers."""
-    loss_function = comparison.node
-    source = producer(comparison.predictions)
-    values = comparison.predicted_values
-    if comparison.kind != "log probabilities" or values is None:
+    loss_function = loss_call.node
+    source = find_producer(loss_call.prediction_node)
+    values = loss_call.predicted_values
+    if loss_call.prediction_kind != "log probabilities" or values is None:
         return None
 
     # In the reverse KL divergence the model supplies the second argument, which holds plain probabilities.
-    if loss_function.op == "kl_div" and comparison.predictions is not loss_function.inputs[0]:
+    if loss_function.op == "kl_div" and loss_call.prediction_node is not loss_function.inputs[0]:
         return None
     if source.op == "log_softmax":
-        return _check_softmax_axis(trace, comparison, source)
+        return _check_softmax_axis(trace, loss_call, source)
 
     # Only positive values are evidence. Weighted log probabilities, as in the focal loss, need not be normalized.
-    if not values.max() > PROBABILITY_ROUNDING:
+    if not values.max() > PROBABILITY_SUM_TOLERANCE:
         return None
 
     kind = "probabilities" if _are_probabilities(values) else "positive values"
@@ -215,38 +238,42 @@ def _check_log_probabilities(trace: Trace, comparison: Comparison) -> Sign | Non
 
     # A trial inserts a log_softmax, unless the values come from an activation, which would have to go first.
     remedy = (
-        None if source.op in RANGES else Remedy("with log_softmax", edit_of(trace.nodes, loss_function, "log_softmax"))
+        None
+        if source.op in ACTIVATION_RANGES
+        else Remedy("with log_softmax", make_operation_edit(trace.nodes, loss_function, "log_softmax"))
     )
-    return fault_sign("no log probabilities", sentence, advice, loss_function.where, remedy=remedy)
+    return make_fault_sign("no log probabilities", sentence, advice, loss_function.location, remedy=remedy)
 
 
-def _check_sigmoid_input(trace: Trace, comparison: Comparison) -> Sign | None:
+def _check_sigmoid_input(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if the last sigmoid follows an activation that is never negative, such as a ReLU."""
-    sigmoid = producer(comparison.predictions)
-    if comparison.kind != "probabilities" or sigmoid.op != "sigmoid" or not sigmoid.inputs:
+    sigmoid = find_producer(loss_call.prediction_node)
+    if loss_call.prediction_kind != "probabilities" or sigmoid.op != "sigmoid" or not sigmoid.inputs:
         return None
-    activation = producer(sigmoid.inputs[0])
-    if activation.op not in RANGES or RANGES[activation.op][0] != 0:
+    activation = find_producer(sigmoid.inputs[0])
+    if activation.op not in ACTIVATION_RANGES or ACTIVATION_RANGES[activation.op][0] != 0:
         return None
     sentence = f"{sigmoid} follows {activation}, so no predicted probability can be below 0.5"
     advice = f"remove this {activation}"
-    return fault_sign(_EXTRA_ACTIVATION, sentence, advice, activation.where, remedy=_skip(trace, activation))
+    return make_fault_sign(
+        _EXTRA_ACTIVATION_FINDING, sentence, advice, activation.location, remedy=_make_skip_remedy(trace, activation)
+    )
 
 
-def _check_reachable_targets(trace: Trace, comparison: Comparison) -> Sign | None:
+def _check_reachable_targets(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if the targets of a regression lie outside the range of the model's last activation.
 
-    `RANGES` has the interval of each activation's values. Targets that depend on the parameters are not judged.
+    `ACTIVATION_RANGES` has the interval of each activation's values. Targets that depend on the parameters are not judged.
     """
-    activation = producer(comparison.predictions)
-    targets = comparison.target_values
-    if comparison.kind != "values" or activation.op not in RANGES or targets is None:
+    activation = find_producer(loss_call.prediction_node)
+    targets = loss_call.target_values
+    if loss_call.prediction_kind != "values" or activation.op not in ACTIVATION_RANGES or targets is None:
         return None
-    if comparison.targets is None or comparison.targets.is_trained:
+    if loss_call.target_node is None or loss_call.target_node.depends_on_parameters:
         return None
 
     # `excess` is the error that even the best prediction must make. Ignore it if it is small beside the variance.
-    low, high = RANGES[activation.op]
+    low, high = ACTIVATION_RANGES[activation.op]
     excess = targets - np.clip(targets, low, high)
     forced_error = np.mean(np.square(excess))
     if not forced_error > _MIN_FORCED_ERROR * np.var(targets):
@@ -256,73 +283,75 @@ def _check_reachable_targets(trace: Trace, comparison: Comparison) -> Sign | Non
         f"but {np.mean(excess != 0):.0%} of the targets are outside{_describe_range(targets)}"
     )
     advice = f"remove this {activation}, or scale the targets into its range"
-    return fault_sign("targets out of reach", sentence, advice, activation.where, remedy=_skip(trace, activation))
+    return make_fault_sign(
+        "targets out of reach", sentence, advice, activation.location, remedy=_make_skip_remedy(trace, activation)
+    )
 
 
-def _check_target_range(comparison: Comparison) -> Sign | None:
+def _check_target_range(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if the targets of a classification are neither valid class numbers nor valid probabilities."""
-    targets = comparison.target_values
-    if targets is None or comparison.kind == "values" or not targets.size:
+    targets = loss_call.target_values
+    if targets is None or loss_call.prediction_kind == "values" or not targets.size:
         return None
-    are_class_numbers = comparison.has_classes and len(comparison.predictions.shape) > targets.ndim
+    are_class_numbers = loss_call.has_class_axis and len(loss_call.prediction_node.shape) > targets.ndim
     if are_class_numbers:
-        return _check_class_numbers(comparison, targets)
-    if comparison.node.op == "kl_div":
+        return _check_class_indices(loss_call, targets)
+    if loss_call.node.op == "kl_div":
         return None  # its targets may be logarithms
-    return _check_target_probabilities(comparison, targets)
+    return _check_target_probabilities(loss_call, targets)
 
 
-def _check_class_numbers(comparison: Comparison, labels: np.ndarray) -> Sign | None:
+def _check_class_indices(loss_call: LossFunctionCall, labels: np.ndarray) -> FaultSign | None:
     """Return a sign if an integer label is not a valid index into the model's classes.
 
-    Labels that equal the loss function's `ignore_index` (`node.ignored`) are left out.
+    Labels that equal the loss function's `ignore_index` (`node.ignore_index`) are left out.
     """
-    loss_function = comparison.node
-    class_count = comparison.predictions.shape[loss_function.axis]
-    counted_labels = labels[labels != loss_function.ignored]
+    loss_function = loss_call.node
+    class_count = loss_call.prediction_node.shape[loss_function.class_axis]
+    counted_labels = labels[labels != loss_function.ignore_index]
     if not counted_labels.size:
         return None
 
     # Without an `ignore_index`, as in JAX, negative labels may mark entries that are masked afterwards.
-    may_be_negative = loss_function.ignored is None
+    may_be_negative = loss_function.ignore_index is None
     if counted_labels.max() < class_count and (counted_labels.min() >= 0 or may_be_negative):
         return None
     sentence = (
         f"the predictions of {loss_function} have {class_count} classes, but the labels reach {counted_labels.max()}"
     )
     advice = "number the classes from 0, with one output for each"
-    return fault_sign("targets out of range", sentence, advice, loss_function.where)
+    return make_fault_sign("targets out of range", sentence, advice, loss_function.location)
 
 
-def _check_target_probabilities(comparison: Comparison, targets: np.ndarray) -> Sign | None:
+def _check_target_probabilities(loss_call: LossFunctionCall, targets: np.ndarray) -> FaultSign | None:
     """Return a sign if targets that must be probabilities leave [0, 1], or sum to more than 1 over the classes.
 
-    `comparison.has_classes` is true for a softmax loss, whose targets have the classes on their last axis, and false
+    `loss_call.has_class_axis` is true for a softmax loss, whose targets have the classes on their last axis, and false
     for a binary one.
     """
-    loss_function = comparison.node
-    if targets.min() < -PROBABILITY_ROUNDING or targets.max() > 1 + PROBABILITY_ROUNDING:
+    loss_function = loss_call.node
+    if targets.min() < -PROBABILITY_SUM_TOLERANCE or targets.max() > 1 + PROBABILITY_SUM_TOLERANCE:
         sentence = f"the targets of {loss_function} must be probabilities, but are not{_describe_range(targets)}"
         advice = "scale them to [0, 1]"
-        if comparison.has_classes:
+        if loss_call.has_class_axis:
             advice += "; pass class numbers as integers, without a class axis"
-        return fault_sign("targets out of range", sentence, advice, loss_function.where)
-    if not comparison.has_classes:
+        return make_fault_sign("targets out of range", sentence, advice, loss_function.location)
+    if not loss_call.has_class_axis:
         return None
 
     # A single vector of targets with a sum above 1 holds the labels of a batch, not one distribution.
-    if targets.ndim == 1 and targets.sum() > 1 + PROBABILITY_ROUNDING:
+    if targets.ndim == 1 and targets.sum() > 1 + PROBABILITY_SUM_TOLERANCE:
         sentence = (
             f"{loss_function} gets one vector of {len(targets)} predictions, so it takes the examples for the classes"
         )
-        return fault_sign(
-            "softmax over the wrong axis", sentence, "use a sigmoid loss for a single output", loss_function.where
+        return make_fault_sign(
+            "softmax over the wrong axis", sentence, "use a sigmoid loss for a single output", loss_function.location
         )
 
     # Many examples with several labels suggest a multi-label task, which a softmax cannot fit.
     sums = targets.sum(axis=-1)
-    if np.mean(sums > _SEVERAL_LABELS) > _MIN_MULTI_LABEL_FRACTION:
+    if np.mean(sums > _MULTI_LABEL_SUM_THRESHOLD) > _MIN_MULTI_LABEL_FRACTION:
         sentence = f"{loss_function} picks one class, but the targets of an example sum to up to {sums.max():.3g}"
         advice = "use a sigmoid loss for several labels"
-        return fault_sign("targets out of range", sentence, advice, loss_function.where, certain=False)
+        return make_fault_sign("targets out of range", sentence, advice, loss_function.location, is_certain=False)
     return None

@@ -6,20 +6,20 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from .signs import Remedy, Sign, fault_sign
+from .signs import FaultSign, Remedy, make_fault_sign
 
 _MIN_BATCHES = 8  # fewer say little about the order of a data set
 _MIN_LABELS = 32
 _MIN_GROUP_SIZE = 8  # smaller batches are joined, since their means vary widely by chance
 _MIN_GROUPS = 4
-_SORTED_FRACTION = 0.6  # of the labels' variance lies between batches; after shuffling it is 1 / batch size
+_MIN_BETWEEN_BATCH_VARIANCE = 0.6  # of the labels' variance lies between batches; after shuffling it is 1 / batch size
 _MIN_AUTOCORRELATION = 0.4  # of consecutive batches; a sampler that draws few classes for each batch has about 0
 
 
-def order_sign(labels: Sequence[np.ndarray], place: str, remedy: Remedy | None = None) -> Sign | None:
+def check_label_order(labels: Sequence[np.ndarray], location: str, remedy: Remedy | None = None) -> FaultSign | None:
     """Return a sign of a fault if all labels are equal, or if the examples are sorted by their labels.
 
-    `labels` has the array of labels of each batch, in order. `place` says in the message where they are, and `remedy`
+    `labels` has the array of labels of each batch, in order. `location` says in the message where they are, and `remedy`
     is the shuffling that a trial can apply.
     """
     # Convert one-hot rows to class numbers. Only tasks with one label for each example are judged.
@@ -39,7 +39,7 @@ def order_sign(labels: Sequence[np.ndarray], place: str, remedy: Remedy | None =
     if len(distinct_labels) == 1:
         sentence = f"all {all_labels.size} labels of the first {len(batches)} batches are {distinct_labels[0]:g}"
         advice = "if the examples are sorted, shuffle them (shuffle=True); if not, check how the labels are made"
-        return fault_sign("constant labels", sentence, advice, place)
+        return make_fault_sign("constant labels", sentence, advice, location)
 
     # Labels count as classes if they are whole numbers that each occur at least four times on average.
     are_classes = (
@@ -54,7 +54,7 @@ def order_sign(labels: Sequence[np.ndarray], place: str, remedy: Remedy | None =
         f"batches, against {1 / batch_size:.0%} after shuffling"
     )
     advice = "shuffle the examples in each epoch (shuffle=True)"
-    return fault_sign("examples not shuffled", sentence, advice, place, certain=are_classes, remedy=remedy)
+    return make_fault_sign("examples not shuffled", sentence, advice, location, is_certain=are_classes, remedy=remedy)
 
 
 def _measure_sorting(labels: np.ndarray, batch_size: int, are_classes: bool) -> float | None:
@@ -80,7 +80,7 @@ def _measure_sorting(labels: np.ndarray, batch_size: int, are_classes: bool) -> 
 
     centered = batch_means - batch_means.mean(axis=0)
     variance_between = float(np.sum(centered**2)) / batch_count
-    looks_shuffled = variance_between <= _SORTED_FRACTION * total_variance
+    looks_shuffled = variance_between <= _MIN_BETWEEN_BATCH_VARIANCE * total_variance
 
     # This tests the lag-1 autocorrelation of the batch means. It is low for a sampler that draws few classes per batch.
     lag_one_products = np.sum(centered[1:] * centered[:-1])

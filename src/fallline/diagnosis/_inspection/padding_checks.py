@@ -7,18 +7,20 @@ from collections.abc import Callable, Iterator
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.models.tensors import arrays_in, map_arrays
-from ..batches import host, like
-from .signs import Sign, fault_sign
+from ...core.models.tensors import arrays_by_path, map_arrays
+from ..batches import batch_array_to_numpy, convert_to_match
+from .signs import FaultSign, make_fault_sign
 
-_HARM = 0.25  # of the deviation between predictions; convolutions that reach into the padding change far less
-_COPIES = 2  # of the example: a batch of one loses its axis in `squeeze`
-_MIN_PADDING = 3  # equal tokens at the end of a row, from which they count as padding where no mask says so
+_MAX_HARMLESS_CHANGE = (
+    0.25  # of the deviation between predictions; convolutions that reach into the padding change far less
+)
+_NUM_EXAMPLE_COPIES = 2  # of the example: a batch of one loses its axis in `squeeze`
+_MIN_PADDING_LENGTH = 3  # equal tokens at the end of a row, from which they count as padding where no mask says so
 
 
-def padding_signs(
+def check_padding_invariance(
     batch: PyTree, predictions: np.ndarray, predict: Callable[[PyTree], np.ndarray | None], tolerance: float
-) -> Iterator[Sign]:
+) -> Iterator[FaultSign]:
     """Yield a sign if the prediction for the shortest text of a batch changes when its padding is removed.
 
     `predictions` are those for the whole batch, with the classes on the last axis, and `predict` computes them for
@@ -26,7 +28,7 @@ def padding_signs(
     to the other side, which shows whether the side is to blame.
     """
     # `is_text` has the shape (examples, tokens), and is False at padding. The predictions must split evenly by example.
-    is_text = _find_text(batch)
+    is_text = _find_text_mask(batch)
     if is_text is None or predictions[..., 0].size % len(is_text):
         return
 
@@ -41,10 +43,10 @@ def padding_signs(
 
     def predict_row(positions: np.ndarray) -> np.ndarray | None:
         """Return the predictions, one row for each target, for the example with only its tokens at `positions`."""
-        result = predict(_select(batch, is_text.shape, row, positions, text_positions))
+        result = predict(_make_single_example_batch(batch, is_text.shape, row, positions, text_positions))
         if result is None or result.shape[-1] != class_count:
             return None
-        return result.reshape(_COPIES, -1, class_count)[0].astype(float)
+        return result.reshape(_NUM_EXAMPLE_COPIES, -1, class_count)[0].astype(float)
 
     unpadded = predict_row(text_positions)
     padded = predictions.reshape(len(is_text), -1, class_count)[row].astype(float)
@@ -52,8 +54,8 @@ def padding_signs(
     # A change counts if it is a sizable part of the usual spread between predictions, and above rounding.
     prediction_spread = np.sqrt(np.mean(np.var(predictions.reshape(-1, class_count).astype(float), axis=0)))
     rounding_error = tolerance * np.sqrt(np.mean(np.square(predictions, dtype=float)))
-    threshold = max(_HARM * prediction_spread, rounding_error)
-    change = _measure_change(padded, unpadded, text_positions[0], len(padding))
+    threshold = max(_MAX_HARMLESS_CHANGE * prediction_spread, rounding_error)
+    change = _measure_padding_effect(padded, unpadded, text_positions[0], len(padding))
     if not change > threshold > 0:
         return
 
@@ -68,13 +70,18 @@ def padding_signs(
     with_padding_moved = predict_row(
         np.concatenate([text_positions, padding] if is_padded_left else [padding, text_positions])
     )
-    if _measure_change(with_padding_moved, unpadded, 0 if is_padded_left else len(padding), len(padding)) <= threshold:
+    if (
+        _measure_padding_effect(with_padding_moved, unpadded, 0 if is_padded_left else len(padding), len(padding))
+        <= threshold
+    ):
         sentence += f"; with the padding on the {other_side} it does not"
         advice = f"pad on the {other_side}, or compute the position_ids and the pooled token from the attention mask"
-    yield fault_sign("predictions depend on the padding", sentence, advice)
+    yield make_fault_sign("predictions depend on the padding", sentence, advice)
 
 
-def _measure_change(padded: np.ndarray | None, unpadded: np.ndarray | None, start: int, padding_length: int) -> float:
+def _measure_padding_effect(
+    padded: np.ndarray | None, unpadded: np.ndarray | None, start: int, padding_length: int
+) -> float:
     """Return the root mean square difference of an example's predictions with and without padding, or NaN.
 
     There is one prediction for the example, or one for each token; the text then begins at row `start` of `padded`.
@@ -90,15 +97,15 @@ def _measure_change(padded: np.ndarray | None, unpadded: np.ndarray | None, star
     return float(np.sqrt(np.mean((padded - unpadded) ** 2)))
 
 
-def _find_text(batch: PyTree) -> np.ndarray | None:
+def _find_text_mask(batch: PyTree) -> np.ndarray | None:
     """Return a boolean matrix (examples, tokens) that is True at text and False at padding; None if that is unknown.
 
     An attention mask is recognized by its content: it has only zeros and ones, leaves some text in every row, and
     covers a single repeated token where it is 0. Only integer tokens count, since speech models do see their padding.
     """
     matrices = {
-        path: host(array)
-        for path, array in arrays_in(batch).items()
+        path: batch_array_to_numpy(array)
+        for path, array in arrays_by_path(batch).items()
         if array.ndim == 2 and not getattr(array, "is_sparse", False) and "label" not in path and "decoder" not in path
     }
     masks = [matrix.astype(bool) for matrix in matrices.values() if np.isin(matrix, (0, 1)).all()]
@@ -112,39 +119,41 @@ def _find_text(batch: PyTree) -> np.ndarray | None:
 
         # No mask fits; it may have been forgotten, or be 1 everywhere. Guess the padding from the tokens.
         if path.endswith("['input_ids']"):
-            return _infer_text(tokens)
+            return _infer_text_mask(tokens)
     return None
 
 
-def _infer_text(tokens: np.ndarray) -> np.ndarray | None:
-    """Return the mask of `_find_text` from runs of one token that end at least half of the rows; None without those."""
+def _infer_text_mask(tokens: np.ndarray) -> np.ndarray | None:
+    """Return the mask of `_find_text_mask` from runs of one token that end at least half of the rows; None without those."""
     last_token = np.bincount(tokens[:, -1]).argmax()
     is_trailing = np.cumprod(tokens[:, ::-1] == last_token, axis=1)[:, ::-1].astype(bool)
     lengths = is_trailing.sum(axis=1)
-    if lengths.max() < _MIN_PADDING or 2 * np.count_nonzero(lengths) < len(tokens):
+    if lengths.max() < _MIN_PADDING_LENGTH or 2 * np.count_nonzero(lengths) < len(tokens):
         return None
     if lengths.min() > 0:  # then the first of each run is an end token that also pads
         is_trailing[np.arange(len(tokens)), tokens.shape[1] - lengths] = False
     return ~is_trailing
 
 
-def _select(batch: PyTree, shape: tuple[int, ...], row: int, positions: np.ndarray, text: np.ndarray) -> PyTree:
-    """Return a batch of `_COPIES` copies of the example `row`, with only the token `positions`, in that order.
+def _make_single_example_batch(
+    batch: PyTree, shape: tuple[int, ...], row: int, positions: np.ndarray, text_mask: np.ndarray
+) -> PyTree:
+    """Return a batch of `_NUM_EXAMPLE_COPIES` copies of the example `row`, with only the token `positions`, in that order.
 
     `shape` is (examples, tokens). Arrays of that shape are cut to `positions`, except those of a decoder; other arrays
-    with a row per example are only repeated. `text` has the row's positions that are not padding.
+    with a row per example are only repeated. `text_mask` has the row's positions that are not padding.
     """
 
     def select(path: str, array: PyTree) -> PyTree:
-        """Return the new version of one array. `host` converts it to NumPy, and `like` back to its original type."""
+        """Return the new version of one array. `batch_array_to_numpy` converts it to NumPy, and `convert_to_match` back to its original type."""
         if not array.ndim or len(array) != shape[0]:
             return array
-        values = host(array)[[row] * _COPIES]
+        values = batch_array_to_numpy(array)[[row] * _NUM_EXAMPLE_COPIES]
         if values.shape[1:2] != shape[1:] or "decoder" in path:
-            return like(values, array)
+            return convert_to_match(values, array)
         # Labels that count beyond the text are those of a decoder, which happen to be as long as the source.
-        if "label" in path and values.dtype.kind == "i" and np.any(np.delete(values, text, axis=1) > 0):
-            return like(values, array)
-        return like(values[:, positions], array)
+        if "label" in path and values.dtype.kind == "i" and np.any(np.delete(values, text_mask, axis=1) > 0):
+            return convert_to_match(values, array)
+        return convert_to_match(values[:, positions], array)
 
     return map_arrays(select, batch)

@@ -14,30 +14,30 @@ from jaxtyping import PyTree
 
 from ...core.arrays import trees
 from ...core.models.pytree_model import PytreeModel
-from ...core.models.tensors import arrays_in, is_tensor, pytorch
+from ...core.models.tensors import arrays_by_path, import_torch, is_tensor
 from ...core.models.torch_model import TorchModel
 from ..training import Training
 from .graph import Node, Trace
-from .jax_trace import Program
-from .signs import Edit, Remedy
-from .torch_trace import Recorder, edit_loss, intercept_calls
+from .jax_trace import LossJaxpr
+from .signs import OperationEdit, Remedy
+from .torch_trace import TraceRecorder, intercept_calls, make_edited_loss
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
 
-class Passes:
+class PassRecorder:
     """Records passes of a training's loss as traces.
 
-    `unregistered` has the tensors of the last PyTorch trace that get gradients, but are no parameters of the model.
+    `unregistered_tensors` has the tensors of the last PyTorch trace that get gradients, but are no parameters of the model.
     """
 
     def __init__(self, training: Training):
         self.training = training
-        self.unregistered: dict[Node, Tensor] = {}
-        self._programs: dict[object, Program] = {}
+        self.unregistered_tensors: dict[Node, Tensor] = {}
+        self._jaxpr_cache: dict[object, LossJaxpr] = {}
 
-    def trace(
+    def record_trace(
         self,
         batch: PyTree,
         x: PyTree = None,
@@ -51,107 +51,111 @@ class Passes:
 
         `seed` is the seed of dropout. With `checks`, the backward pass runs too, and NaN and inf are marked. With
         `samples`, some entries of each result are kept. With `evaluation`, a PyTorch model is in evaluation mode. A
-        PyTorch pass also sets `self.unregistered`.
+        PyTorch pass also sets `self.unregistered_tensors`.
         """
         model = self.training.model
         x = self.training.x if x is None else x
         if not isinstance(model, TorchModel):
-            return self._get_program(batch, seed).trace(x, batch, checks=checks, samples=samples)
+            return self._get_loss_jaxpr(batch, seed).trace(x, batch, checks=checks, samples=samples)
 
-        recorder = Recorder(checks=checks, samples=samples)
-        recorder.add_module(model.module)
+        recorder = TraceRecorder(checks=checks, samples=samples)
+        recorder.register_module(model.module)
 
         def recorded_loss(module: nn.Module, device_batch: PyTree) -> Tensor:
             """Mark the batch's tensors as data, and compute the user's loss while every PyTorch call is recorded."""
-            for path, array in arrays_in(device_batch).items():
+            for path, array in arrays_by_path(device_batch).items():
                 if is_tensor(array):
-                    recorder.add_data(path, array)
+                    recorder.register_batch_tensor(path, array)
             with intercept_calls(recorder):
-                return model.function(module, device_batch)
+                return model.loss_function(module, device_batch)
 
-        # `at` loads the parameters temporarily, `value` computes the loss, and `slope` runs the backward pass.
-        with model.at(x, seed):
+        # `using_parameters` loads the parameters temporarily, `loss_tensor` computes the loss, and `flat_gradient_of` runs the backward pass.
+        with model.using_parameters(x, seed):
             if evaluation:
                 model.module.eval()
-            loss = model.value(batch, recorded_loss)
+            loss = model.loss_tensor(batch, recorded_loss)
             if recorder.error is not None:
                 raise recorder.error
             trace = recorder.finish(loss)
             if checks:
                 with recorder.checking_gradients(loss):
-                    model.slope(loss)
-        self.unregistered = recorder.unregistered
+                    model.flat_gradient_of(loss)
+        self.unregistered_tensors = recorder.unregistered_tensors
         return trace
 
-    def _get_program(self, batch: PyTree, seed: int) -> Program:
+    def _get_loss_jaxpr(self, batch: PyTree, seed: int) -> LossJaxpr:
         """Return the jaxpr of a JAX loss, which is traced once for each shape of batch and each seed."""
         model = self.training.model
         assert isinstance(model, PytreeModel)
-        key = (trees.signature(batch), seed)
-        if key not in self._programs:
+        key = (trees.shapes_and_dtypes(batch), seed)
+        if key not in self._jaxpr_cache:
             names = [layer.name for layer in model.layers]
-            self._programs[key] = Program(functools.partial(model.call, seed=seed), model.x, batch, names)
-        return self._programs[key]
+            self._jaxpr_cache[key] = LossJaxpr(
+                functools.partial(model.uncompiled_loss, seed=seed), model.x, batch, names
+            )
+        return self._jaxpr_cache[key]
 
-    def predictions(self, batch: PyTree, samples: bool) -> tuple[Trace, np.ndarray | None]:
+    def record_predictions(self, batch: PyTree, samples: bool) -> tuple[Trace, np.ndarray | None]:
         """Return the trace of a pass in evaluation mode, and a few classes of each of its predictions.
 
         A loss that fails in that mode, as those of object detectors do, has an empty trace and no predictions.
         """
         with contextlib.suppress(Exception):
-            trace = self.trace(batch, samples=samples, evaluation=True)
-            return trace, trace.comparisons[0].node.outline
+            trace = self.record_trace(batch, samples=samples, evaluation=True)
+            return trace, trace.loss_function_calls[0].node.outline
         return Trace(), None
 
-    def with_remedy(self, remedy: Remedy) -> Training | None:
+    def make_repaired_training(self, remedy: Remedy) -> Training | None:
         """Return a copy of the training with a remedy applied, or None if that is impossible.
 
-        A remedy does one of four things: it transforms the `batches`, makes an `edit` to one operation of the loss,
-        trains further `parameters`, or inverts (`toggle`) a boolean attribute of a layer. The last two need PyTorch.
+        A remedy does one of four things: it transforms the `transform_batches`, makes an `edit` to one operation of the loss,
+        trains further `extra_parameters`, or inverts (`flag_to_toggle`) a boolean attribute of a layer. The last two need PyTorch.
         """
         training = self.training
         model = training.model
-        if remedy.batches is not None:
-            return training.with_batches(remedy.batches(training.batches))
+        if remedy.transform_batches is not None:
+            return training.with_batches(remedy.transform_batches(training.batches))
         if isinstance(model, PytreeModel):
             return None if remedy.edit is None else training.with_model(_edit_jax_model(model, remedy.edit))
 
         assert isinstance(model, TorchModel)
-        if remedy.parameters:
-            return training.with_parameters(remedy.parameters)
+        if remedy.extra_parameters:
+            return training.with_parameters(remedy.extra_parameters)
 
         changed_model = copy.copy(model)
         if remedy.edit is not None:
-            changed_model.function = edit_loss(model.function, remedy.edit)
-        elif remedy.toggle is not None:
-            layer_name, flag = remedy.toggle
+            changed_model.loss_function = make_edited_loss(model.loss_function, remedy.edit)
+        elif remedy.flag_to_toggle is not None:
+            layer_name, flag = remedy.flag_to_toggle
             layer = dict(model.module.named_modules()).get(layer_name)
             if not hasattr(layer, flag):
                 return None
-            changed_model.function = _with_flag(model.function, layer, flag, not getattr(layer, flag))
+            changed_model.loss_function = _make_loss_with_flag(
+                model.loss_function, layer, flag, not getattr(layer, flag)
+            )
         return training.with_model(changed_model)
 
 
-def _with_flag(
+def _make_loss_with_flag(
     loss: Callable[[nn.Module, PyTree], Tensor], layer: object, flag: str, value: bool
 ) -> Callable[[nn.Module, PyTree], Tensor]:
     """Return a loss function that first sets an attribute of a layer."""
 
     def loss_with_flag(module: nn.Module, batch: PyTree) -> Tensor:
-        assert isinstance(layer, pytorch().nn.Module)
+        assert isinstance(layer, import_torch().nn.Module)
         setattr(layer, flag, value)  # `TorchModel.at` restores it
         return loss(module, batch)
 
     return loss_with_flag
 
 
-def _edit_jax_model(model: PytreeModel, edit: Edit) -> PytreeModel:
+def _edit_jax_model(model: PytreeModel, edit: OperationEdit) -> PytreeModel:
     """Return the model whose loss has one operation changed. Its jaxpr is read from a batch of zeros."""
     names = [layer.name for layer in model.layers]
 
     def edited_loss(x: PyTree, batch: PyTree) -> jax.Array:
         zeros = jax.tree.map(lambda a: np.zeros(a.shape, a.dtype) if isinstance(a, jax.Array) else a, batch)
-        program = Program(functools.partial(model.call, seed=0), model.x, zeros, names)
-        return program.loss(jax.tree.leaves(x), batch, edit)
+        program = LossJaxpr(functools.partial(model.uncompiled_loss, seed=0), model.x, zeros, names)
+        return program.evaluate_edited_loss(jax.tree.leaves(x), batch, edit)
 
-    return model.with_function(edited_loss)
+    return model.with_loss(edited_loss)

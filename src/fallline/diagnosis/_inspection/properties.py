@@ -1,4 +1,4 @@
-"""Check properties that every healthy training has, and yield a `Sign` of a fault for each one that fails."""
+"""Check properties that every healthy training has, and yield a `FaultSign` of a fault for each one that fails."""
 
 from __future__ import annotations
 
@@ -8,53 +8,55 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .. import measurements, trials
-from ..evidence import CLEAR_GAIN
+from ..evidence import MIN_CLEAR_GAIN
 from ..training import Training
-from .graph import Comparison, producer
-from .passes import Passes
-from .signs import Sign, fault_sign
+from .graph import LossFunctionCall, find_producer
+from .passes import PassRecorder
+from .signs import FaultSign, make_fault_sign
 
-INPUTS = "whether the output depends on the input"
-MODES = "the loss in evaluation mode"
-TERMS = "the balance of the loss's terms"
-UPDATES = "the direction and size of the updates"
-ONE_BATCH = "the fit of one batch"
-MODE_ADVICE = "check the momentum of batch normalization, that batches are alike, and code that depends on the mode"
+INPUT_DEPENDENCE_CHECK = "whether the output depends on the input"
+EVALUATION_MODE_CHECK = "the loss in evaluation mode"
+TERM_BALANCE_CHECK = "the balance of the loss's terms"
+UPDATE_CHECK = "the direction and size of the updates"
+SINGLE_BATCH_FIT_CHECK = "the fit of one batch"
+MODE_GAP_ADVICE = "check the momentum of batch normalization, that batches are alike, and code that depends on the mode"
 
 MIN_CORRELATION = 0.1  # of predictions and targets: a smaller one explains less than a hundredth of their variance
-_BATCH_COUNT = 6  # enough for a standard error
+_NUM_BATCHES = 6  # enough for a standard error
 
 # The fit of one batch.
-_FITTED_FRACTION = 0.25  # of the loss of a network of zeros: label smoothing and dropout leave less on one batch
+_FITTED_LOSS_FRACTION = 0.25  # of the loss of a network of zeros: label smoothing and dropout leave less on one batch
 _RATE_FACTORS = (1.0, 10.0, 100.0)  # so that a cautious learning rate does not pass for a limit of the model
 _LOGIT_FACTOR = 4.0  # it takes logits that are cosines to where a probability can be near 1
 
 # A rise of the loss in evaluation mode does harm if it is large, or if it is moderate and multiplies the loss.
-_LARGE_RISE = 0.25  # of the loss of a network of zeros; statistics that lag by a few steps cost a few percent
-_MODERATE_RISE = 0.1  # of the same
+_LARGE_LOSS_RISE = 0.25  # of the loss of a network of zeros; statistics that lag by a few steps cost a few percent
+_MODERATE_LOSS_RISE = 0.1  # of the same
 _RISE_FACTOR = 3.0  # times the loss in training mode; statistics that lag behind large steps can double a small loss
-_SETTLED_STEPS = 100  # after which a running average with the usual momentum of 0.1 has long forgotten its start
+_STEPS_TO_SETTLE_STATISTICS = (
+    100  # after which a running average with the usual momentum of 0.1 has long forgotten its start
+)
 
 
-def find_collapse(passes: Passes, steps: int) -> Iterator[Sign]:
+def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[FaultSign]:
     """Yield a sign if the predictions do not correlate with their targets, neither now nor after `steps` more steps.
 
     Unlike the test with shuffled labels, this also covers autoencoders, whose inputs are their targets.
     """
     training = passes.training
-    trained_on, held_out = trials.split(len(training.batches))
+    trained_on, held_out = trials.split_train_and_held_out(len(training.batches))
 
-    def find_uncorrelated(x: PyTree) -> Comparison | None:
+    def find_uncorrelated(x: PyTree) -> LossFunctionCall | None:
         """Return the first loss function if, at x, the held-out correlations are negligible; otherwise None."""
-        traces = [passes.trace(training.batches[i], x, seed=i) for i in held_out[:_BATCH_COUNT]]
-        comparisons = [comparison for trace in traces for comparison in trace.comparisons]
-        correlations = [correlate(comparison) for comparison in comparisons]
+        traces = [passes.record_trace(training.batches[i], x, seed=i) for i in held_out[:_NUM_BATCHES]]
+        comparisons = [comparison for trace in traces for comparison in trace.loss_function_calls]
+        correlations = [correlate_with_targets(comparison) for comparison in comparisons]
         is_negligible = bool(comparisons) and np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
         return comparisons[0] if is_negligible else None
 
     if find_uncorrelated(training.x) is None:
         return
-    x_after_trial = trials.follow(training, training.run, steps, trained_on)
+    x_after_trial = trials.run_trial(training, training.run, steps, trained_on)
     comparison = find_uncorrelated(x_after_trial)
     if comparison is not None:
         sentence = (
@@ -62,20 +64,24 @@ def find_collapse(passes: Passes, steps: int) -> Iterator[Sign]:
             f"also after {steps} more steps: the mean target would do as well"
         )
         advice = "look for another term of the loss that drowns this one, as a sum does beside a mean"
-        yield fault_sign("predictions ignore the inputs", sentence, advice, comparison.node.where)
+        yield make_fault_sign("predictions ignore the inputs", sentence, advice, comparison.node.location)
 
 
-def correlate(comparison: Comparison) -> float:
+def correlate_with_targets(loss_call: LossFunctionCall) -> float:
     """Return the Pearson correlation of a loss function's predictions and targets, across the examples of a batch.
 
     Each column is centered separately, and all are pooled. The result is NaN unless the targets have the predictions'
-    shape, vary, and come from the batch (they have `sources`) and not from the model (`is_trained`).
+    shape, vary, and come from the batch (they have `batch_input_paths`) and not from the model (`depends_on_parameters`).
     """
-    predictions = comparison.predicted_values
-    targets = comparison.target_values
+    predictions = loss_call.predicted_values
+    targets = loss_call.target_values
     if predictions is None or targets is None or predictions.shape != targets.shape or not targets.ndim:
         return np.nan
-    if comparison.targets is None or comparison.targets.is_trained or not comparison.targets.sources:
+    if (
+        loss_call.target_node is None
+        or loss_call.target_node.depends_on_parameters
+        or not loss_call.target_node.batch_input_paths
+    ):
         return np.nan
 
     predictions = predictions.astype(float) - predictions.astype(float).mean(axis=0)
@@ -86,58 +92,60 @@ def correlate(comparison: Comparison) -> float:
     return float(np.sum(predictions * targets) / (norms or 1))
 
 
-def is_gap(rise: float, training_loss: float, scale: float) -> bool:
-    """Return whether it does harm that evaluation mode raises the loss by `rise`. `scale` is the loss of guessing."""
-    is_large = rise > _LARGE_RISE * max(scale, training_loss) > 0
-    multiplies_loss = training_loss > 0 and rise > max(_RISE_FACTOR * training_loss, _MODERATE_RISE * scale)
+def is_harmful_mode_gap(rise: float, training_loss: float, loss_magnitude: float) -> bool:
+    """Return whether it does harm that evaluation mode raises the loss by `rise`. `loss_magnitude` is the loss of guessing."""
+    is_large = rise > _LARGE_LOSS_RISE * max(loss_magnitude, training_loss) > 0
+    multiplies_loss = training_loss > 0 and rise > max(
+        _RISE_FACTOR * training_loss, _MODERATE_LOSS_RISE * loss_magnitude
+    )
     return is_large or multiplies_loss
 
 
 def find_mode_gap(
-    training_losses: np.ndarray, evaluation_losses: np.ndarray, scale: float, steps_made: int
-) -> Iterator[Sign]:
+    training_losses: np.ndarray, evaluation_losses: np.ndarray, loss_magnitude: float, steps_made: int
+) -> Iterator[FaultSign]:
     """Yield a sign if the losses of the same batches are clearly higher in evaluation mode than in training mode.
 
-    `scale` is the loss of guessing. After only a few steps the running statistics may still lag, so the sign is a note.
+    `loss_magnitude` is the loss of guessing. After only a few steps the running statistics may still lag, so the sign is a note.
     """
-    rise = measurements.estimate(evaluation_losses - training_losses)
-    if is_gap(rise.value - 2 * rise.error, float(training_losses.mean()), scale):
+    rise = measurements.estimate_mean(evaluation_losses - training_losses)
+    if is_harmful_mode_gap(rise.value - 2 * rise.error, float(training_losses.mean()), loss_magnitude):
         sentence = (
             f"on the same batches the loss is {training_losses.mean():.3g}, "
             f"but {evaluation_losses.mean():.3g} in evaluation mode"
         )
-        is_settled = steps_made >= _SETTLED_STEPS
-        yield fault_sign("evaluation differs from training", sentence, MODE_ADVICE, certain=is_settled)
+        is_settled = steps_made >= _STEPS_TO_SETTLE_STATISTICS
+        yield make_fault_sign("evaluation differs from training", sentence, MODE_GAP_ADVICE, is_certain=is_settled)
 
 
-def find_misfit(passes: Passes, steps: int, scale: float) -> Iterator[Sign]:
+def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float) -> Iterator[FaultSign]:
     """Yield a sign if the model cannot fit even a single batch because its logits are bounded.
 
-    The fit takes `steps` steps, and `scale` is the loss of guessing. Noisy data and regularizers also prevent a fit, so
-    the test is whether multiplying the logits by `_LOGIT_FACTOR` would lower the loss (`_measure_sharpening`).
+    The fit takes `steps` steps, and `loss_magnitude` is the loss of guessing. Noisy data and regularizers also prevent a fit, so
+    the test is whether multiplying the logits by `_LOGIT_FACTOR` would lower the loss (`_measure_logit_scaling_gain`).
     """
     training = passes.training
-    target_loss = _FITTED_FRACTION * scale
+    target_loss = _FITTED_LOSS_FRACTION * loss_magnitude
     x, loss = _fit_first_batch(training, steps, target_loss)
     if loss < target_loss:
         return
 
-    loss_functions = passes.trace(training.batches[0], x).comparisons
-    if not loss_functions or not _measure_sharpening(loss_functions[0]) > _FITTED_FRACTION:
+    loss_functions = passes.record_trace(training.batches[0], x).loss_function_calls
+    if not loss_functions or not _measure_logit_scaling_gain(loss_functions[0]) > _FITTED_LOSS_FRACTION:
         return
 
     # The sign is certain if larger logits also help the present model on held-out batches.
-    _, held_out = trials.split(len(training.batches))
-    traces = (passes.trace(training.batches[i], seed=i) for i in held_out[:_BATCH_COUNT])
-    gain = np.mean([_measure_sharpening(trace.comparisons[0]) for trace in traces])
+    _, held_out = trials.split_train_and_held_out(len(training.batches))
+    traces = (passes.record_trace(training.batches[i], seed=i) for i in held_out[:_NUM_BATCHES])
+    gain = np.mean([_measure_logit_scaling_gain(trace.loss_function_calls[0]) for trace in traces])
 
     sentence = (
         f"trained on one batch alone, at up to {_RATE_FACTORS[-1]:.0f} times the rate, the loss stays at {loss:.3g}; "
         f"on other batches, logits {_LOGIT_FACTOR:.0f} times as large would lower it by {gain:.0%} of that of guessing"
     )
     advice = "look for what bounds the logits, such as a normalization; divide cosines by a temperature, such as 0.05"
-    place = producer(loss_functions[0].predictions).where or loss_functions[0].node.where
-    yield fault_sign("bounded logits", sentence, advice, place, certain=bool(gain > CLEAR_GAIN))
+    place = find_producer(loss_functions[0].prediction_node).location or loss_functions[0].node.location
+    yield make_fault_sign("bounded logits", sentence, advice, place, is_certain=bool(gain > MIN_CLEAR_GAIN))
 
 
 def _fit_first_batch(training: Training, steps: int, target_loss: float) -> tuple[PyTree, float]:
@@ -147,25 +155,25 @@ def _fit_first_batch(training: Training, steps: int, target_loss: float) -> tupl
     for factor in _RATE_FACTORS:
         if best_loss < target_loss:
             break
-        x = trials.follow(training, training.begun(best_x), steps, [0], scale=factor, decays=False)
+        x = trials.run_trial(training, training.begun(best_x), steps, [0], rate_factor=factor, use_weight_decay=False)
         loss = training.loss(x, 0)
         if loss < best_loss:
             best_x, best_loss = x, loss
     return best_x, best_loss
 
 
-def _measure_sharpening(comparison: Comparison) -> float:
+def _measure_logit_scaling_gain(loss_call: LossFunctionCall) -> float:
     """Return how much the cross entropy falls if the logits are multiplied by `_LOGIT_FACTOR`.
 
-    The decrease is relative to log(classes), the loss of guessing. It is NaN unless the loss function `comparison` has
+    The decrease is relative to log(classes), the loss of guessing. It is NaN unless the loss function `loss_call` has
     integer class labels.
     """
-    logits = comparison.predicted_values
-    labels = comparison.target_values
-    if not comparison.has_classes or logits is None or labels is None or labels.shape != logits.shape[:-1]:
+    logits = loss_call.predicted_values
+    labels = loss_call.target_values
+    if not loss_call.has_class_axis or logits is None or labels is None or labels.shape != logits.shape[:-1]:
         return np.nan
     class_count = logits.shape[-1]
-    is_counted = (labels >= 0) & (labels < class_count) & (labels != comparison.node.ignored)
+    is_counted = (labels >= 0) & (labels < class_count) & (labels != loss_call.node.ignore_index)
     if not is_counted.any() or class_count < 2:
         return np.nan
 

@@ -14,12 +14,12 @@ from .graph import Node
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
-SOURCE = "the inspection of one pass"
-Change = Literal["skip", "align", "log_softmax", "last axis", "only"]
+INSPECTION_SOURCE = "the inspection of one pass"
+EditKind = Literal["skip", "align", "log_softmax", "last axis", "only"]
 
 
-class Edit(NamedTuple):
-    """A change of one operation of a pass: of all operations named `op`, the one with this `number`, from 0.
+class OperationEdit(NamedTuple):
+    """A change of one operation of a pass: of all operations named `op`, the one with this `occurrence_index`, from 0.
 
     - "skip" replaces its result by its first operand.
     - "align" gives its second operand the shape of the first.
@@ -31,8 +31,8 @@ class Edit(NamedTuple):
     """
 
     op: str
-    number: int
-    change: Change
+    occurrence_index: int
+    change: EditKind
     further: tuple[int, ...] = ()
 
 
@@ -40,17 +40,17 @@ class Remedy(NamedTuple):
     """One change of the training, which a trial can apply. `name` completes the sentence "the loss is lower …"."""
 
     name: str
-    edit: Edit | None = None  # changes the pass
-    batches: Callable[[list[PyTree]], list[PyTree]] | None = None  # changes the list of batches
-    toggle: tuple[str, str] | None = None  # the name of a layer, and a flag of it that is inverted
-    parameters: tuple[Tensor, ...] = ()  # are trained as well
-    rescales: bool = False  # whether the loss changes its unit
+    edit: OperationEdit | None = None  # changes the pass
+    transform_batches: Callable[[list[PyTree]], list[PyTree]] | None = None  # changes the list of batches
+    flag_to_toggle: tuple[str, str] | None = None  # the name of a layer, and a flag of it that is inverted
+    extra_parameters: tuple[Tensor, ...] = ()  # are trained as well
+    changes_loss_unit: bool = False  # whether the loss changes its unit
     # Whether the edit changes the model and not the loss. What it removes may be a design, and so counts only in a
     # training that has a finding.
     is_internal: bool = False
 
 
-class Sign(NamedTuple):
+class FaultSign(NamedTuple):
     """A sign that `is_certain` is a fault in any training. Others count if their remedy helps or nothing learns.
 
     `frozen` names the parameters that are frozen on purpose if the sign is no fault. Unless it `is_note`, a sign is
@@ -66,24 +66,24 @@ class Sign(NamedTuple):
     is_doubt: bool = False
     can_explain_stall: bool = True
 
-    def with_sentence(self, sentence: str) -> Sign:
+    def with_sentence(self, sentence: str) -> FaultSign:
         """Return the same sign with another statement of its evidence."""
         return self._replace(finding=dataclasses.replace(self.finding, sentence=sentence))
 
 
-def fault_sign(
-    name: str, sentence: str, advice: str, place: str = "", *, certain: bool = True, remedy: Remedy | None = None
-) -> Sign:
+def make_fault_sign(
+    name: str, sentence: str, advice: str, location: str = "", *, is_certain: bool = True, remedy: Remedy | None = None
+) -> FaultSign:
     """Return the sign of a fault that is present or not, so that its finding has no value and no threshold."""
-    return Sign(Finding(name, sentence, advice, 1.0, 1.0, SOURCE, place), certain, remedy)
+    return FaultSign(Finding(name, sentence, advice, 1.0, 1.0, INSPECTION_SOURCE, location), is_certain, remedy)
 
 
-def doubt(name: str, sentence: str, advice: str, place: str = "") -> Sign:
+def make_warning_sign(name: str, sentence: str, advice: str, location: str = "") -> FaultSign:
     """Return a sign that is too weak for a finding, but forbids the all-clear."""
-    return fault_sign(name, sentence, advice, place, certain=False)._replace(is_doubt=True)
+    return make_fault_sign(name, sentence, advice, location, is_certain=False)._replace(is_doubt=True)
 
 
-def edit_of(nodes: list[Node], node: Node, change: Change) -> Edit:
+def make_operation_edit(nodes: list[Node], node: Node, change: EditKind) -> OperationEdit:
     """Return the edit of one of a trace's `nodes`, which is identified by how many of its kind come before it."""
     number = sum(earlier.op == node.op for earlier in nodes[: node.index])
-    return Edit(node.op, number, change)
+    return OperationEdit(node.op, number, change)

@@ -9,47 +9,49 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from ...core.models.tensors import as_array, pytorch
-from .examples import Tokenizer, name_token
-from .signs import Sign, doubt, fault_sign
-from .torch_trace import backward_functions
+from ...core.models.tensors import as_array, import_torch
+from .examples import Tokenizer, describe_token
+from .signs import FaultSign, make_fault_sign, make_warning_sign
+from .torch_trace import walk_autograd_graph
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
-SETTLED_STEPS = 100  # after which a frequent label has had its chance, even behind a warm-up
-_MAX_DEPTH = 12  # nodes of autograd's graph behind the loss, among which its cross entropy is looked for
+MIN_STEPS_TO_LEARN_LABELS = 100  # after which a frequent label has had its chance, even behind a warm-up
+_MAX_SEARCHED_AUTOGRAD_NODES = (
+    12  # nodes of autograd's graph behind the loss, among which its cross entropy is looked for
+)
 _MIN_TARGETS = 24  # of one label or position: a model that is right on a fifth of them misses all in 1 of 200 cases
-_LEARNED = 0.5  # of the loss of guessing by frequency: below this, the other targets count as learned
-_MIN_EXCESS = 0.5  # nats above the loss of guessing by frequency, which a trainable bias alone would remove
-_LEADING_POSITIONS = 4  # of the labeled part of a sequence, which are judged one by one: masks fail at its ends
+_LEARNED_LOSS_FRACTION = 0.5  # of the loss of guessing by frequency: below this, the other targets count as learned
+_MIN_EXCESS_LOSS = 0.5  # nats above the loss of guessing by frequency, which a trainable bias alone would remove
+_NUM_LEADING_POSITIONS = 4  # of the labeled part of a sequence, which are judged one by one: masks fail at its ends
 _MAX_CLASSES = 100  # of a classifier whose classes should all occur; with more, rare ones are usual
 _TARGETS_PER_CLASS = 20  # on average: a class with a quarter of the mean frequency is then missed in under 1% of cases
 
 
-class Targets(NamedTuple):
+class PerTargetResults(NamedTuple):
     """The targets that a cross entropy counts, with one entry for each in every array.
 
-    `losses` are the negative log probabilities of the `labels`, and `is_right` says whether a label is the most likely
+    `losses` are the negative log probabilities of the `labels`, and `is_predicted_correctly` says whether a label is the most likely
     class. `positions` count from the first labeled token of a sequence, with -1 for the last one; they are None if an
     example has a single target.
     """
 
     labels: np.ndarray
     losses: np.ndarray
-    is_right: np.ndarray
+    is_predicted_correctly: np.ndarray
     positions: np.ndarray | None
-    class_count: int
+    num_classes: int
 
 
-def read_targets(loss: Tensor, example_count: int) -> Targets | None:
+def read_per_target_results(loss: Tensor, num_examples: int) -> PerTargetResults | None:
     """Return the label, the loss and the correctness of each target that a PyTorch cross entropy counts.
 
     They are read from the tensors that its `NllLoss` node has saved for the backward pass. Return None if there is no
-    such node just behind `loss`. `example_count` is the batch size, by which the targets are split into sequences.
+    such node just behind `loss`. `num_examples` is the batch size, by which the targets are split into sequences.
     """
-    torch = pytorch()
-    nearest_nodes = itertools.islice(backward_functions(loss), _MAX_DEPTH)
+    torch = import_torch()
+    nearest_nodes = itertools.islice(walk_autograd_graph(loss), _MAX_SEARCHED_AUTOGRAD_NODES)
     function = next((function for function in nearest_nodes if type(function).__name__.startswith("NllLoss")), None)
 
     # Under gradient checkpointing a saved tensor has an unpack hook, and reading it would compute it again.
@@ -74,131 +76,133 @@ def read_targets(loss: Tensor, example_count: int) -> Targets | None:
     labels, losses, is_right, is_counted = as_array(columns)
 
     is_counted = is_counted.astype(bool)
-    has_sequences = 0 < example_count < len(labels) and len(labels) % example_count == 0
-    positions = _number_positions(is_counted.reshape(example_count, -1)) if has_sequences else None
-    return Targets(
+    has_sequences = 0 < num_examples < len(labels) and len(labels) % num_examples == 0
+    positions = _number_positions(is_counted.reshape(num_examples, -1)) if has_sequences else None
+    return PerTargetResults(
         labels=labels[is_counted].astype(int),
         losses=losses[is_counted],
-        is_right=is_right[is_counted].astype(bool),
+        is_predicted_correctly=is_right[is_counted].astype(bool),
         positions=positions,
-        class_count=class_count,
+        num_classes=class_count,
     )
 
 
 def _number_positions(is_counted: np.ndarray) -> np.ndarray:
-    """Return the `Targets.positions` of the true entries of a mask that has one row for each sequence."""
+    """Return the `PerTargetResults.positions` of the true entries of a mask that has one row for each sequence."""
     positions = np.cumsum(is_counted, axis=1) - 1
     is_last = positions == positions[:, -1:]
     return np.where(is_last, -1, positions)[is_counted]
 
 
-def target_signs(
-    batches: Sequence[Targets], tokenizer: Tokenizer | None, place: str, *, is_settled: bool
-) -> Iterator[Sign]:
+def check_learned_targets(
+    batches: Sequence[PerTargetResults], tokenizer: Tokenizer | None, location: str, *, has_trained_enough: bool
+) -> Iterator[FaultSign]:
     """Find classes that are never a label, and labels or positions that stay unlearned while the others are learned.
 
-    `batches` has the per-target results of several batches, which are pooled. `place` names the loss function in
-    messages. `is_settled` says that the training has been long enough for an unlearned label to be a fault.
+    `batches` has the per-target results of several batches, which are pooled. `location` names the loss function in
+    messages. `has_trained_enough` says that the training has been long enough for an unlearned label to be a fault.
     """
     # Keep only batches with the same number of classes as the latest one.
-    batches = [targets for targets in batches if targets.class_count == batches[-1].class_count]
+    batches = [targets for targets in batches if targets.num_classes == batches[-1].num_classes]
     if not batches:
         return
     positions = [targets.positions for targets in batches if targets.positions is not None]
-    targets = Targets(
+    targets = PerTargetResults(
         labels=np.concatenate([targets.labels for targets in batches]),
         losses=np.concatenate([targets.losses for targets in batches]),
-        is_right=np.concatenate([targets.is_right for targets in batches]),
+        is_predicted_correctly=np.concatenate([targets.is_predicted_correctly for targets in batches]),
         positions=np.concatenate(positions) if len(positions) == len(batches) else None,
-        class_count=batches[-1].class_count,
+        num_classes=batches[-1].num_classes,
     )
     if not targets.labels.size or not np.isfinite(targets.losses).all():
         return
 
-    has_vocabulary = tokenizer is not None and targets.class_count > _MAX_CLASSES
-    yield from _find_single_class(targets, place)
-    yield from _find_absent_classes(targets, place)
-    yield from _find_unlearned_label(targets, tokenizer if has_vocabulary else None, place, is_settled=is_settled)
-    yield from _find_unlearned_position(targets, place)
+    has_vocabulary = tokenizer is not None and targets.num_classes > _MAX_CLASSES
+    yield from _find_single_class(targets, location)
+    yield from _find_absent_classes(targets, location)
+    yield from _find_unlearned_label(
+        targets, tokenizer if has_vocabulary else None, location, has_trained_enough=has_trained_enough
+    )
+    yield from _find_unlearned_position(targets, location)
 
 
-def _guess_by_frequency(labels: np.ndarray) -> np.ndarray:
+def _compute_frequency_baseline(labels: np.ndarray) -> np.ndarray:
     """Return the loss of each label under a model that predicts only how often each label occurs."""
     counts = np.bincount(labels)
     return np.log(len(labels) / counts[labels])
 
 
-def _find_single_class(targets: Targets, place: str) -> Iterator[Sign]:
+def _find_single_class(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
     """Find tokens or pixels whose counted labels are all one class. A contrastive loss may mean that: it is a doubt."""
     if targets.positions is not None and len(targets.labels) >= _MIN_TARGETS and np.ptp(targets.labels) == 0:
         sentence = f"all {len(targets.labels)} labels that the loss counts are the class {targets.labels[0]}"
         advice = "check how the labels are made, and that ignore_index or a mask does not remove the other classes"
-        yield doubt("constant labels", sentence, advice, place)
+        yield make_warning_sign("constant labels", sentence, advice, location)
 
 
-def _find_absent_classes(targets: Targets, place: str) -> Iterator[Sign]:
+def _find_absent_classes(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
     """Yield an uncertain sign if some outputs of a classifier never occur as a label; rare classes can cause that too.
 
-    Targets with `positions` belong to sequences, and are not judged. `place` names the loss function in the message.
+    Targets with `positions` belong to sequences, and are not judged. `location` names the loss function in the message.
     """
-    is_classifier = targets.positions is None and targets.class_count <= _MAX_CLASSES
-    if not is_classifier or len(targets.labels) < _TARGETS_PER_CLASS * targets.class_count:
+    is_classifier = targets.positions is None and targets.num_classes <= _MAX_CLASSES
+    if not is_classifier or len(targets.labels) < _TARGETS_PER_CLASS * targets.num_classes:
         return
 
-    absent_classes = np.setdiff1d(np.arange(targets.class_count), targets.labels)
+    absent_classes = np.setdiff1d(np.arange(targets.num_classes), targets.labels)
     if absent_classes.size:
         sentence = (
-            f"{absent_classes.size} of {targets.class_count} classes are none of {len(targets.labels)} labels, "
+            f"{absent_classes.size} of {targets.num_classes} classes are none of {len(targets.labels)} labels, "
             f"the first of them class {absent_classes[0]}"
         )
         advice = "number the classes from 0, and give the model one output for each"
-        yield fault_sign("class never a label", sentence, advice, place, certain=False)._replace(
+        yield make_fault_sign("class never a label", sentence, advice, location, is_certain=False)._replace(
             can_explain_stall=False
         )
 
 
-def _are_others_learned(targets: Targets, is_suspect: np.ndarray) -> bool:
+def _are_other_targets_learned(targets: PerTargetResults, is_suspect: np.ndarray) -> bool:
     """Return whether the targets outside a mask have a far lower loss than guessing by frequency has."""
     if is_suspect.all():
         return False
-    guessing = _guess_by_frequency(targets.labels)
-    return bool(targets.losses[~is_suspect].mean() < _LEARNED * guessing[~is_suspect].mean())
+    guessing = _compute_frequency_baseline(targets.labels)
+    return bool(targets.losses[~is_suspect].mean() < _LEARNED_LOSS_FRACTION * guessing[~is_suspect].mean())
 
 
 def _find_unlearned_label(
-    targets: Targets, tokenizer: Tokenizer | None, place: str, *, is_settled: bool
-) -> Iterator[Sign]:
+    targets: PerTargetResults, tokenizer: Tokenizer | None, location: str, *, has_trained_enough: bool
+) -> Iterator[FaultSign]:
     """Yield a sign for a frequent label that is never predicted, while the model has learned the other labels.
 
     Its loss must exceed −log(its frequency), which a model that only knows the frequencies would reach. The sign is
-    certain if the excess is large and the training has been long enough (`is_settled`).
+    certain if the excess is large and the training has been long enough (`has_trained_enough`).
     """
     counts = np.bincount(targets.labels)
-    right_counts = np.bincount(targets.labels, targets.is_right)
+    right_counts = np.bincount(targets.labels, targets.is_predicted_correctly)
     never_predicted = np.flatnonzero((counts >= _MIN_TARGETS) & (right_counts == 0))
 
     mean_losses = np.bincount(targets.labels, targets.losses)[never_predicted] / counts[never_predicted]
     excess_losses = mean_losses - np.log(len(targets.labels) / counts[never_predicted])
     is_suspect = np.isin(targets.labels, never_predicted[excess_losses > 0])
-    if not is_suspect.any() or not _are_others_learned(targets, is_suspect):
+    if not is_suspect.any() or not _are_other_targets_learned(targets, is_suspect):
         return
 
     worst = int(np.argmax(excess_losses))
     label = int(never_predicted[worst])
     noun = "class" if targets.positions is None else "token"
     sentence = (
-        f"the {noun} {name_token(label, tokenizer)} is the label {counts[label]} times and never the prediction: "
+        f"the {noun} {describe_token(label, tokenizer)} is the label {counts[label]} times and never the prediction: "
         f"its loss is {mean_losses[worst]:.3g}, and that of the other labels {targets.losses[~is_suspect].mean():.3g}"
     )
     advice = (
         "train its row of the output layer, as by modules_to_save in PEFT; "
         "if that is trained, check the label's weight in the loss and its examples"
     )
-    sign = doubt("label stays unlearned", sentence, advice, place)
-    yield sign._replace(is_certain=is_settled and excess_losses[worst] > _MIN_EXCESS)
+    sign = make_warning_sign("label stays unlearned", sentence, advice, location)
+    yield sign._replace(is_certain=has_trained_enough and excess_losses[worst] > _MIN_EXCESS_LOSS)
 
 
-def _find_unlearned_position(targets: Targets, place: str) -> Iterator[Sign]:
+def _find_unlearned_position(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
     """Yield a sign for a position in the sequences at which the model is never right, while it has learned the others.
 
     The first few labeled positions and the last one (−1) are tested. The loss there must clearly exceed that of
@@ -206,26 +210,26 @@ def _find_unlearned_position(targets: Targets, place: str) -> Iterator[Sign]:
     """
     if targets.positions is None:
         return
-    for position in (*range(_LEADING_POSITIONS), -1):
+    for position in (*range(_NUM_LEADING_POSITIONS), -1):
         is_at_position = targets.positions == position
         count = int(is_at_position.sum())
-        if count < _MIN_TARGETS or targets.is_right[is_at_position].any():
+        if count < _MIN_TARGETS or targets.is_predicted_correctly[is_at_position].any():
             continue
         mean_loss = targets.losses[is_at_position].mean()
 
         # A small sample underestimates the labels' entropy, unless each occurs several times. Then use uniform
         # guessing.
-        is_sampled_well = count >= _LEADING_POSITIONS * len(np.unique(targets.labels[is_at_position]))
-        guessing_loss = _guess_by_frequency(targets.labels[is_at_position]).mean()
+        is_sampled_well = count >= _NUM_LEADING_POSITIONS * len(np.unique(targets.labels[is_at_position]))
+        guessing_loss = _compute_frequency_baseline(targets.labels[is_at_position]).mean()
         if not is_sampled_well:
-            guessing_loss = math.log(targets.class_count)
+            guessing_loss = math.log(targets.num_classes)
 
-        if mean_loss > guessing_loss + _MIN_EXCESS and _are_others_learned(targets, is_at_position):
+        if mean_loss > guessing_loss + _MIN_EXCESS_LOSS and _are_other_targets_learned(targets, is_at_position):
             which = "the last label" if position == -1 else f"label number {position + 1}"
             sentence = (
                 f"{which} of a sequence is never predicted in {count} examples: its loss is {mean_loss:.3g}, "
                 f"and that of the other positions {targets.losses[~is_at_position].mean():.3g}"
             )
             advice = "check the mask and the shift of the labels there, and that the input before it is no padding"
-            yield doubt("position stays unlearned", sentence, advice, place)
+            yield make_warning_sign("position stays unlearned", sentence, advice, location)
             return

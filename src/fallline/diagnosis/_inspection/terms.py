@@ -8,24 +8,26 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .. import measurements, trials
-from ..evidence import CLEAR_GAIN, RELEVANT_GAIN
+from ..evidence import MIN_CLEAR_GAIN, MIN_RELEVANT_GAIN
 from ..training import Training
-from .graph import ADDITIONS, MOVES, Node, Trace, upstream
-from .passes import Passes
-from .properties import MIN_CORRELATION, correlate
-from .signs import Remedy, Sign, edit_of, fault_sign
+from .graph import ADDITION_OPS, DATA_MOVEMENT_OPS, Node, Trace, walk_ancestors
+from .passes import PassRecorder
+from .properties import MIN_CORRELATION, correlate_with_targets
+from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit
 
-_SCALING_OPS = MOVES | {"mul", "div"}
+_SCALING_OPS = DATA_MOVEMENT_OPS | {"mul", "div"}
 _LINEAR_OPS = _SCALING_OPS | {"neg", "mean", "sum"}
 
 _MAX_TERMS = 6  # that are measured: JAX compiles each, and more are usually a penalty for each layer
-_STEP_FACTOR = 3  # times the steps of other trials: the weights must first grow back from where other terms hold them
+_TRIAL_LENGTH_FACTOR = (
+    3  # times the steps of other trials: the weights must first grow back from where other terms hold them
+)
 _MIN_HARMFUL_FRACTION = 0.1  # of the loss: a smaller term that nothing lowers costs no more than a small regularizer
-_ROUNDING = 1e-5  # of the loss: a summand that is known as a difference in float32 varies by less
-_BATCH_COUNT = 6  # enough for a standard error
+_RELATIVE_ROUNDING_ERROR = 1e-5  # of the loss: a summand that is known as a difference in float32 varies by less
+_NUM_BATCHES = 6  # enough for a standard error
 
 
-def split_terms(trace: Trace) -> list[Node]:
+def split_loss_terms(trace: Trace) -> list[Node]:
     """Return the graph nodes of the loss's summands that depend on parameters, each including its own weight.
 
     For (a + 0.1 b) / n these are a and 0.1 b.
@@ -33,7 +35,7 @@ def split_terms(trace: Trace) -> list[Node]:
 
     def split(node: Node) -> list[Node]:
         """Return the summands of one node. Anything but a sum or a scaling of scalars is a single term."""
-        operands = node.trained_inputs
+        operands = node.parameter_dependent_inputs
         if node.size != 1 or any(operand.size != 1 for operand in operands):
             return [node]
         if node.op == "add":
@@ -43,30 +45,30 @@ def split_terms(trace: Trace) -> list[Node]:
         inner_terms = split(operands[0]) if node.op in _SCALING_OPS and len(operands) == 1 else []
         return inner_terms if len(inner_terms) > 1 else [node]
 
-    return [] if trace.loss is None else split(trace.loss)
+    return [] if trace.loss_node is None else split(trace.loss_node)
 
 
 def _is_linear_in_scalars(node: Node) -> bool:
     """Return whether an operation on the way to the loss adds scalars, or scales the only one with a gradient."""
     is_scaling = node.op in _LINEAR_OPS and sum(operand.passes_gradient for operand in node.inputs) == 1
-    return node.size == 1 and node.passes_gradient and (node.op in ADDITIONS or is_scaling)
+    return node.size == 1 and node.passes_gradient and (node.op in ADDITION_OPS or is_scaling)
 
 
-def list_inert(trace: Trace) -> list[Node]:
+def list_gradient_free_terms(trace: Trace) -> list[Node]:
     """Return the additions that bring an inert term into the loss: one that comes from the model but has no gradient.
 
-    `upstream` walks back through the recorded graph. A node has `summands` if it adds two scalars of which exactly one
+    `walk_ancestors` walks back through the recorded graph. A node has `summand_values` if it adds two scalars of which exactly one
     has a gradient.
     """
     # Consider only the scalar sums and scalings at the end of the loss.
-    linear_part = [] if trace.loss is None else list(upstream([trace.loss], _is_linear_in_scalars))
+    linear_part = [] if trace.loss_node is None else list(walk_ancestors([trace.loss_node], _is_linear_in_scalars))
     with_gradient = {node for node in linear_part if node.passes_gradient}
 
     additions: list[Node] = []
     for addition in linear_part:
-        if addition.summands is None:
+        if addition.summand_values is None:
             continue
-        term_ancestors = list(upstream(operand for operand in addition.inputs if not operand.passes_gradient))
+        term_ancestors = list(walk_ancestors(operand for operand in addition.inputs if not operand.passes_gradient))
 
         # The term is computed from the rest of the loss: a surrogate with the gradient of one loss and the value of
         # another. That is intended, so report nothing.
@@ -75,104 +77,114 @@ def list_inert(trace: Trace) -> list[Node]:
 
         # The term was either detached, or is a plain number that may stem from an earlier `item` call (an escape).
         is_detached = any(origin.passes_gradient for origin in term_ancestors)
-        is_number = not any(origin.is_trained or origin.sources for origin in term_ancestors)
-        follows_escape = any(escape.is_trained and escape.index <= addition.index for escape in trace.escapes)
+        is_number = not any(origin.depends_on_parameters or origin.batch_input_paths for origin in term_ancestors)
+        follows_escape = any(
+            escape.depends_on_parameters and escape.index <= addition.index for escape in trace.escaping_nodes
+        )
         if is_detached or (is_number and follows_escape):
             additions.append(addition)
     return additions
 
 
-def find_inert(traces: Sequence[Trace]) -> Iterator[Sign]:
+def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
     """Yield a sign for each term of the loss that has no gradient, although its value changes between the `traces`.
 
     A constant term is harmless. The sign is certain if the term is a sizable part of the loss.
     """
-    for additions in zip(*map(list_inert, traces), strict=False):  # the same addition in each pass
-        # `summands` is the pair (value of the term without a gradient, value of the other operand).
-        inert, others = np.array([addition.summands for addition in additions]).T
+    for additions in zip(*map(list_gradient_free_terms, traces), strict=False):  # the same addition in each pass
+        # `summand_values` is the pair (value of the term without a gradient, value of the other operand).
+        inert, others = np.array([addition.summand_values for addition in additions]).T
         loss_size = np.mean(np.abs(inert) + np.abs(others))
         is_same_line = len({addition.where for addition in additions}) == 1
-        if is_same_line and np.ptp(inert) > _ROUNDING * loss_size:
+        if is_same_line and np.ptp(inert) > _RELATIVE_ROUNDING_ERROR * loss_size:
             sentence = (
                 f"a term of the loss, of {inert.mean():.3g} beside {others.mean():.3g}, changes from batch to batch "
                 "but has no gradient, so it moves no parameter"
             )
             advice = "compute it from the model's output by differentiable operations, without item, numpy or detach"
             has_harm = bool(np.abs(inert).mean() > _MIN_HARMFUL_FRACTION * loss_size)
-            yield fault_sign("no gradient", sentence, advice, additions[0].where, certain=has_harm)
+            yield make_fault_sign("no gradient", sentence, advice, additions[0].where, is_certain=has_harm)
 
 
-def find_drowned(passes: Passes, trace: Trace, steps: int, *, has_labels: bool) -> Iterator[Sign]:
+def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_labels: bool) -> Iterator[FaultSign]:
     """Yield a sign for a term of the loss that the training does not learn, although a trial on that term alone does.
 
     Such a term is drowned by the others. With `has_labels`, a term counts as learned if shuffling the labels raises it;
     otherwise, if its predictions correlate with their targets. The trials last a multiple of `steps`.
     """
     training = passes.training
-    terms = split_terms(trace)
+    terms = split_loss_terms(trace)
     if len(terms) < 2:
         return
-    trained_on, held_out = trials.split(len(training.batches))
-    trial_steps = _STEP_FACTOR * steps
+    trained_on, held_out = trials.split_train_and_held_out(len(training.batches))
+    trial_steps = _TRIAL_LENGTH_FACTOR * steps
     x_usual = None  # after a trial of the whole loss, which is made once and only if needed
 
     def is_learned(term: Node, alone: Training, x: PyTree, min_rise: float) -> bool:
         if has_labels:
-            return _uses_inputs(alone, x, held_out, min_rise)
-        return _follows_targets(passes, trace, term, x, held_out)
+            return _is_input_dependent(alone, x, held_out, min_rise)
+        return _is_correlated_with_targets(passes, trace, term, x, held_out)
 
     # Only scalar terms that depend on the batch are tested, which leaves out regularizers.
-    data_terms = [term for term in terms if term.sources and not term.shape]
+    data_terms = [term for term in terms if term.batch_input_paths and not term.shape]
     for term in data_terms[:_MAX_TERMS]:
         # The same training with this term as its whole loss. Its scale is its value for a model that knows nothing.
-        alone = passes.with_remedy(Remedy("alone", edit_of(trace.nodes, term, "only")))
-        if alone is None or not term.passes_gradient or (has_labels and not measurements.has_labels(alone)):
+        alone = passes.make_repaired_training(Remedy("alone", make_operation_edit(trace.nodes, term, "only")))
+        if (
+            alone is None
+            or not term.passes_gradient
+            or (has_labels and not measurements.is_loss_label_dependent(alone))
+        ):
             continue
 
         # Skip the term if it is learned now, or after a trial with the whole loss.
-        term_scale = abs(measurements.uninformed(alone, held_out))
-        if is_learned(term, alone, training.x, RELEVANT_GAIN * term_scale):
+        term_scale = abs(measurements.compute_uninformed_loss(alone, held_out))
+        if is_learned(term, alone, training.x, MIN_RELEVANT_GAIN * term_scale):
             continue
         if x_usual is None:
-            x_usual = trials.follow(training, training.run, trial_steps, trained_on)
-        if is_learned(term, alone, x_usual, RELEVANT_GAIN * term_scale):
+            x_usual = trials.run_trial(training, training.run, trial_steps, trained_on)
+        if is_learned(term, alone, x_usual, MIN_RELEVANT_GAIN * term_scale):
             continue
 
         # It is drowned if training on it alone clearly lowers it and makes it learned.
-        x_alone = trials.follow(alone, alone.begun(training.x), trial_steps, trained_on)
-        usual_losses = measurements.losses(alone, x_usual, held_out)
-        losses_alone = measurements.losses(alone, x_alone, held_out)
-        gain = measurements.gain(losses_alone, usual_losses)
-        if gain.value > max(2 * gain.error, CLEAR_GAIN * term_scale) and is_learned(
-            term, alone, x_alone, CLEAR_GAIN * term_scale
+        x_alone = trials.run_trial(alone, alone.begun(training.x), trial_steps, trained_on)
+        usual_losses = measurements.compute_batch_losses(alone, x_usual, held_out)
+        losses_alone = measurements.compute_batch_losses(alone, x_alone, held_out)
+        gain = measurements.estimate_loss_gain(losses_alone, usual_losses)
+        if gain.value > max(2 * gain.error, MIN_CLEAR_GAIN * term_scale) and is_learned(
+            term, alone, x_alone, MIN_CLEAR_GAIN * term_scale
         ):
             symptom = "is the same with shuffled labels" if has_labels else "has predictions unrelated to their targets"
             sentence = (
                 f"one of the {len(terms)} terms of the loss {symptom}; after {trial_steps} steps it is "
-                f"{measurements.estimate(usual_losses)}, "
-                f"but {measurements.estimate(losses_alone)} if it is trained alone"
+                f"{measurements.estimate_mean(usual_losses)}, "
+                f"but {measurements.estimate_mean(losses_alone)} if it is trained alone"
             )
-            other_places = "; ".join(dict.fromkeys(other.where for other in terms if other is not term and other.where))
+            other_places = "; ".join(
+                dict.fromkeys(other.location for other in terms if other is not term and other.location)
+            )
             advice = f"lower the weight of the other terms ({other_places}); look for a sum beside a mean"
-            yield fault_sign("loss term drowned", sentence, advice, term.where)
+            yield make_fault_sign("loss term drowned", sentence, advice, term.location)
             return
 
 
-def _follows_targets(passes: Passes, trace: Trace, term: Node, x: PyTree, batches: range) -> bool:
+def _is_correlated_with_targets(passes: PassRecorder, trace: Trace, term: Node, x: PyTree, batches: range) -> bool:
     """Return whether the predictions in a term correlate with their targets at x. True for a term without targets."""
-    term_nodes = set(upstream([term]))
-    indices = [i for i, comparison in enumerate(trace.comparisons) if comparison.node in term_nodes]
+    term_nodes = set(walk_ancestors([term]))
+    indices = [i for i, comparison in enumerate(trace.loss_function_calls) if comparison.node in term_nodes]
     if not indices:
         return True
 
     correlations: list[float] = []
-    for batch in batches[:_BATCH_COUNT]:
-        comparisons = passes.trace(passes.training.batches[batch], x, seed=batch).comparisons
-        correlations += [correlate(comparison) for i, comparison in enumerate(comparisons) if i in indices]
+    for batch in batches[:_NUM_BATCHES]:
+        comparisons = passes.record_trace(passes.training.batches[batch], x, seed=batch).loss_function_calls
+        correlations += [correlate_with_targets(comparison) for i, comparison in enumerate(comparisons) if i in indices]
     return not correlations or not np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
 
 
-def _uses_inputs(training: Training, x: PyTree, batches: range, min_rise: float) -> bool:
+def _is_input_dependent(training: Training, x: PyTree, batches: range, min_rise: float) -> bool:
     """Return whether shuffled labels raise the loss at x by more than `min_rise`. True if they cannot be shuffled."""
-    rise = measurements.dependence(training, x, batches, measurements.losses(training, x, batches))
+    rise = measurements.estimate_input_dependence(
+        training, x, batches, measurements.compute_batch_losses(training, x, batches)
+    )
     return rise is None or rise.value > min_rise

@@ -8,30 +8,34 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from ...core.models.tensors import as_array, pytorch
-from .examples import ENOUGH_EXAMPLES, Example, Tokenizer, decode_example, name_token
-from .signs import Sign, doubt, fault_sign
+from ...core.models.tensors import as_array, import_torch
+from .examples import MIN_EXAMPLES_FOR_PATTERN, TokenizedExample, Tokenizer, decode_example, describe_token
+from .signs import FaultSign, make_fault_sign, make_warning_sign
 
 if TYPE_CHECKING:
     from torch import nn  # pyright: ignore[reportMissingImports]
 
 _MIN_EXAMPLES = 4  # for facts of the tokenizer, which hold in every example
-_MIN_PROMPT = 4  # tokens: a shorter prompt may be a start token and a key
+_MIN_PROMPT_LENGTH = 4  # tokens: a shorter prompt may be a start token and a key
 _TEMPLATE_FRACTION = 0.9  # of the examples: a token that stands at one place in so many belongs to their template
 _MIN_UNKNOWN_FRACTION = 0.3  # of the tokens: with the right vocabulary, even a foreign text has far fewer unknown ones
 _SKETCH_COLUMNS = 16  # random directions, in which distinct rows stay apart
-_SAME_ROW = 0.01  # of the typical distance between rows; those of rare trained tokens lie ten times as far apart
-_MAX_COMPARED = 256  # tokens whose rows are compared with all others
+_EQUAL_ROW_TOLERANCE = (
+    0.01  # of the typical distance between rows; those of rare trained tokens lie ten times as far apart
+)
+_MAX_COMPARED_TOKENS = 256  # tokens whose rows are compared with all others
 
 
-class _Text(NamedTuple):
+class _LabeledSequence(NamedTuple):
     """An example of a causal language model: its tokens, and a label for each, negative where it is ignored."""
 
     tokens: np.ndarray
     labels: np.ndarray
 
 
-def token_signs(examples: Sequence[Example], model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def check_tokens_and_labels(
+    examples: Sequence[TokenizedExample], model: nn.Module, tokenizer: Tokenizer | None
+) -> Iterator[FaultSign]:
     """Find what these examples can never teach the model. With a tokenizer, each sign shows the first example."""
     if len(examples) < _MIN_EXAMPLES:
         return
@@ -40,11 +44,11 @@ def token_signs(examples: Sequence[Example], model: nn.Module, tokenizer: Tokeni
             yield found
         else:
             yield found.with_sentence(
-                f"{found.finding.sentence}; for example: {show_example(examples, model, tokenizer)}"
+                f"{found.finding.sentence}; for example: {format_first_example(examples, model, tokenizer)}"
             )
 
 
-def show_example(examples: Sequence[Example], model: nn.Module, tokenizer: Tokenizer) -> str:
+def format_first_example(examples: Sequence[TokenizedExample], model: nn.Module, tokenizer: Tokenizer) -> str:
     """Return the first example as text. Labels that are classes of the tokens, and no text, are left out."""
     example = examples[0]
     if not _is_encoder_decoder(model):
@@ -52,18 +56,20 @@ def show_example(examples: Sequence[Example], model: nn.Module, tokenizer: Token
     return decode_example(example, tokenizer)
 
 
-def _check_examples(examples: Sequence[Example], model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _check_examples(
+    examples: Sequence[TokenizedExample], model: nn.Module, tokenizer: Tokenizer | None
+) -> Iterator[FaultSign]:
     """Check the input tokens, the labels as suits the kind of model, and the embeddings of the tokens in use."""
     yield from _find_masked_text(examples)
     yield from _find_unknown_tokens(examples, tokenizer)
-    yield from _find_doubled_start(examples, model)
+    yield from _find_doubled_start_token(examples, model)
 
     if _is_encoder_decoder(model):
         targets = [example.decoder_labels for example in examples if example.decoder_labels is not None]
         yield from _check_decoder_labels([labels for labels in targets if labels.size], model, tokenizer)
     elif all(example.labels is not None for example in examples):
         # The labels repeat the input tokens, as in a causal language model.
-        texts = [_Text(example.tokens, example.labels) for example in examples if example.labels is not None]
+        texts = [_LabeledSequence(example.tokens, example.labels) for example in examples if example.labels is not None]
         yield from _check_causal_labels(texts, model, tokenizer)
 
     used_tokens = np.unique(np.concatenate([example.tokens for example in examples]))
@@ -84,7 +90,7 @@ def _read_special_tokens(model: nn.Module, name: str) -> set[int]:
     return tokens
 
 
-def _fraction_of_commonest(tokens: Sequence[int]) -> float:
+def _most_common_token_fraction(tokens: Sequence[int]) -> float:
     """Return the fraction of `tokens` that equal the most frequent one."""
     return max(collections.Counter(tokens).values()) / len(tokens)
 
@@ -92,19 +98,19 @@ def _fraction_of_commonest(tokens: Sequence[int]) -> float:
 # ---- the inputs ------------------------------------------------------------------------------------
 
 
-def _find_masked_text(examples: Sequence[Example]) -> Iterator[Sign]:
+def _find_masked_text(examples: Sequence[TokenizedExample]) -> Iterator[FaultSign]:
     """Find an attention mask that is 0 on varied tokens. Padding is one token, repeated."""
     masked_tokens = np.concatenate([example.masked_tokens for example in examples]).tolist()
-    if len(masked_tokens) >= ENOUGH_EXAMPLES and _fraction_of_commonest(masked_tokens) < 0.5:
+    if len(masked_tokens) >= MIN_EXAMPLES_FOR_PATTERN and _most_common_token_fraction(masked_tokens) < 0.5:
         sentence = (
             f"the attention mask is 0 on {len(set(masked_tokens))} different tokens, "
             "so it hides text from the model and not only padding"
         )
         advice = "set the mask to 1 on the text and to 0 on the padding; to ignore a prompt, set its labels to -100"
-        yield fault_sign("attention mask hides text", sentence, advice)
+        yield make_fault_sign("attention mask hides text", sentence, advice)
 
 
-def _find_unknown_tokens(examples: Sequence[Example], tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _find_unknown_tokens(examples: Sequence[TokenizedExample], tokenizer: Tokenizer | None) -> Iterator[FaultSign]:
     """Find texts that consist largely of the tokenizer's token for unknown words."""
     unknown = getattr(tokenizer, "unk_token_id", None)
     also_pads = unknown in (getattr(tokenizer, "pad_token_id", None), getattr(tokenizer, "eos_token_id", None))
@@ -113,12 +119,12 @@ def _find_unknown_tokens(examples: Sequence[Example], tokenizer: Tokenizer | Non
         return
     fraction = np.mean(tokens == unknown)
     if fraction >= _MIN_UNKNOWN_FRACTION:
-        sentence = f"{fraction:.0%} of the input tokens are the unknown token {name_token(unknown, tokenizer)}"
+        sentence = f"{fraction:.0%} of the input tokens are the unknown token {describe_token(unknown, tokenizer)}"
         advice = "use the tokenizer of the checkpoint, and check that its vocabulary covers the texts and their case"
-        yield fault_sign("unknown tokens", sentence, advice)
+        yield make_fault_sign("unknown tokens", sentence, advice)
 
 
-def _find_doubled_start(examples: Sequence[Example], model: nn.Module) -> Iterator[Sign]:
+def _find_doubled_start_token(examples: Sequence[TokenizedExample], model: nn.Module) -> Iterator[FaultSign]:
     """Find examples that all begin with exactly two start tokens."""
 
     def begins_twice(tokens: np.ndarray, start: int) -> bool:
@@ -130,7 +136,7 @@ def _find_doubled_start(examples: Sequence[Example], model: nn.Module) -> Iterat
                 f"all {len(examples)} examples begin with the start token {start} twice, which prompts will not do"
             )
             advice = "pass add_special_tokens=False to the tokenizer where a template has added that token already"
-            yield fault_sign("start token doubled", sentence, advice)
+            yield make_fault_sign("start token doubled", sentence, advice)
 
 
 # ---- the labels ------------------------------------------------------------------------------------
@@ -138,7 +144,7 @@ def _find_doubled_start(examples: Sequence[Example], model: nn.Module) -> Iterat
 
 def _check_decoder_labels(
     targets: Sequence[np.ndarray], model: nn.Module, tokenizer: Tokenizer | None
-) -> Iterator[Sign]:
+) -> Iterator[FaultSign]:
     """Check the counted labels of an encoder-decoder, one array for each example."""
     if len(targets) < _MIN_EXAMPLES:
         return
@@ -146,24 +152,26 @@ def _check_decoder_labels(
     if all(labels[0] in starts for labels in targets):
         sentence = (
             f"the labels of all {len(targets)} examples begin with the decoder's start token "
-            f"{name_token(targets[0][0], tokenizer)}, which the model puts before them once more"
+            f"{describe_token(targets[0][0], tokenizer)}, which the model puts before them once more"
         )
-        yield fault_sign("start token doubled", sentence, "remove that token from the beginning of the labels")
-    yield from _find_missing_end(targets, model)
+        yield make_fault_sign("start token doubled", sentence, "remove that token from the beginning of the labels")
+    yield from _find_missing_eos_token(targets, model)
     yield from _find_equal_output_rows(np.unique(np.concatenate(targets)), model, tokenizer)
 
 
-def _check_causal_labels(texts: Sequence[_Text], model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _check_causal_labels(
+    texts: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
+) -> Iterator[FaultSign]:
     """Yield signs of faults in the labels of a language model, where labels repeat the input tokens.
 
     A negative label is one that the loss ignores, as in a prompt.
     """
     labeled_texts = [text for text in texts if np.any(text.labels >= 0)]
     unlabeled_count = len(texts) - len(labeled_texts)
-    if labeled_texts and len(texts) >= ENOUGH_EXAMPLES and 2 * unlabeled_count >= len(texts):
+    if labeled_texts and len(texts) >= MIN_EXAMPLES_FOR_PATTERN and 2 * unlabeled_count >= len(texts):
         sentence = f"{unlabeled_count} of {len(texts)} examples have no label that the loss counts"
         advice = "check that truncation leaves the answer, and that the template of the response is found"
-        yield fault_sign("all labels ignored", sentence, advice)
+        yield make_fault_sign("all labels ignored", sentence, advice)
     if len(labeled_texts) < _MIN_EXAMPLES:
         return
 
@@ -171,22 +179,26 @@ def _check_causal_labels(texts: Sequence[_Text], model: nn.Module, tokenizer: To
     is_masked_model = not getattr(model, "can_generate", lambda: True)() and _find_output_layer(model) is not None
     if is_masked_model:
         sentence = "no token is masked: each label is the input token at its position, so the model learns to copy"
-        yield fault_sign("labels shifted wrongly", sentence, "replace the tokens to be predicted, as mlm=True does")
+        yield make_fault_sign(
+            "labels shifted wrongly", sentence, "replace the tokens to be predicted, as mlm=True does"
+        )
         return
 
     counted_labels = [text.labels[text.labels >= 0] for text in labeled_texts]
-    yield from _find_ignored_end(labeled_texts, model, tokenizer)
+    yield from _find_ignored_eos_token(labeled_texts, model, tokenizer)
 
     # Blocks that are cut from one long text have equal lengths and no prompt, and need no end token. The index of the
     # first counted label is the length of the prompt.
-    has_prompts = any(np.argmax(text.labels >= 0) >= _MIN_PROMPT for text in labeled_texts)
+    has_prompts = any(np.argmax(text.labels >= 0) >= _MIN_PROMPT_LENGTH for text in labeled_texts)
     if has_prompts or len({len(text.tokens) for text in labeled_texts}) > 1:
-        yield from _find_missing_end(counted_labels, model)
+        yield from _find_missing_eos_token(counted_labels, model)
     yield from _find_ignored_first_word(labeled_texts, tokenizer)
     yield from _find_equal_output_rows(np.unique(np.concatenate(counted_labels)), model, tokenizer)
 
 
-def _find_ignored_end(texts: Sequence[_Text], model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _find_ignored_eos_token(
+    texts: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
+) -> Iterator[FaultSign]:
     """Yield a sign if the end-of-sequence token follows the labeled tokens in several texts, but is never a label.
 
     That happens if it doubles as the padding token and is masked by value. Negative labels are ignored by the loss.
@@ -199,52 +211,52 @@ def _find_ignored_end(texts: Sequence[_Text], model: nn.Module, tokenizer: Token
     ignored_ends = tokens_after_a_label[np.isin(tokens_after_a_label, end_tokens)]
     if len(ignored_ends) >= _MIN_EXAMPLES:
         sentence = (
-            f"the end token {name_token(ignored_ends[0], tokenizer)} ends {len(ignored_ends)} texts, "
+            f"the end token {describe_token(ignored_ends[0], tokenizer)} ends {len(ignored_ends)} texts, "
             "but is never a label, so the model cannot stop"
         )
         advice = (
             "give the tokenizer a padding token of its own, or ignore labels by the attention mask and not by value"
         )
-        yield fault_sign("end token never a label", sentence, advice)
+        yield make_fault_sign("end token never a label", sentence, advice)
 
 
-def _find_missing_end(targets: Sequence[np.ndarray], model: nn.Module) -> Iterator[Sign]:
+def _find_missing_eos_token(targets: Sequence[np.ndarray], model: nn.Module) -> Iterator[FaultSign]:
     """Yield an uncertain sign if fewer than a quarter of the examples have the end-of-sequence token as a label.
 
     `targets` has the counted labels of each example. The sign is only a doubt, since the model may never generate text.
     """
     end_tokens = list(_read_special_tokens(model, "eos_token_id"))
-    if not end_tokens or len(targets) < ENOUGH_EXAMPLES:
+    if not end_tokens or len(targets) < MIN_EXAMPLES_FOR_PATTERN:
         return
 
     ended_count = sum(bool(np.isin(labels, end_tokens).any()) for labels in targets)
     # A token that ends nearly all targets may serve as the end token.
-    has_other_end = _fraction_of_commonest([int(labels[-1]) for labels in targets]) >= _TEMPLATE_FRACTION
+    has_other_end = _most_common_token_fraction([int(labels[-1]) for labels in targets]) >= _TEMPLATE_FRACTION
     if 4 * ended_count < len(targets) and not has_other_end:
         sentence = (
             f"{ended_count or 'none'} of {len(targets)} examples have the end token as a label, "
             "so the model does not learn to stop"
         )
         advice = "if the model is to generate, append the eos_token to each text, and see that truncation leaves it"
-        yield doubt("end token never a label", sentence, advice)._replace(can_explain_stall=False)
+        yield make_warning_sign("end token never a label", sentence, advice)._replace(can_explain_stall=False)
 
 
-def _find_ignored_first_word(texts: Sequence[_Text], tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _find_ignored_first_word(texts: Sequence[_LabeledSequence], tokenizer: Tokenizer | None) -> Iterator[FaultSign]:
     """Yield a sign if the mask over the prompts reaches one token too far, and hides the first word of each answer.
 
     A prompt is what precedes the first counted (nonnegative) label, and normally ends with a fixed token of its
     template. Here that fixed token is second to last, and the last one varies.
     """
     prompts = [text.tokens[: np.argmax(text.labels >= 0)] for text in texts]
-    if len(prompts) < ENOUGH_EXAMPLES or min(map(len, prompts)) < _MIN_PROMPT:
+    if len(prompts) < MIN_EXAMPLES_FOR_PATTERN or min(map(len, prompts)) < _MIN_PROMPT_LENGTH:
         return
     last_tokens = [int(prompt[-1]) for prompt in prompts]
     second_last_tokens = {int(prompt[-2]) for prompt in prompts}
-    if len(second_last_tokens) > 1 or _fraction_of_commonest(last_tokens) >= _TEMPLATE_FRACTION:
+    if len(second_last_tokens) > 1 or _most_common_token_fraction(last_tokens) >= _TEMPLATE_FRACTION:
         return
 
     sentence = (
-        f"in {len(prompts)} examples the token {name_token(second_last_tokens.pop(), tokenizer)} ends the template, "
+        f"in {len(prompts)} examples the token {describe_token(second_last_tokens.pop(), tokenizer)} ends the template, "
         "but the varying token after it is ignored too, so the first word of an answer is never a label"
     )
     advice = "mask one token less: tokenize the prompt without the end token or the space that follows it"
@@ -252,7 +264,7 @@ def _find_ignored_first_word(texts: Sequence[_Text], tokenizer: Tokenizer | None
     # If all prompts have one length, their last token may really be the word that is asked about, so the sign is
     # uncertain.
     lengths_vary = len(set(map(len, prompts))) > 1
-    yield fault_sign("labels masked wrongly", sentence, advice, certain=lengths_vary)
+    yield make_fault_sign("labels masked wrongly", sentence, advice, is_certain=lengths_vary)
 
 
 # ---- frozen rows of the vocabulary -----------------------------------------------------------------
@@ -262,22 +274,22 @@ def _find_output_layer(model: nn.Module) -> nn.Module | None:
     return getattr(model, "get_output_embeddings", lambda: None)()
 
 
-def _find_equal_output_rows(labels: np.ndarray, model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _find_equal_output_rows(labels: np.ndarray, model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[FaultSign]:
     """Find one of the sorted `labels` whose frozen output row equals another token's, so that their logits agree."""
     layer = _find_output_layer(model)
-    if layer is None or type(layer) is not pytorch().nn.Linear:
+    if layer is None or type(layer) is not import_torch().nn.Linear:
         return
-    for label, twins in _find_frozen_twins(labels, layer):
+    for label, twins in _find_duplicate_frozen_rows(labels, layer):
         name = _name_layer(model, layer)
         sentence = (
-            f"the token {name_token(label, tokenizer)} is a label, but its row of {name} is frozen and equals those of "
+            f"the token {describe_token(label, tokenizer)} is a label, but its row of {name} is frozen and equals those of "
             f"{len(twins)} other tokens, so it can never become the most likely one"
         )
-        yield fault_sign("token cannot be learned", sentence, _advise_training(name), f"layer {name}")
+        yield make_fault_sign("token cannot be learned", sentence, _make_unfreeze_advice(name), f"layer {name}")
         return
 
 
-def _find_equal_embeddings(tokens: np.ndarray, model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[Sign]:
+def _find_equal_embeddings(tokens: np.ndarray, model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[FaultSign]:
     """Yield a sign if two of the input `tokens` have the same frozen embedding, and so cannot be told apart.
 
     `tokens` is sorted. Only models of Hugging Face Transformers, recognized by `save_pretrained`, are checked.
@@ -288,23 +300,23 @@ def _find_equal_embeddings(tokens: np.ndarray, model: nn.Module, tokenizer: Toke
         layer = getattr(model, "get_input_embeddings", lambda: None)()
     except NotImplementedError:  # a model of the user's on a base class of Transformers
         return
-    if layer is None or not isinstance(layer, pytorch().nn.Embedding):
+    if layer is None or not isinstance(layer, import_torch().nn.Embedding):
         return
 
     # The twins of a token are all other tokens of the vocabulary with an equal row.
-    for token, twins in _find_frozen_twins(tokens, layer):
+    for token, twins in _find_duplicate_frozen_rows(tokens, layer):
         used_twins = np.intersect1d(twins, tokens)
         if used_twins.size:
             name = _name_layer(model, layer)
             sentence = (
-                f"the input tokens {name_token(token, tokenizer)} and {name_token(used_twins[0], tokenizer)} have "
+                f"the input tokens {describe_token(token, tokenizer)} and {describe_token(used_twins[0], tokenizer)} have "
                 f"equal rows in {name}, which is frozen, so the model cannot tell them apart"
             )
-            yield fault_sign("token cannot be learned", sentence, _advise_training(name), f"layer {name}")
+            yield make_fault_sign("token cannot be learned", sentence, _make_unfreeze_advice(name), f"layer {name}")
             return
 
 
-def _find_frozen_twins(tokens: np.ndarray, layer: nn.Module) -> Iterator[tuple[int, np.ndarray]]:
+def _find_duplicate_frozen_rows(tokens: np.ndarray, layer: nn.Module) -> Iterator[tuple[int, np.ndarray]]:
     """Yield (token, twins) for each of the sorted `tokens` whose row in the layer's weight matrix equals other rows.
 
     The twins are the indices of those other rows. Nothing is yielded unless the layer is frozen and has a plain matrix.
@@ -312,7 +324,7 @@ def _find_frozen_twins(tokens: np.ndarray, layer: nn.Module) -> Iterator[tuple[i
     if any(parameter.requires_grad for parameter in layer.parameters()):
         return
     weight = layer.get_parameter("weight").detach()
-    if type(weight) is not pytorch().Tensor or weight.ndim != 2 or tokens[-1] >= len(weight):
+    if type(weight) is not import_torch().Tensor or weight.ndim != 2 or tokens[-1] >= len(weight):
         return
 
     # Rows are compared after a random projection, so that little is copied to the host.
@@ -321,8 +333,10 @@ def _find_frozen_twins(tokens: np.ndarray, layer: nn.Module) -> Iterator[tuple[i
     typical_distance = np.median(np.linalg.norm(projected_rows - projected_rows.mean(axis=0), axis=1))
 
     # Test the highest token numbers first, since tokens that were added to the vocabulary come last.
-    for token in tokens[::-1][:_MAX_COMPARED]:
-        is_twin = np.linalg.norm(projected_rows - projected_rows[token], axis=1) < _SAME_ROW * typical_distance
+    for token in tokens[::-1][:_MAX_COMPARED_TOKENS]:
+        is_twin = (
+            np.linalg.norm(projected_rows - projected_rows[token], axis=1) < _EQUAL_ROW_TOLERANCE * typical_distance
+        )
         is_twin[token] = False
         if is_twin.any():
             yield int(token), np.flatnonzero(is_twin)
@@ -332,5 +346,5 @@ def _name_layer(model: nn.Module, layer: nn.Module) -> str:
     return next(name for name, part in model.named_modules() if part is layer)
 
 
-def _advise_training(layer_name: str) -> str:
+def _make_unfreeze_advice(layer_name: str) -> str:
     return f"train that layer too, as by modules_to_save=[{layer_name.rpartition('.')[2]!r}] in PEFT"

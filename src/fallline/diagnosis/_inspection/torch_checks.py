@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...core.models.tensors import is_tensor, is_torch_module, pytorch
-from .._torch_optimizer import ENDED, held_by, peak_of, steps_of
-from ..result import listed
+from ...core.models.tensors import import_torch, is_tensor, is_torch_module
+from .._torch_optimizer import NEGLIGIBLE_RATE_FRACTION, count_optimizer_steps, get_peak_rate, list_optimized_parameters
+from ..result import format_name_list
 from .graph import Node, Trace
-from .signs import Remedy, Sign, fault_sign
+from .signs import FaultSign, Remedy, make_fault_sign
 
 if TYPE_CHECKING:
     from jaxtyping import PyTree
@@ -18,20 +18,20 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
     from torch.optim.lr_scheduler import LRScheduler  # pyright: ignore[reportMissingImports]
 
-_SEARCH_DEPTH = 3  # of containers and objects, in which a module's unregistered tensors are looked for
+_MAX_SEARCH_DEPTH = 3  # of containers and objects, in which a module's unregistered tensors are looked for
 _INITIALIZERS = ("uniform", "normal", "kaiming_uniform")
-_SETTLED_STEPS = 20  # after which a momentum or a running statistic is an average
+_STEPS_TO_SETTLE_AVERAGES = 20  # after which a momentum or a running statistic is an average
 
 _MAX_ROUNDED_FRACTION = 0.5  # of the weights: if more lose a step to rounding, the training is mostly rounding
-_SAMPLED_WEIGHTS = 4096  # of each array, which give that fraction to about 1%
+_NUM_SAMPLED_WEIGHTS = 4096  # of each array, which give that fraction to about 1%
 
 # Gradients that are left in the parameters have piled up if they are so many times the largest one of a batch.
-_PILED_FACTOR = 4.0
-_FAR_PILED_FACTOR = 50.0  # beyond the usual number of accumulated batches
-_ALIGNED_COSINE = 0.75  # with the momentum; independent gradients have √(1 − β²), which is 0.44 at β = 0.9
+_ACCUMULATED_NORM_FACTOR = 4.0
+_CERTAIN_ACCUMULATION_FACTOR = 50.0  # beyond the usual number of accumulated batches
+_MIN_MOMENTUM_COSINE = 0.75  # with the momentum; independent gradients have √(1 − β²), which is 0.44 at β = 0.9
 
-_MAX_CYCLES = 4  # lengths of a cosine schedule: so many are no rounding of the number of steps
-_WARM_UP_START = 0.05  # of its peak: a smaller rate is the start of a warm-up
+_MAX_SCHEDULE_CYCLES = 4  # lengths of a cosine schedule: so many are no rounding of the number of steps
+_WARM_UP_START_FRACTION = 0.05  # of its peak: a smaller rate is the start of a warm-up
 
 
 def _find_attribute_tensors(module: nn.Module) -> dict[int, str]:
@@ -59,36 +59,43 @@ def _find_attribute_tensors(module: nn.Module) -> dict[int, str]:
     for prefix, part in module.named_modules():
         for name, value in vars(part).items():
             if name not in ("_parameters", "_modules", "_buffers"):
-                search(f"{prefix}.{name}".lstrip("."), value, _SEARCH_DEPTH)
+                search(f"{prefix}.{name}".lstrip("."), value, _MAX_SEARCH_DEPTH)
     return paths
 
 
-def registration_signs(
-    trace: Trace, unregistered: Mapping[Node, Tensor], modules: Sequence[nn.Module], ids_in_optimizers: Collection[int]
-) -> Iterator[Sign]:
+def find_unregistered_weights(
+    trace: Trace,
+    unregistered_tensors: Mapping[Node, Tensor],
+    modules: Sequence[nn.Module],
+    ids_in_optimizers: Collection[int],
+) -> Iterator[FaultSign]:
     """Yield a sign if the loss depends on weights that no module has registered, so that no optimizer trains them.
 
-    `unregistered` maps leaves of the recorded pass to tensors that require gradients but are no parameters. They count
+    `unregistered_tensors` maps leaves of the recorded pass to tensors that require gradients but are no parameters. They count
     as weights if a module stores them, or if the pass initializes them; others are inputs whose gradient is wanted.
     """
-    ancestors = set(trace.ancestors)
-    untrained = {node: a for node, a in unregistered.items() if node in ancestors and id(a) not in ids_in_optimizers}
+    ancestors = set(trace.loss_ancestors)
+    untrained = {
+        node: a for node, a in unregistered_tensors.items() if node in ancestors and id(a) not in ids_in_optimizers
+    }
     if not untrained:
         return
 
     # `paths` maps a tensor's id to the attribute that holds it. Messages point to an operation that uses the tensor.
     paths = {key: path for module in modules for key, path in _find_attribute_tensors(module).items()}
-    consumer_by_leaf = {leaf: node for node in reversed(trace.ancestors) for leaf in node.inputs if leaf in untrained}
+    consumer_by_leaf = {
+        leaf: node for node in reversed(trace.loss_ancestors) for leaf in node.inputs if leaf in untrained
+    }
 
     stored_leaves = [leaf for leaf, tensor in untrained.items() if id(tensor) in paths and leaf in consumer_by_leaf]
     if stored_leaves:
         tensors = tuple(untrained[leaf] for leaf in stored_leaves)
-        names = listed([paths[id(tensor)] for tensor in tensors])
+        names = format_name_list([paths[id(tensor)] for tensor in tensors])
         sentence = f"{names} get gradients, but are not registered in the module, so nothing trains them"
         advice = "keep layers in an nn.Module, nn.ModuleList or nn.ModuleDict, and tensors in nn.Parameter"
-        remedy = Remedy("with them trained", parameters=tensors)
-        yield fault_sign(
-            "parameters not registered", sentence, advice, consumer_by_leaf[stored_leaves[0]].where, remedy=remedy
+        remedy = Remedy("with them trained", extra_parameters=tensors)
+        yield make_fault_sign(
+            "parameters not registered", sentence, advice, consumer_by_leaf[stored_leaves[0]].location, remedy=remedy
         )
         return
 
@@ -98,18 +105,21 @@ def registration_signs(
         sentence = (
             f"{len(created_leaves)} arrays of weights are initialized during the pass, so each step has new random ones"
         )
-        yield fault_sign(
-            "layer made in forward", sentence, "create the layer in __init__", consumer_by_leaf[created_leaves[0]].where
+        yield make_fault_sign(
+            "layer made in forward",
+            sentence,
+            "create the layer in __init__",
+            consumer_by_leaf[created_leaves[0]].location,
         )
 
 
-def stale_signs(
+def find_unoptimized_parameters(
     parameters: Mapping[str, Tensor],
     optimizer: Optimizer,
     names_with_gradient: Collection[str],
     ids_in_optimizers: Collection[int],
     ids_in_other_models: Collection[int],
-) -> Iterator[Sign]:
+) -> Iterator[FaultSign]:
     """Yield a sign if some of a model's parameters get a gradient, but are in no optimizer.
 
     The sign is certain if `optimizer` holds stale arrays in their place: trainable ones that no model has. That happens
@@ -120,21 +130,25 @@ def stale_signs(
         return
 
     ids_in_models = {id(p) for p in parameters.values()} | set(ids_in_other_models)
-    stale = [p for p in held_by(optimizer) if id(p) not in ids_in_models and p.grad is None and p.requires_grad]
+    stale = [
+        p
+        for p in list_optimized_parameters(optimizer)
+        if id(p) not in ids_in_models and p.grad is None and p.requires_grad
+    ]
 
     # A replaced layer may have another size, so only the numbers of axes are compared.
     is_replaced = any(p.ndim == parameters[name].ndim for p in stale for name in missing)
 
-    sentence = f"{listed(missing)} get a gradient, but are not in the optimizer"
+    sentence = f"{format_name_list(missing)} get a gradient, but are not in the optimizer"
     if stale:
         sentence += f", which holds {len(stale)} arrays that the model does not have"
     advice = "make the optimizer after the last change of the model's layers; freeze them if this is intended"
-    yield fault_sign("no update", sentence, advice, missing[0], certain=is_replaced)
+    yield make_fault_sign("no update", sentence, advice, missing[0], is_certain=is_replaced)
 
 
 def _list_batch_norms(module: nn.Module) -> list[tuple[str, nn.Module]]:
     """Return the batch normalizations of a model that keep running statistics, with their names."""
-    batch_norm = pytorch().nn.modules.batchnorm._BatchNorm
+    batch_norm = import_torch().nn.modules.batchnorm._BatchNorm
     layers = [(name, part) for name, part in module.named_modules() if isinstance(part, batch_norm)]
     return [(name, part) for name, part in layers if part.running_var is not None]
 
@@ -144,7 +158,7 @@ def _has_initial_statistics(layer: nn.Module) -> bool:
     return bool(layer.get_buffer("running_var").eq(1).all()) and not bool(layer.get_buffer("running_mean").any())
 
 
-def mode_signs(module: nn.Module, has_stepped: bool) -> Iterator[Sign]:
+def find_batch_norm_in_eval_mode(module: nn.Module, has_stepped: bool) -> Iterator[FaultSign]:
     """Yield a sign if the optimizer has trained a batch normalization that has never been in training mode."""
     if not has_stepped:
         return
@@ -153,7 +167,9 @@ def mode_signs(module: nn.Module, has_stepped: bool) -> Iterator[Sign]:
         is_trainable = weight is None or weight.requires_grad
         if not layer.training and is_trainable and _has_initial_statistics(layer):
             sentence = f"{name} is in evaluation mode and still has its initial statistics, so it has never normalized"
-            yield fault_sign("wrong mode", sentence, "call model.train() before the training steps", f"layer {name}")
+            yield make_fault_sign(
+                "wrong mode", sentence, "call model.train() before the training steps", f"layer {name}"
+            )
             return
 
 
@@ -163,20 +179,20 @@ def count_tracked_batches(module: nn.Module) -> int:
     return max(counts, default=0)
 
 
-def statistics_signs(module: nn.Module) -> Iterator[Sign]:
+def find_frozen_running_statistics(module: nn.Module) -> Iterator[FaultSign]:
     """Yield a sign if a batch normalization has seen many batches, but its running statistics have never changed."""
     for name, layer in _list_batch_norms(module):
         count = count_tracked_batches(layer)
-        if count >= _SETTLED_STEPS and _has_initial_statistics(layer):
+        if count >= _STEPS_TO_SETTLE_AVERAGES and _has_initial_statistics(layer):
             sentence = f"after {count} batches {name} still has its initial statistics, so eval() gives another model"
             advice = (
                 f"raise its momentum of {layer.momentum}: in PyTorch that is the weight of the new batch, usually 0.1"
             )
-            yield fault_sign("evaluation differs from training", sentence, advice, f"layer {name}")
+            yield make_fault_sign("evaluation differs from training", sentence, advice, f"layer {name}")
             return
 
 
-def precision_signs(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> Iterator[Sign]:
+def check_half_precision_updates(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> Iterator[FaultSign]:
     """Yield a sign if an optimizer like Adam updates 16-bit weights, so that its `eps` or its steps are rounded to 0.
 
     Such an optimizer is recognized by the option `eps`. Only PyTorch's own optimizers are judged.
@@ -189,7 +205,7 @@ def precision_signs(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> I
 
     for group in optimizer.param_groups:
         # Adam moves each weight by about its learning rate. Take the peak rate of the schedule, if there is one.
-        step_size = max(peak_of(group), float(group.get("lr") or 0))
+        step_size = max(get_peak_rate(group), float(group.get("lr") or 0))
         eps = group.get("eps")
         for parameter in group["params"]:
             if id(parameter) not in names or not isinstance(eps, float):
@@ -197,30 +213,32 @@ def precision_signs(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> I
             weight_count += parameter.numel()
             if parameter.element_size() > 2:  # more than 16 bits
                 continue
-            if not group.get("fused") and float(pytorch().tensor(eps, dtype=parameter.dtype)) == 0:
+            if not group.get("fused") and float(import_torch().tensor(eps, dtype=parameter.dtype)) == 0:
                 name = names[id(parameter)]
                 sentence = (
                     f"{name} is in float16, where the optimizer's eps of {eps:g} is 0, so that its step divides by 0"
                 )
                 advice = "keep the weights in float32 and use autocast, or raise eps to 1e-4"
-                yield fault_sign("precision too low", sentence, advice, name)
+                yield make_fault_sign("precision too low", sentence, advice, name)
                 return
             rounded_count += parameter.numel() * _estimate_rounded_fraction(parameter, step_size)
 
     if weight_count and rounded_count > _MAX_ROUNDED_FRACTION * weight_count:
         fraction = rounded_count / weight_count
         sentence = f"a step of the learning rate is rounded away for {fraction:.0%} of the weights, which have 16 bits"
-        yield fault_sign("precision too low", sentence, "keep the weights in float32 and use autocast")
+        yield make_fault_sign("precision too low", sentence, "keep the weights in float32 and use autocast")
 
 
 def _estimate_rounded_fraction(weights: Tensor, step: float) -> float:
     """Estimate the fraction of the weights that stay as they are when `step` is added in their own precision."""
-    stride = (weights.numel() // _SAMPLED_WEIGHTS) | 1  # odd, so that it does not stay in one column
+    stride = (weights.numel() // _NUM_SAMPLED_WEIGHTS) | 1  # odd, so that it does not stay in one column
     sample = weights.detach().flatten()[::stride]
     return float((sample + step == sample).float().mean())
 
 
-def leftover_signs(parameters: Mapping[str, Tensor], optimizer: Optimizer, largest_norm: float) -> Iterator[Sign]:
+def find_uncleared_gradients(
+    parameters: Mapping[str, Tensor], optimizer: Optimizer, largest_norm: float
+) -> Iterator[FaultSign]:
     """Yield a sign if the gradients that the user's loop left in the parameters have piled up, for lack of `zero_grad`.
 
     `largest_norm` is the largest gradient norm of a single batch. The sign is certain if the leftover gradients also
@@ -228,14 +246,14 @@ def leftover_signs(parameters: Mapping[str, Tensor], optimizer: Optimizer, large
     """
     # The keys of the optimizer's state are the parameters that it has updated. If it has no state, take all that it
     # holds.
-    optimized_ids = {id(p) for p in optimizer.state or held_by(optimizer)}
+    optimized_ids = {id(p) for p in optimizer.state or list_optimized_parameters(optimizer)}
     leftovers = [
         (p, p.grad)
         for p in parameters.values()
         if p.grad is not None and not p.grad.is_sparse and id(p) in optimized_ids
     ]
     norm = _compute_joint_norm([gradient for _, gradient in leftovers])
-    if not norm > _PILED_FACTOR * largest_norm > 0:
+    if not norm > _ACCUMULATED_NORM_FACTOR * largest_norm > 0:
         return
 
     sentence = (
@@ -247,9 +265,9 @@ def leftover_signs(parameters: Mapping[str, Tensor], optimizer: Optimizer, large
 
     # Otherwise deliberate accumulation may explain the size. Report it only if it is extreme, or no momentum can be
     # checked.
-    if is_certain or norm > _FAR_PILED_FACTOR * largest_norm or not optimizer.state:
+    if is_certain or norm > _CERTAIN_ACCUMULATION_FACTOR * largest_norm or not optimizer.state:
         advice = "call optimizer.zero_grad() before each backward pass"
-        yield fault_sign("gradients accumulate", sentence, advice, certain=is_certain)
+        yield make_fault_sign("gradients accumulate", sentence, advice, is_certain=is_certain)
 
 
 def _compute_joint_norm(tensors: Sequence[Tensor]) -> float:
@@ -276,40 +294,40 @@ def _is_aligned_with_momentum(gradients: Sequence[tuple[Tensor, Tensor]], norm: 
     momentum_norm = _compute_joint_norm(momenta)
 
     # SGD does not count its steps (None). But its momentum is a sum, which after several steps outgrows the gradient.
-    steps = steps_of(optimizer)
-    is_settled = momentum_norm > 2 * norm if steps is None else steps >= _SETTLED_STEPS
-    return is_settled and inner_product > _ALIGNED_COSINE * momentum_norm * norm
+    steps = count_optimizer_steps(optimizer)
+    is_settled = momentum_norm > 2 * norm if steps is None else steps >= _STEPS_TO_SETTLE_AVERAGES
+    return is_settled and inner_product > _MIN_MOMENTUM_COSINE * momentum_norm * norm
 
 
-class Schedule(NamedTuple):
+class SchedulerState(NamedTuple):
     """The state of a learning rate scheduler."""
 
-    name: str  # of its class
-    step_count: int
-    rate: float
-    peak: float  # its largest rate
-    length: int | None = None  # in steps, if it has one
+    class_name: str  # of its class
+    num_steps: int
+    learning_rate: float
+    peak_rate: float  # its largest rate
+    planned_steps: int | None = None  # in steps, if it has one
 
     @classmethod
-    def of(cls, scheduler: LRScheduler, optimizer: Optimizer) -> Schedule:
+    def from_scheduler(cls, scheduler: LRScheduler, optimizer: Optimizer) -> SchedulerState:
         """Read the present state of a scheduler, for the parameter group with the largest rate."""
-        group = max(optimizer.param_groups, key=peak_of)
+        group = max(optimizer.param_groups, key=get_peak_rate)
         return cls(
-            name=type(scheduler).__name__,
-            step_count=scheduler.last_epoch,
-            rate=float(group["lr"]),
-            peak=peak_of(group),
-            length=getattr(scheduler, "total_steps", getattr(scheduler, "T_max", None)),
+            class_name=type(scheduler).__name__,
+            num_steps=scheduler.last_epoch,
+            learning_rate=float(group["lr"]),
+            peak_rate=get_peak_rate(group),
+            planned_steps=getattr(scheduler, "total_steps", getattr(scheduler, "T_max", None)),
         )
 
 
-def schedule_signs(schedules: Sequence[Schedule], optimizer_steps: int) -> Iterator[Sign]:
+def check_scheduler_step_counts(schedules: Sequence[SchedulerState], optimizer_steps: int) -> Iterator[FaultSign]:
     """Yield a sign for each learning rate scheduler that is stepped too rarely or too often.
 
-    A `Schedule` has the scheduler's class name, its number of steps so far, the present and the peak rate, and its
+    A `SchedulerState` has the scheduler's class name, its number of steps so far, the present and the peak rate, and its
     planned length in steps, if any. `optimizer_steps` is the number of steps of the optimizer.
     """
-    if optimizer_steps < _SETTLED_STEPS:
+    if optimizer_steps < _STEPS_TO_SETTLE_AVERAGES:
         return
     for name, step_count, rate, peak, length in schedules:
         sentence = (
@@ -327,12 +345,12 @@ def schedule_signs(schedules: Sequence[Schedule], optimizer_steps: int) -> Itera
 
         if step_count <= 0 or is_behind:
             advice = "call scheduler.step() after each optimizer.step(), or after each epoch if it counts epochs"
-            is_certain = is_behind or rate <= _WARM_UP_START * peak
-            yield fault_sign("scheduler not stepped", sentence, advice, certain=is_certain)
+            is_certain = is_behind or rate <= _WARM_UP_START_FRACTION * peak
+            yield make_fault_sign("scheduler not stepped", sentence, advice, is_certain=is_certain)
         elif is_stepped_each_batch:
             # Its settings may count epochs instead. Then it has run far past its length, or has decayed to nothing.
             advice = "call scheduler.step() once an epoch, if its settings count epochs"
-            if length is not None and step_count > _MAX_CYCLES * length:
-                yield fault_sign("schedule ended early", f"{sentence}; it has cycled since step {length}", advice)
-            elif rate <= ENDED * peak and name in ("StepLR", "ExponentialLR", "MultiStepLR"):
-                yield fault_sign("schedule ended early", sentence, advice, certain=False)
+            if length is not None and step_count > _MAX_SCHEDULE_CYCLES * length:
+                yield make_fault_sign("schedule ended early", f"{sentence}; it has cycled since step {length}", advice)
+            elif rate <= NEGLIGIBLE_RATE_FRACTION * peak and name in ("StepLR", "ExponentialLR", "MultiStepLR"):
+                yield make_fault_sign("schedule ended early", sentence, advice, is_certain=False)

@@ -16,20 +16,22 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.models.tensors import as_array, pytorch
+from ...core.models.tensors import as_array, import_torch
 from . import graph
 from .graph import Node, Trace
-from .signs import Edit
+from .signs import OperationEdit
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
-_ESCAPES = frozenset({"item", "numpy", "tolist", "array", "float", "int"})  # their result is no tensor
-_READS_ONLY_SHAPE = ("new_", "zeros_like", "ones_like", "empty_like", "full_like", "rand_like", "randn_like")
-_READS_ONLY_FIRST = frozenset({"type_as", "to", "view_as", "expand_as", "reshape_as"})  # others give a shape or a dtype
-_PIECEWISE_CONSTANT = frozenset({"round", "floor", "ceil", "sign", "trunc", "heaviside"})  # their derivative is 0
-_INPUT_LAYERS = ("linear", "conv1d", "conv2d", "conv3d", "lstm", "gru")
-_ALIASES = {
+_TENSOR_TO_PYTHON_OPS = frozenset({"item", "numpy", "tolist", "array", "float", "int"})  # their result is no tensor
+_SHAPE_ONLY_OP_PREFIXES = ("new_", "zeros_like", "ones_like", "empty_like", "full_like", "rand_like", "randn_like")
+_FIRST_OPERAND_ONLY_OPS = frozenset(
+    {"type_as", "to", "view_as", "expand_as", "reshape_as"}
+)  # others give a shape or a dtype
+_PIECEWISE_CONSTANT_OPS = frozenset({"round", "floor", "ceil", "sign", "trunc", "heaviside"})  # their derivative is 0
+_INPUT_LAYER_OPS = ("linear", "conv1d", "conv2d", "conv3d", "lstm", "gru")
+_OP_ALIASES = {
     **dict.fromkeys(("radd", "iadd"), "add"),
     **dict.fromkeys(("subtract", "isub"), "sub"),
     **dict.fromkeys(("multiply", "rmul", "imul"), "mul"),
@@ -43,40 +45,40 @@ _MAX_NODES = 200_000  # a loop without a backward pass would otherwise fill the 
 _Function: TypeAlias = Callable[..., Any]
 _Args: TypeAlias = tuple[Any, ...]
 _Kwargs: TypeAlias = dict[str, Any]
-Handler: TypeAlias = Callable[[_Function, _Args, _Kwargs], object]
+CallHandler: TypeAlias = Callable[[_Function, _Args, _Kwargs], object]
 
 
 @functools.cache
-def _define_function_mode() -> Callable[[Handler], contextlib.AbstractContextManager[object]]:
+def _define_function_mode() -> Callable[[CallHandler], contextlib.AbstractContextManager[object]]:
     """Return a subclass of `TorchFunctionMode` that routes every PyTorch call to `handler(function, args, kwargs)`.
 
     The class is defined at first use, since PyTorch is optional. Calls that `torch.compile` traces pass through
     untouched.
     """
 
-    class HandlerMode(pytorch().overrides.TorchFunctionMode):
-        def __init__(self, handler: Handler):
+    class HandlerMode(import_torch().overrides.TorchFunctionMode):
+        def __init__(self, handler: CallHandler):
             super().__init__()
             self.handler = handler
 
         def __torch_function__(
             self, function: _Function, types: object, args: _Args = (), kwargs: _Kwargs | None = None
         ) -> object:
-            if pytorch().compiler.is_compiling():
+            if import_torch().compiler.is_compiling():
                 return function(*args, **(kwargs or {}))
             return self.handler(function, args, kwargs or {})
 
     return HandlerMode
 
 
-def intercept_calls(handler: Handler) -> contextlib.AbstractContextManager[object]:
+def intercept_calls(handler: CallHandler) -> contextlib.AbstractContextManager[object]:
     """Return a context in which every call of PyTorch goes to `handler(function, args, kwargs)`."""
     return _define_function_mode()(handler)
 
 
-def is_transformed() -> bool:
+def is_inside_torch_transform() -> bool:
     """Return whether calls are being traced, captured or transformed, so that tensors must not be read."""
-    torch = pytorch()
+    torch = import_torch()
     is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
     return is_captured or torch._C._is_tracing() or torch._C._are_functorch_transforms_active()
 
@@ -87,12 +89,12 @@ def _name_operation(function: _Function) -> str:
     if name == "__get__":  # an attribute, such as `data`
         name = getattr(getattr(function, "__self__", None), "__name__", "")
     name = name.strip("_")
-    return _ALIASES.get(name, name)
+    return _OP_ALIASES.get(name, name)
 
 
-def tensors_in(items: Iterable[object]) -> Iterator[Tensor]:
+def iterate_tensors(items: Iterable[object]) -> Iterator[Tensor]:
     """Yield the tensors among some objects, and those in their lists, tuples and mappings."""
-    yield from _search_tensors(items, pytorch().Tensor)
+    yield from _search_tensors(items, import_torch().Tensor)
 
 
 def _search_tensors(items: Iterable[object], tensor_class: type[Tensor]) -> Iterator[Tensor]:
@@ -105,7 +107,7 @@ def _search_tensors(items: Iterable[object], tensor_class: type[Tensor]) -> Iter
             yield from _search_tensors(item.values(), tensor_class)
 
 
-def nonfinite_kind(tensor: Tensor) -> str:
+def classify_nonfinite_tensor(tensor: Tensor) -> str:
     """Return "NaN" if a tensor has such an entry, else "inf" if it has one, else "". No array is allocated."""
     if not tensor.is_floating_point() or not tensor.numel() or tensor.is_meta or tensor.is_nested:
         return ""
@@ -122,7 +124,7 @@ def _copy_to_host(tensor: Tensor | None) -> np.ndarray | None:
 
 
 def _copy_first_rows(tensor: Tensor) -> np.ndarray | None:
-    return _copy_to_host(graph.first_rows(tensor.detach()))
+    return _copy_to_host(graph.take_first_rows(tensor.detach()))
 
 
 def find_user_line() -> str:
@@ -130,36 +132,36 @@ def find_user_line() -> str:
     frame: FrameType | None = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
     while frame is not None and not graph.is_user_file(frame.f_code.co_filename):
         frame = frame.f_back
-    return "" if frame is None else graph.place_of(frame.f_code.co_filename, frame.f_lineno)
+    return "" if frame is None else graph.format_source_line(frame.f_code.co_filename, frame.f_lineno)
 
 
-class Recorder:
+class TraceRecorder:
     """A handler for `intercept_calls` that builds `trace`. It holds no result, so a pass needs no more device memory.
 
-    With `checks` it looks for entries that are not finite, and with `samples` it keeps some entries of each result.
-    A failure of its own ends the recording and is kept in `error`, while the pass continues. `unregistered` has the
+    With `checks_finiteness` it looks for entries that are not finite, and with `keeps_samples` it keeps some entries of each result.
+    A failure of its own ends the recording and is kept in `error`, while the pass continues. `unregistered_tensors` has the
     tensors that require gradients, but are no parameters of a known module.
     """
 
     def __init__(self, *, checks: bool = False, samples: bool = False):
         """Start an empty recording. `checks` marks results with NaN or inf, and `samples` keeps some entries."""
         self.trace = Trace()
-        self.checks = checks
-        self.samples = samples
-        self.is_on = True  # False once the recording has ended
+        self.checks_finiteness = checks
+        self.keeps_samples = samples
+        self.is_recording = True  # False once the recording has ended
         self.outermost_layer = ""  # the layer name for operations that run in no known module
         self.error: Exception | None = None
-        self.unregistered: dict[Node, Tensor] = {}
+        self.unregistered_tensors: dict[Node, Tensor] = {}
 
         # These three have the `id` of a tensor or of a module as their key.
-        self._nodes: dict[int, tuple[weakref.ref[Tensor], Node]] = {}
+        self._nodes_by_tensor_id: dict[int, tuple[weakref.ref[Tensor], Node]] = {}
         self._layer_names: dict[int, str] = {}
         self._parameter_names: dict[int, str] = {}
 
         # Pairs of autograd's sequence number for an operation and the index of its node in the trace.
         self._autograd_order: list[tuple[int, int]] = []
 
-    def add_module(self, module: nn.Module) -> None:
+    def register_module(self, module: nn.Module) -> None:
         """Learn the names of a module's layers and parameters."""
         for name, part in module.named_modules():
             class_name = type(part).__name__
@@ -167,27 +169,27 @@ class Recorder:
         for name, parameter in module.named_parameters():
             self._parameter_names.setdefault(id(parameter), name)
 
-    def add_data(self, path: str, tensor: Tensor) -> None:
+    def register_batch_tensor(self, path: str, tensor: Tensor) -> None:
         """Mark a tensor as the array of the batch that has this path."""
         leaf = self._make_leaf("data", tensor)
         leaf.name = path
-        leaf.sources = frozenset({path})
-        self._remember(tensor, leaf)
+        leaf.batch_input_paths = frozenset({path})
+        self._register_producer(tensor, leaf)
 
     def _make_leaf(self, op: str, tensor: Tensor) -> Node:
-        flaw = nonfinite_kind(tensor) if self.checks else ""
+        flaw = classify_nonfinite_tensor(tensor) if self.checks_finiteness else ""
         return Node(op, shape=_shape(tensor), dtype=_dtype(tensor), flaw=flaw)
 
-    def _remember(self, tensor: Tensor, node: Node) -> None:
-        self._nodes[id(tensor)] = weakref.ref(tensor), node
+    def _register_producer(self, tensor: Tensor, node: Node) -> None:
+        self._nodes_by_tensor_id[id(tensor)] = weakref.ref(tensor), node
 
-    def node_of(self, tensor: Tensor) -> Node:
+    def get_producer_node(self, tensor: Tensor) -> Node:
         """Return the graph node that produced a tensor. One from outside the recording gets a new leaf.
 
         The leaf is a "parameter" of a known module, an "unregistered" tensor that requires a gradient, or a "constant".
         """
-        if id(tensor) in self._nodes:
-            reference, node = self._nodes[id(tensor)]
+        if id(tensor) in self._nodes_by_tensor_id:
+            reference, node = self._nodes_by_tensor_id[id(tensor)]
             if reference() is tensor:  # the `id` of a freed tensor may be used again
                 return node
 
@@ -197,123 +199,123 @@ class Recorder:
             leaf.name = self._parameter_names[id(tensor)]
         elif tensor.requires_grad and tensor.is_leaf:
             leaf = self._make_leaf("unregistered", tensor)
-            self.unregistered[leaf] = tensor
+            self.unregistered_tensors[leaf] = tensor
         else:
             leaf = self._make_leaf("constant", tensor)
 
-        leaf.is_trained = is_parameter or tensor.requires_grad
+        leaf.depends_on_parameters = is_parameter or tensor.requires_grad
         leaf.passes_gradient = tensor.requires_grad
-        self._remember(tensor, leaf)
+        self._register_producer(tensor, leaf)
         return leaf
 
     def __call__(self, function: _Function, args: _Args, kwargs: _Kwargs) -> object:
         """Make a call of PyTorch, and record it."""
         result = function(*args, **kwargs)
-        if self.is_on and not is_transformed():
+        if self.is_recording and not is_inside_torch_transform():
             try:
-                self._record(_name_operation(function), args, kwargs, result)
+                self._record_operation(_name_operation(function), args, kwargs, result)
             except Exception as error:
                 self.error = error
-                self.is_on = False
+                self.is_recording = False
         return result
 
-    def _record(self, op: str, args: _Args, kwargs: _Kwargs, result: object) -> None:
+    def _record_operation(self, op: str, args: _Args, kwargs: _Kwargs, result: object) -> None:
         """Add a node to the trace for a finished PyTorch call of the operation `op`.
 
-        A call that takes a value out of PyTorch, as `item` does, goes to `trace.escapes` instead. Other calls that
+        A call that takes a value out of PyTorch, as `item` does, goes to `trace.escaping_nodes` instead. Other calls that
         return no tensor are ignored.
         """
         # Item assignment returns nothing, but changes its first argument.
-        outputs = list(tensors_in([args[0] if op == "setitem" else result]))
+        outputs = list(iterate_tensors([args[0] if op == "setitem" else result]))
         reads_grad_attribute = op == "grad" and not kwargs
-        if reads_grad_attribute or (not outputs and op not in _ESCAPES):
+        if reads_grad_attribute or (not outputs and op not in _TENSOR_TO_PYTHON_OPS):
             return
 
         operands = _list_operands(op, args, kwargs)
         node = self._make_node(op, operands)
         if not outputs:
-            self.trace.escapes.append(node)
+            self.trace.escaping_nodes.append(node)
             return
 
         first_output = outputs[0]
         node.shape = _shape(first_output)
         node.dtype = _dtype(first_output)
-        node.passes_gradient = op not in _PIECEWISE_CONSTANT and any(output.requires_grad for output in outputs)
+        node.passes_gradient = op not in _PIECEWISE_CONSTANT_OPS and any(output.requires_grad for output in outputs)
 
         # Dropout with training=False, its third argument, is recorded as a mere copy.
         if op == "dropout" and not kwargs.get("training", args[2] if len(args) > 2 else True):
             node.op = "clone"
         self.trace.nodes.append(node)
-        self.is_on = len(self.trace.nodes) < _MAX_NODES
+        self.is_recording = len(self.trace.nodes) < _MAX_NODES
 
         # Store in the node the few values and options that the checks need.
-        with pytorch().no_grad():
-            self._read_result(node, first_output)
-            _read_options(node, operands, args, kwargs, first_output)
+        with import_torch().no_grad():
+            self._store_result_summary(node, first_output)
+            _store_call_options(node, operands, args, kwargs, first_output)
 
             # A product of probabilities and targets outside the model, as in a Dice loss: check the sign of its
             # gradient.
-            if self.checks and graph.is_overlap(node) and not node.layer:
+            if self.checks_finiteness and graph.is_probability_overlap(node) and not node.layer_name:
                 predictions, targets = sorted(operands, key=lambda operand: not operand.requires_grad)
                 self._measure_gradient_direction(node, predictions, targets)
             _copy_operands(node, operands)
-        self._remember_outputs(node, outputs)
+        self._register_outputs(node, outputs)
 
     def _make_node(self, op: str, operands: Sequence[Tensor]) -> Node:
         """Return the next node of the trace for the operation `op`, without its shape.
 
-        From its operands it inherits whether it depends on parameters (`is_trained`), and on which arrays of the batch
-        (`sources`). The call stack gives the user's line (`place`) and the module that runs it (`layer`).
+        From its operands it inherits whether it depends on parameters (`depends_on_parameters`), and on which arrays of the batch
+        (`batch_input_paths`). The call stack gives the user's line (`source_line`) and the module that runs it (`layer_name`).
         """
-        inputs = tuple(map(self.node_of, operands))
+        inputs = tuple(map(self.get_producer_node, operands))
         node = Node(op, inputs, index=len(self.trace.nodes))
-        node.is_trained = any(parent.is_trained for parent in inputs)
-        node.sources = frozenset[str]().union(*(parent.sources for parent in inputs))
+        node.depends_on_parameters = any(parent.depends_on_parameters for parent in inputs)
+        node.batch_input_paths = frozenset[str]().union(*(parent.batch_input_paths for parent in inputs))
 
         # Skip the recorder's own three frames, and walk outward to the innermost user line and the innermost module.
         frame: FrameType | None = sys._getframe(3)  # pyright: ignore[reportPrivateUsage]
-        while frame is not None and not (node.place and node.layer):
+        while frame is not None and not (node.source_line and node.layer_name):
             code = frame.f_code
-            if not node.place and graph.is_user_file(code.co_filename):
-                node.place = graph.place_of(code.co_filename, frame.f_lineno)
-            if not node.layer and code.co_name == "_call_impl":  # PyTorch's method that calls a module
-                node.layer = self._layer_names.get(id(frame.f_locals.get("self")), "")
+            if not node.source_line and graph.is_user_file(code.co_filename):
+                node.source_line = graph.format_source_line(code.co_filename, frame.f_lineno)
+            if not node.layer_name and code.co_name == "_call_impl":  # PyTorch's method that calls a module
+                node.layer_name = self._layer_names.get(id(frame.f_locals.get("self")), "")
             frame = frame.f_back
-        node.layer = node.layer or self.outermost_layer
+        node.layer_name = node.layer_name or self.outermost_layer
         return node
 
-    def _remember_outputs(self, node: Node, outputs: Sequence[Tensor]) -> None:
+    def _register_outputs(self, node: Node, outputs: Sequence[Tensor]) -> None:
         """Register `node` as the producer of these tensors, so that later operations can link to it.
 
         An output of another shape than the node's, such as an LSTM's last state, gets a "getitem" node of its own.
         """
         for output in outputs:
-            if isinstance(output, pytorch().nn.Parameter):  # returned by an in-place initializer; it stays a leaf
+            if isinstance(output, import_torch().nn.Parameter):  # returned by an in-place initializer; it stays a leaf
                 continue
             shape = _shape(output)
             if shape == node.shape:
-                self._remember(output, node)
+                self._register_producer(output, node)
             else:
                 part = dataclasses.replace(node, op="getitem", inputs=(node,), shape=shape, operands=(), outline=None)
-                self._remember(output, part)
+                self._register_producer(output, part)
 
         # Keep autograd's number for this operation, by which `checking_gradients` finds the node again.
         backward_function = outputs[0].grad_fn
-        if self.checks and backward_function is not None:
-            self._autograd_order.append((_sequence_number(backward_function), node.index))
+        if self.checks_finiteness and backward_function is not None:
+            self._autograd_order.append((_get_autograd_sequence_number(backward_function), node.index))
 
-    def _read_result(self, node: Node, result: Tensor) -> None:
+    def _store_result_summary(self, node: Node, result: Tensor) -> None:
         """Note in a node whether its result is finite, and a sample of its entries, as far as these were asked for."""
-        if self.checks:
-            node.flaw = nonfinite_kind(result)
-        if self.samples and result.layout is pytorch().strided and not result.is_nested and result.numel():
-            positions = pytorch().as_tensor(graph.sample_positions(result.numel()), device=result.device)
+        if self.checks_finiteness:
+            node.flaw = classify_nonfinite_tensor(result)
+        if self.keeps_samples and result.layout is import_torch().strided and not result.is_nested and result.numel():
+            positions = import_torch().as_tensor(graph.choose_sample_indices(result.numel()), device=result.device)
             node.sample = _copy_to_host(result.take(positions))
 
     def _measure_gradient_direction(self, node: Node, predictions: Tensor, targets: Tensor) -> None:
         """Register a backward hook that measures whether the loss rises as the predictions near their targets.
 
-        It stores in `trace.toward_targets[node]` the cosine between targets − predictions and the gradient with respect
+        It stores in `trace.target_gradient_cosines[node]` the cosine between targets − predictions and the gradient with respect
         to the predictions, on the first rows. A positive cosine means a wrong sign. Only targets of 0 and 1 are
         measured.
         """
@@ -322,7 +324,7 @@ class Recorder:
         if predicted_values is None or target_values is None or not np.isin(target_values, (0, 1)).all():
             return
         direction = target_values.astype(float) - predicted_values
-        cosines = self.trace.toward_targets
+        cosines = self.trace.target_gradient_cosines
 
         def note_cosine(gradient: Tensor) -> None:
             with contextlib.suppress(RuntimeError, ZeroDivisionError):
@@ -334,17 +336,17 @@ class Recorder:
 
     def finish(self, loss: Tensor) -> Trace:
         """End the recording at the loss, and return the trace."""
-        self.is_on = False
-        self.trace.loss = self.node_of(loss)
-        self.trace.value = math.nan if loss.is_meta else float(loss.detach().sum())
+        self.is_recording = False
+        self.trace.loss_node = self.get_producer_node(loss)
+        self.trace.loss_value = math.nan if loss.is_meta else float(loss.detach().sum())
         return self.trace
 
     @contextlib.contextmanager
     def checking_gradients(self, loss: Tensor) -> Generator[None]:
         """Open a context in which a backward pass from `loss` is checked for NaN, inf and float16 underflow.
 
-        A hook on each autograd function sets `trace.bad_gradient` to the operation that made a parameter's gradient not
-        finite, and `trace.underflow` to the first one whose gradient is lost in float16.
+        A hook on each autograd function sets `trace.nonfinite_gradient_node` to the operation that made a parameter's gradient not
+        finite, and `trace.underflow_node` to the first one whose gradient is lost in float16.
         """
         numbered_nodes = sorted(self._autograd_order)
         suspects: list[Node] = []  # the operations that made a finite gradient NaN or inf
@@ -353,7 +355,7 @@ class Recorder:
             number: int, leaf_positions: set[int], computed: Sequence[Tensor | None], received: Sequence[Tensor | None]
         ) -> None:
             """Check the gradients that the autograd function of this `number` has `received` and `computed`."""
-            if self.trace.bad_gradient is not None or not numbered_nodes:
+            if self.trace.nonfinite_gradient_node is not None or not numbered_nodes:
                 return
 
             # Find the recorded operation. It may consist of several autograd functions, and has the number of the last
@@ -363,51 +365,53 @@ class Recorder:
             node = self.trace.nodes[node_index]
 
             with contextlib.suppress(RuntimeError):  # a kind of tensor without `aminmax`
-                nonfinite = [i for i, grad in enumerate(computed) if grad is not None and nonfinite_kind(grad)]
-                if nonfinite and not any(map(nonfinite_kind, tensors_in(received))):
+                nonfinite = [
+                    i for i, grad in enumerate(computed) if grad is not None and classify_nonfinite_tensor(grad)
+                ]
+                if nonfinite and not any(map(classify_nonfinite_tensor, iterate_tensors(received))):
                     suspects.append(node)
 
                 # NaN or inf counts only once it reaches a parameter, since a ReLU on the way may set it to 0.
                 if suspects and leaf_positions.intersection(nonfinite):
-                    self.trace.bad_gradient = suspects[-1]
-                if self.trace.underflow is None and _underflows(computed, received):
-                    self.trace.underflow = node
+                    self.trace.nonfinite_gradient_node = suspects[-1]
+                if self.trace.underflow_node is None and _is_float16_underflow(computed, received):
+                    self.trace.underflow_node = node
 
         with contextlib.ExitStack() as hooks:
-            for function in backward_functions(loss):
+            for function in walk_autograd_graph(loss):
                 successors = [successor for successor, _ in function.next_functions]
 
                 # The positions of the gradients that go straight into a parameter, whose accumulator has a `variable`.
                 leaf_positions = {i for i, successor in enumerate(successors) if hasattr(successor, "variable")}
-                hook = functools.partial(check, _sequence_number(function), leaf_positions)
+                hook = functools.partial(check, _get_autograd_sequence_number(function), leaf_positions)
                 hooks.enter_context(function.register_hook(hook))
             yield
 
 
-def _sequence_number(backward_function: Any) -> int:
+def _get_autograd_sequence_number(backward_function: Any) -> int:
     """Return the number that autograd gives to its functions in the order of the forward pass."""
     return backward_function._sequence_nr()
 
 
 def _list_operands(op: str, args: _Args, kwargs: _Kwargs) -> list[Tensor]:
     """Return the tensors whose values an operation reads, without those that only give a shape or a dtype."""
-    if op.startswith(_READS_ONLY_SHAPE):
+    if op.startswith(_SHAPE_ONLY_OP_PREFIXES):
         return []
-    tensors = list(tensors_in((*args, *kwargs.values())))
-    return tensors[:1] if op in _READS_ONLY_FIRST else tensors
+    tensors = list(iterate_tensors((*args, *kwargs.values())))
+    return tensors[:1] if op in _FIRST_OPERAND_ONLY_OPS else tensors
 
 
-def _read_options(node: Node, operands: Sequence[Tensor], args: _Args, kwargs: _Kwargs, result: Tensor) -> None:
+def _store_call_options(node: Node, operands: Sequence[Tensor], args: _Args, kwargs: _Kwargs, result: Tensor) -> None:
     """Note in a node the axis of a softmax, the options of a cross entropy, or the summands of a scalar sum."""
     if node.op in ("softmax", "log_softmax"):
         axis = kwargs.get("dim", args[1] if len(args) > 1 else None)
         default_axis = 0 if result.ndim in (0, 1, 3) else 1  # PyTorch's deprecated choice
-        node.axis = axis if isinstance(axis, int) else default_axis
+        node.class_axis = axis if isinstance(axis, int) else default_axis
     elif node.op in ("cross_entropy", "nll_loss"):
-        node.axis = min(1, operands[0].ndim - 1)
-        node.ignored = kwargs.get("ignore_index", -100)
-    elif node.op in graph.ADDITIONS and node.size == 1 and node.passes_gradient and not result.is_meta:
-        node.summands = _read_summands(node, args, result)
+        node.class_axis = min(1, operands[0].ndim - 1)
+        node.ignore_index = kwargs.get("ignore_index", -100)
+    elif node.op in graph.ADDITION_OPS and node.size == 1 and node.passes_gradient and not result.is_meta:
+        node.summand_values = _read_summands(node, args, result)
 
 
 def _copy_operands(node: Node, operands: Sequence[Tensor]) -> None:
@@ -415,11 +419,11 @@ def _copy_operands(node: Node, operands: Sequence[Tensor]) -> None:
     if node.op == "embedding":
         tokens = next(operand for operand in operands if not operand.is_floating_point())
         node.operands = (_copy_first_rows(tokens),)
-    elif graph.keeps_operands(node):
+    elif graph.needs_operand_values(node):
         node.operands = tuple(_copy_first_rows(operand) for operand in operands[:2])
-        predictions = operands[0 if node.inputs[0].is_trained else 1].detach()
-        node.outline = _copy_to_host(graph.outline(predictions, node.axis))
-    elif node.op == "ctc_loss" or (node.op in _INPUT_LAYERS and not node.inputs[0].is_trained):
+        predictions = operands[0 if node.inputs[0].depends_on_parameters else 1].detach()
+        node.outline = _copy_to_host(graph.sample_class_columns(predictions, node.class_axis))
+    elif node.op == "ctc_loss" or (node.op in _INPUT_LAYER_OPS and not node.inputs[0].depends_on_parameters):
         node.operands = (_copy_first_rows(operands[0]),)
 
 
@@ -432,7 +436,7 @@ def _read_summands(node: Node, args: tuple[object, ...], result: Tensor) -> tupl
         return None
 
     # The second operand is a tensor or a plain number.
-    second_tensor = next(tensors_in([args[1]]), None)
+    second_tensor = next(iterate_tensors([args[1]]), None)
     if second_tensor is not None:
         second = float(second_tensor.detach())
     elif isinstance(args[1], float | int):
@@ -447,18 +451,18 @@ def _read_summands(node: Node, args: tuple[object, ...], result: Tensor) -> tupl
     return (first, second) if second_has_gradient else (second, first)
 
 
-def _underflows(computed: Sequence[Tensor | None], received: Sequence[Tensor | None]) -> bool:
+def _is_float16_underflow(computed: Sequence[Tensor | None], received: Sequence[Tensor | None]) -> bool:
     """Return whether a step of the backward pass converts a gradient to float16 that is too small for it."""
-    torch = pytorch()
-    narrow = next(tensors_in(computed), None)
-    wide = next(tensors_in(received), None)
+    torch = import_torch()
+    narrow = next(iterate_tensors(computed), None)
+    wide = next(iterate_tensors(received), None)
     if narrow is None or wide is None or (narrow.dtype, wide.dtype) != (torch.float16, torch.float32):
         return False
     largest_entry = max(abs(float(extreme)) for extreme in wide.aminmax())
     return 0 < largest_entry < _FLOAT16_UNDERFLOW
 
 
-def backward_functions(loss: Tensor) -> Iterator[Any]:
+def walk_autograd_graph(loss: Tensor) -> Iterator[Any]:
     """Yield the nodes of autograd's graph behind a tensor, breadth first. Their attributes depend on their kind."""
     queue = [] if loss.grad_fn is None else [loss.grad_fn]
     visited = set(queue)
@@ -478,10 +482,12 @@ def _dtype(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def edit_loss(loss: Callable[[nn.Module, PyTree], Tensor], edit: Edit) -> Callable[[nn.Module, PyTree], Tensor]:
+def make_edited_loss(
+    loss: Callable[[nn.Module, PyTree], Tensor], edit: OperationEdit
+) -> Callable[[nn.Module, PyTree], Tensor]:
     """Return a loss function like `loss(model, batch)`, but with one of its operations changed.
 
-    The operation is call number `edit.number`, from 0, among those named `edit.op`. The change "only" makes its result
+    The operation is call number `edit.occurrence_index`, from 0, among those named `edit.op`. The change "only" makes its result
     the whole loss; the other changes are made by `_call_edited`.
     """
 
@@ -494,7 +500,7 @@ def edit_loss(loss: Callable[[nn.Module, PyTree], Tensor], edit: Edit) -> Callab
             if _name_operation(function) != edit.op:
                 return function(*args, **kwargs)
             call_number += 1
-            if call_number != edit.number:
+            if call_number != edit.occurrence_index:
                 return function(*args, **kwargs)
             if edit.change != "only":
                 return _call_edited(edit, function, args, kwargs)
@@ -509,7 +515,7 @@ def edit_loss(loss: Callable[[nn.Module, PyTree], Tensor], edit: Edit) -> Callab
     return edited_loss
 
 
-def _call_edited(edit: Edit, function: _Function, args: _Args, kwargs: _Kwargs) -> object:
+def _call_edited(edit: OperationEdit, function: _Function, args: _Args, kwargs: _Kwargs) -> object:
     """Skip a call, move its softmax to the last axis, align its operands' shapes, or put a log_softmax before it."""
     first, *others = args
     if edit.change == "skip":

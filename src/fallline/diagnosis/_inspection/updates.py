@@ -9,63 +9,69 @@ from jaxtyping import PyTree
 
 from ...core.models import Layer
 from .. import measurements, trials
-from ..evidence import RELEVANT_GAIN
-from ..result import listed
+from ..evidence import MIN_RELEVANT_GAIN
+from ..result import format_name_list
 from ..training import Run, Training
-from .signs import Sign, fault_sign
+from .signs import FaultSign, make_fault_sign
 
-ASCENT_COSINE = 0.5  # mean, of update and gradient; momentum that overshoots stays near 0, a wrong sign has about 1
-OVERSIZED_CHANGE = 0.3  # of a weight's size in each step: after ten such steps nothing is left of what it had learned
+MIN_ASCENT_COSINE = 0.5  # mean, of update and gradient; momentum that overshoots stays near 0, a wrong sign has about 1
+OVERSIZED_RELATIVE_UPDATE = (
+    0.3  # of a weight's size in each step: after ten such steps nothing is left of what it had learned
+)
 ASCENT_ADVICE = "subtract the gradient, and do not add it: check the sign of the step and of the learning rate"
 _MASK_ADVICE = "check the sign of the step; optax.masked passes other gradients on as they are: use optax.partition"
-_MEASURED_STEPS = 6  # enough for a mean that one noisy batch does not decide
+_NUM_MEASURED_STEPS = 6  # enough for a mean that one noisy batch does not decide
 _OUTLIER_FACTOR = 30.0  # times the median step of the weights: where all steps are large, trials of the rate decide
 
 
-def find_bad_updates(training: Training, steps: int, scale: float, *, is_torch: bool) -> Iterator[Sign]:
+def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, is_torch: bool) -> Iterator[FaultSign]:
     """Yield a sign for layers whose updates point uphill, or are far larger than those of the other layers.
 
     Two trials of `steps` steps follow, one as usual and one with these layers held fixed. The updates do harm if the
-    second ends significantly lower, relative to `scale`, the size of the loss. `is_torch` selects the advice.
+    second ends significantly lower, relative to `loss_magnitude`, the size of the loss. `is_torch` selects the advice.
     """
-    trained_on, held_out = trials.split(len(training.batches))
+    trained_on, held_out = trials.split_train_and_held_out(len(training.batches))
 
     # For each layer: the cosine between update and gradient, and the update's size relative to the weights.
     cosines, relative_changes = _measure_updates(training, trained_on)
-    is_uphill = cosines > ASCENT_COSINE
-    is_suspect = is_uphill if is_uphill.any() else _mark_oversized(training.layers, relative_changes)
+    is_uphill = cosines > MIN_ASCENT_COSINE
+    is_suspect = is_uphill if is_uphill.any() else _mark_oversized_updates(training.layers, relative_changes)
     if not is_suspect.any():
         return
     first_suspect = np.flatnonzero(is_suspect)[0]
     suspects = [training.layers[i] for i in np.flatnonzero(is_suspect)]
 
-    usual_losses = measurements.losses(training, trials.follow(training, training.run, steps, trained_on), held_out)
-    fixed_losses = measurements.losses(training, _train_without(training, suspects, steps, trained_on), held_out)
-    gain = measurements.gain(fixed_losses, usual_losses)
-    has_harm = gain.value > max(2 * gain.error, RELEVANT_GAIN * scale)
+    usual_losses = measurements.compute_batch_losses(
+        training, trials.run_trial(training, training.run, steps, trained_on), held_out
+    )
+    fixed_losses = measurements.compute_batch_losses(
+        training, _train_with_fixed_layers(training, suspects, steps, trained_on), held_out
+    )
+    gain = measurements.estimate_loss_gain(fixed_losses, usual_losses)
+    has_harm = gain.value > max(2 * gain.error, MIN_RELEVANT_GAIN * loss_magnitude)
 
-    names = listed([layer.name for layer in suspects])
+    names = format_name_list([layer.name for layer in suspects])
     outcome = (
-        f"after {steps} steps the loss is {measurements.estimate(usual_losses)}, "
-        f"and {measurements.estimate(fixed_losses)} if they stay as they are"
+        f"after {steps} steps the loss is {measurements.estimate_mean(usual_losses)}, "
+        f"and {measurements.estimate_mean(fixed_losses)} if they stay as they are"
     )
     if is_uphill.any():
         sentence = f"the updates of {names} point along their gradient (cosine {cosines[first_suspect]:.2f}); {outcome}"
         advice = ASCENT_ADVICE if is_torch else _MASK_ADVICE
         # Where a gradient is mere rounding error, as that of the keys' bias in attention, its cosine means nothing.
-        yield fault_sign("update goes uphill", sentence, advice, names, certain=has_harm)._replace(
+        yield make_fault_sign("update goes uphill", sentence, advice, names, is_certain=has_harm)._replace(
             is_note=gain.value > gain.error
         )
     elif has_harm:
         sentence = f"a step changes {names} by {relative_changes[first_suspect]:.0%} of their size; {outcome}"
-        yield fault_sign("learning rate too high", sentence, "lower the learning rate of these weights", names)
+        yield make_fault_sign("learning rate too high", sentence, "lower the learning rate of these weights", names)
 
 
-def _mark_oversized(layers: Sequence[Layer], relative_changes: np.ndarray) -> np.ndarray:
+def _mark_oversized_updates(layers: Sequence[Layer], relative_changes: np.ndarray) -> np.ndarray:
     """Mark the weight matrices whose relative change in a step is large, and far larger than that of most others."""
     is_moving_matrix = np.array([len(layer.shape) > 1 for layer in layers]) & (relative_changes > 0)
     typical_change = np.median(relative_changes[is_moving_matrix]) if is_moving_matrix.any() else 0
-    return is_moving_matrix & (relative_changes > max(OVERSIZED_CHANGE, _OUTLIER_FACTOR * typical_change))
+    return is_moving_matrix & (relative_changes > max(OVERSIZED_RELATIVE_UPDATE, _OUTLIER_FACTOR * typical_change))
 
 
 def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
@@ -77,9 +83,9 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
     run = training.run
 
     # ⟨d, g⟩, ⟨d, d⟩, ⟨g, g⟩ and ⟨x, x⟩, for each step and layer.
-    inner_products = np.zeros((4, _MEASURED_STEPS, len(training.layers)))
+    inner_products = np.zeros((4, _NUM_MEASURED_STEPS, len(training.layers)))
     with np.errstate(all="ignore"):
-        for step in range(_MEASURED_STEPS):
+        for step in range(_NUM_MEASURED_STEPS):
             _, gradient = training.gradient(run.x, batches[step % len(batches)])
 
             # The step may overwrite the gradient and the parameters. Adding 0 copies a NumPy array or a tensor alike.
@@ -102,7 +108,9 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
     return cosines.sum(axis=0) / np.maximum(finite_steps, 1), np.median(relative_changes, axis=0)
 
 
-def _train_without(training: Training, fixed_layers: Sequence[Layer], steps: int, batches: Sequence[int]) -> PyTree:
+def _train_with_fixed_layers(
+    training: Training, fixed_layers: Sequence[Layer], steps: int, batches: Sequence[int]
+) -> PyTree:
     """Return the parameters after a trial in which some layers are reset to their present values after each step."""
     run = training.run
     start = training.vector(training.x)

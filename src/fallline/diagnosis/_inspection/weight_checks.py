@@ -7,20 +7,24 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...core.models.tensors import pytorch
-from ..result import listed
-from .graph import Trace, has_parameters, producer, upstream
-from .signs import Sign, doubt, fault_sign
+from ...core.models.tensors import import_torch
+from ..result import format_name_list
+from .graph import Trace, find_producer, has_parameter_operand, walk_ancestors
+from .signs import FaultSign, make_fault_sign, make_warning_sign
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
-NOT_LOADED = "checkpoint not loaded"
-_SILENT_FRACTION = 0.6  # of the trainable matrices; before LoRA's first step, half of its matrices have no gradient
-_INITIAL_DEVIATION = 0.2  # relative difference from the configured standard deviation, in a head of a few dozen entries
+CHECKPOINT_NOT_LOADED = "checkpoint not loaded"
+_MIN_NO_GRADIENT_FRACTION = (
+    0.6  # of the trainable matrices; before LoRA's first step, half of its matrices have no gradient
+)
+_INITIAL_STD_TOLERANCE = (
+    0.2  # relative difference from the configured standard deviation, in a head of a few dozen entries
+)
 
 
-def unloaded_state_sign(module: nn.Module, given_keys: Collection[str], place: str) -> Sign | None:
+def check_state_dict_keys(module: nn.Module, given_keys: Collection[str], location: str) -> FaultSign | None:
     """Return the sign for a call of `load_state_dict` in which no key names an entry of the module; else None."""
     module_keys = module.state_dict().keys()
     if not given_keys or not module_keys or not module_keys.isdisjoint(given_keys):
@@ -29,24 +33,26 @@ def unloaded_state_sign(module: nn.Module, given_keys: Collection[str], place: s
         f"load_state_dict has loaded none of its {len(given_keys)} keys into {type(module).__name__}: "
         f"they look like {next(iter(given_keys))!r}, and the model's like {next(iter(module_keys))!r}"
     )
-    return fault_sign(NOT_LOADED, sentence, "remove or add the prefix of the keys, and pass strict=True", place)
+    return make_fault_sign(
+        CHECKPOINT_NOT_LOADED, sentence, "remove or add the prefix of the keys, and pass strict=True", location
+    )
 
 
-def untrained_model_signs(model: nn.Module) -> Iterator[Sign]:
+def check_pretrained_weights(model: nn.Module) -> Iterator[FaultSign]:
     """Yield a sign if a Hugging Face Transformers model has no pretrained weights.
 
     That shows in its normalization layers, which then all have their initial weights. It is a certain fault if the
     model names a folder whose checkpoint shares no key with it. Otherwise it may be meant to learn from scratch.
     """
     transformer = next((part for part in model.modules() if hasattr(part, "_init_weights") and _has_config(part)), None)
-    if transformer is None or not _has_initial_norms(transformer):
+    if transformer is None or not _has_untrained_norm_layers(transformer):
         return
     name = type(transformer).__name__
     sentence = f"the normalization layers of {name} have their initial weights, so it is not a pretrained model"
     folder = str(getattr(transformer, "name_or_path", ""))
 
     # Compare the keys without the base model's prefix, which checkpoints may or may not have.
-    stored_keys = _read_stored_keys(Path(folder)) if folder else []
+    stored_keys = _read_checkpoint_keys(Path(folder)) if folder else []
     prefix = f"{getattr(transformer, 'base_model_prefix', '')}."
     model_keys = {key.removeprefix(prefix) for key in transformer.state_dict()}
     if stored_keys and model_keys.isdisjoint(key.removeprefix(prefix) for key in stored_keys):
@@ -54,7 +60,7 @@ def untrained_model_signs(model: nn.Module) -> Iterator[Sign]:
             f": none of the {len(stored_keys)} keys of its checkpoint, such as {stored_keys[0]!r}, is one of its"
         )
         advice = "load the checkpoint with the class that saved it, or remove the prefix of its keys"
-        yield fault_sign(NOT_LOADED, sentence, advice, name)
+        yield make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, name)
         return
 
     advice = "to fine-tune, use from_pretrained and not the configuration, and load checkpoints with strict=True"
@@ -62,7 +68,7 @@ def untrained_model_signs(model: nn.Module) -> Iterator[Sign]:
     # A named checkpoint, or frozen parameters, suggest fine-tuning. Only then does the sign cast doubt on the training.
     is_partly_frozen = any(not parameter.requires_grad for parameter in transformer.parameters())
     is_meant_to_be_loaded = bool(folder) or is_partly_frozen
-    note = fault_sign(NOT_LOADED, sentence, advice, name, certain=False)
+    note = make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, name, is_certain=False)
     yield note._replace(is_doubt=is_meant_to_be_loaded, can_explain_stall=is_meant_to_be_loaded)
 
 
@@ -70,9 +76,9 @@ def _has_config(module: nn.Module) -> bool:
     return hasattr(getattr(module, "config", None), "to_json_string")
 
 
-def _has_initial_norms(module: nn.Module) -> bool:
+def _has_untrained_norm_layers(module: nn.Module) -> bool:
     """Return whether a module has normalization layers, and the weights of each are constant, as they are at first."""
-    torch = pytorch()
+    torch = import_torch()
     norms = [part for part in module.modules() if "Norm" in type(part).__name__]
     weights = [weight for norm in norms for name, weight in norm.named_parameters(recurse=False) if name == "weight"]
     readable = [weight.detach() for weight in weights if type(weight.data) is torch.Tensor and not weight.is_meta]
@@ -82,7 +88,7 @@ def _has_initial_norms(module: nn.Module) -> bool:
     return bool(is_constant) and bool(torch.stack(is_constant).all())
 
 
-def _read_stored_keys(folder: Path) -> list[str]:
+def _read_checkpoint_keys(folder: Path) -> list[str]:
     """Return the keys of the checkpoint in a folder of `save_pretrained`, from the headers of its files."""
     keys: list[str] = []
     for file in sorted(folder.glob("model*.safetensors")):
@@ -91,7 +97,7 @@ def _read_stored_keys(folder: Path) -> list[str]:
     return keys
 
 
-def frozen_head_signs(trace: Trace, model: nn.Module) -> Iterator[Sign]:
+def find_frozen_random_head(trace: Trace, model: nn.Module) -> Iterator[FaultSign]:
     """Yield a sign if the last layer of a Hugging Face classifier is frozen at its random initial weights.
 
     Adapters can still learn through such a head, but they are saved without it, and the next load draws another one.
@@ -99,59 +105,66 @@ def frozen_head_signs(trace: Trace, model: nn.Module) -> Iterator[Sign]:
     """
     has_vocabulary = getattr(model, "get_output_embeddings", lambda: None)() is not None
     initial_deviation = getattr(getattr(model, "config", None), "initializer_range", None)
-    if has_vocabulary or not isinstance(initial_deviation, float) or not trace.comparisons:
+    if has_vocabulary or not isinstance(initial_deviation, float) or not trace.loss_function_calls:
         return
 
     # Walk back from the predictions to the last operation with parameters. It must be a single linear layer.
-    after_head = upstream([trace.comparisons[0].predictions], lambda node: not has_parameters(node))
-    heads = [node for node in after_head if has_parameters(node)]
+    after_head = walk_ancestors(
+        [trace.loss_function_calls[0].prediction_node], lambda node: not has_parameter_operand(node)
+    )
+    heads = [node for node in after_head if has_parameter_operand(node)]
     if len(heads) != 1 or heads[0].op != "linear":
         return
 
     # The head is frozen if none of its parameters takes a gradient.
-    head_parameters = [leaf for leaf in map(producer, heads[0].inputs) if leaf.op == "parameter"]
+    head_parameters = [leaf for leaf in map(find_producer, heads[0].inputs) if leaf.op == "parameter"]
     if not head_parameters or any(leaf.passes_gradient for leaf in head_parameters):
         return
 
     parameters = dict(model.named_parameters())
     if all(
-        leaf.name in parameters and _is_initial(parameters[leaf.name], initial_deviation) for leaf in head_parameters
+        leaf.name in parameters and _is_freshly_initialized(parameters[leaf.name], initial_deviation)
+        for leaf in head_parameters
     ):
         layer = head_parameters[0].name.rpartition(".")[0]
         sentence = f"the last layer {layer} is frozen, and has the random weights of a new layer"
         advice = f"train it; in PEFT, set task_type or pass modules_to_save=[{layer.rpartition('.')[2]!r}]"
-        yield fault_sign("untrained head frozen", sentence, advice, heads[0].where)
+        yield make_fault_sign("untrained head frozen", sentence, advice, heads[0].location)
 
 
-def _is_initial(parameter: Tensor, deviation: float) -> bool:
+def _is_freshly_initialized(parameter: Tensor, deviation: float) -> bool:
     """Return whether a parameter looks new: a bias of zeros, or a matrix with the configured standard `deviation`."""
     if parameter.ndim == 1:
         return not bool(parameter.any())
-    return abs(float(parameter.detach().float().std()) / deviation - 1) < _INITIAL_DEVIATION
+    return abs(float(parameter.detach().float().std()) / deviation - 1) < _INITIAL_STD_TOLERANCE
 
 
-def silent_matrix_signs(
-    parameters: Mapping[str, Tensor], silent: Collection[str], *, are_zero: bool = False
-) -> Iterator[Sign]:
+def find_matrices_without_gradient(
+    parameters: Mapping[str, Tensor], names_without_gradient: Collection[str], *, are_gradients_zero: bool = False
+) -> Iterator[FaultSign]:
     """Yield a sign if most trainable weight matrices get no gradient, while some other parameters do.
 
-    `silent` names the parameters without a gradient, and `are_zero` says that theirs exists but is exactly 0. A model
+    `names_without_gradient` names the parameters without a gradient, and `are_gradients_zero` says that theirs exists but is exactly 0. A model
     may carry parts that it does not use, so the sign needs either such zeros, or a model that is partly frozen, whose
     trainable parameters were chosen on purpose.
     """
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     matrices = [name for name in trainable if parameters[name].ndim > 1]
-    silent_matrices = [name for name in matrices if name in silent]
-    if len(silent_matrices) <= _SILENT_FRACTION * len(matrices) or all(name in silent for name in trainable):
+    silent_matrices = [name for name in matrices if name in names_without_gradient]
+    if len(silent_matrices) <= _MIN_NO_GRADIENT_FRACTION * len(matrices) or all(
+        name in names_without_gradient for name in trainable
+    ):
         return
     is_partly_frozen = len(trainable) < len(parameters)
-    if not are_zero and not is_partly_frozen:
+    if not are_gradients_zero and not is_partly_frozen:
         return
 
-    sentence = f"{len(silent_matrices)} of the {len(matrices)} trainable matrices, {listed(silent_matrices)}, "
-    sentence += "have a gradient of exactly 0" if are_zero else "get no gradient"
+    sentence = (
+        f"{len(silent_matrices)} of the {len(matrices)} trainable matrices, {format_name_list(silent_matrices)}, "
+    )
+    sentence += "have a gradient of exactly 0" if are_gradients_zero else "get no gradient"
     advice = (
         "look for adapters that are disabled, merged or initialized to 0; "
         "with gradient checkpointing, pass use_reentrant=False or call enable_input_require_grads()"
     )
-    yield doubt("no gradient", sentence, advice, silent_matrices[0])._replace(is_certain=is_partly_frozen)
+    yield make_warning_sign("no gradient", sentence, advice, silent_matrices[0])._replace(is_certain=is_partly_frozen)

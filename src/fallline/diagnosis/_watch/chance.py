@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._inspection.graph import MOVES, Comparison, Trace
+from .._inspection.graph import DATA_MOVEMENT_OPS, LossFunctionCall, Trace
 
 _EntryLoss = Callable[[np.ndarray, np.ndarray], np.ndarray]  # from predictions and targets to the loss of each entry
 
@@ -17,8 +17,8 @@ def _huber(error: np.ndarray) -> np.ndarray:
     return np.where(abs(error) < 1, error * error / 2, abs(error) - 0.5)
 
 
-_PROPORTIONAL_OPS = MOVES | {"mean", "sum", "mul", "div"}
-_LOSS_OF_ERROR: dict[str, Callable[[np.ndarray], np.ndarray]] = {
+_PROPORTIONAL_OPS = DATA_MOVEMENT_OPS | {"mean", "sum", "mul", "div"}
+_REGRESSION_LOSS_BY_OP: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     **dict.fromkeys(("mse_loss", "pow", "square"), np.square),
     **dict.fromkeys(("l1_loss", "abs"), np.abs),
     **dict.fromkeys(("huber_loss", "smooth_l1_loss"), _huber),
@@ -28,74 +28,78 @@ _MIN_LABELS_PER_CLASS = 20  # from which their frequencies give their entropy
 _MIN_PROBABILITY = 1e-7  # the smallest one in float32 that differs from 1 when it is subtracted
 
 
-class Chance(NamedTuple):
-    """An `estimate` of the loss of the best constant prediction, between `low` and `high`. By default it is unknown."""
+class ConstantPredictionLoss(NamedTuple):
+    """An `estimate` of the loss of the best constant prediction, between `lower_bound` and `upper_bound`. By default it is unknown."""
 
     estimate: float = math.nan
-    low: float = -math.inf
-    high: float = math.inf
+    lower_bound: float = -math.inf
+    upper_bound: float = math.inf
 
 
-class Baseline(NamedTuple):
-    """A loss function with its operands in one pass, where the loss had the `value`. `op` names its formula."""
+class RecognizedLoss(NamedTuple):
+    """A loss function with its operands in one pass, where the loss had the `loss_value`. `op` names its formula."""
 
-    comparison: Comparison
+    loss_call: LossFunctionCall
     op: str
-    value: float
+    loss_value: float
 
     @classmethod
-    def of(cls, trace: Trace) -> Baseline | None:
+    def from_trace(cls, trace: Trace) -> RecognizedLoss | None:
         """Identify the loss function of a recorded pass, or return None if the loss is not a plain multiple of one.
 
         The pass must have a positive loss and a single comparison of predictions with targets, without weights. `op` in
         the result names the only nonlinear operation from that comparison on, such as "cross_entropy" or "square".
         """
-        if len(trace.comparisons) != 1 or not trace.value > 0:
+        if len(trace.loss_function_calls) != 1 or not trace.loss_value > 0:
             return None
-        (comparison,) = trace.comparisons
+        (comparison,) = trace.loss_function_calls
 
         # Walk back from the loss to the comparison. Reshapes, means and constant factors leave the loss proportional.
         nonlinear_ops: list[str] = []
-        node = trace.loss
+        node = trace.loss_node
         while node is not comparison.node:
-            if node is None or len(node.trained_inputs) != 1:
+            if node is None or len(node.parameter_dependent_inputs) != 1:
                 return None
             if node.op not in _PROPORTIONAL_OPS:
                 nonlinear_ops.append(node.op)
-            node = node.trained_inputs[0]
+            node = node.parameter_dependent_inputs[0]
         if comparison.node.op != "sub":  # a difference becomes a loss only by a later square or absolute value
             nonlinear_ops.append(comparison.node.op)
 
         # Weights would be a third operand, after predictions and targets.
         has_no_weights = len(comparison.node.inputs) == 2
-        return cls(comparison, nonlinear_ops[0], trace.value) if len(nonlinear_ops) == 1 and has_no_weights else None
+        return (
+            cls(comparison, nonlinear_ops[0], trace.loss_value) if len(nonlinear_ops) == 1 and has_no_weights else None
+        )
 
-    def chance(self, labels: Sequence[np.ndarray]) -> Chance:
+    def estimate_best_constant_loss(self, labels: Sequence[np.ndarray]) -> ConstantPredictionLoss:
         """Estimate the loss of the best constant prediction, in the unit of the user's loss.
 
         `labels` are the targets of many batches; without them those of the recorded batch are used.
         """
         mean_loss, chance = self._compute_mean_losses(labels)
-        if not 0 < mean_loss < math.inf or not 0 < chance.high < math.inf:
-            return Chance()
+        if not 0 < mean_loss < math.inf or not 0 < chance.upper_bound < math.inf:
+            return ConstantPredictionLoss()
 
         # The user's loss may be a sum, or have a weight.
-        factor = self.value / mean_loss
+        factor = self.loss_value / mean_loss
         is_sum = bool(labels) and 2 * factor > len(labels[0]) > 2
         if is_sum:  # it is smaller on the last batch of an epoch
             factor *= float(np.mean([batch.size for batch in labels])) / labels[0].size
-        return Chance(factor * chance.estimate, factor * chance.low, factor * chance.high)
+        return ConstantPredictionLoss(
+            factor * chance.estimate, factor * chance.lower_bound, factor * chance.upper_bound
+        )
 
-    def _compute_mean_losses(self, labels: Sequence[np.ndarray]) -> tuple[float, Chance]:
+    def _compute_mean_losses(self, labels: Sequence[np.ndarray]) -> tuple[float, ConstantPredictionLoss]:
         """Return the mean loss per entry of the recorded predictions, and that of the best constant prediction.
 
         `labels` has the targets of many batches, from which the constant is estimated; if it is empty, the recorded
-        batch is used. Where the formula or the operands are unknown, the result is NaN and an empty `Chance`.
+        batch is used. Where the formula or the operands are unknown, the result is NaN and an empty `ConstantPredictionLoss`.
         """
-        comparison = self.comparison
+        comparison = self.loss_call
         predictions = comparison.predicted_values
         if predictions is None or comparison.target_values is None or not predictions.ndim:
-            return math.nan, Chance()
+            return math.nan, ConstantPredictionLoss()
 
         # The recording keeps only the first rows of each operand, and not always equally many.
         targets = np.atleast_1d(comparison.target_values)
@@ -104,30 +108,30 @@ class Baseline(NamedTuple):
         targets = targets[:row_count]
 
         # With integer class labels, the best constant loss is their entropy.
-        has_class_numbers = comparison.has_classes and targets.shape == predictions.shape[:-1]
+        has_class_numbers = comparison.has_class_axis and targets.shape == predictions.shape[:-1]
         if has_class_numbers:
-            return _compute_entropies(predictions, targets, labels or [targets], comparison.node.ignored)
+            return _compute_entropies(predictions, targets, labels or [targets], comparison.node.ignore_index)
 
         # Otherwise there is a target for each prediction, and the loss is a mean over entries.
         entry_loss = self._choose_entry_loss(targets) if targets.shape == predictions.shape else None
         if entry_loss is None:
-            return math.nan, Chance()
-        mean_loss = float(entry_loss(_to_target_scale(comparison, predictions), targets).mean())
+            return math.nan, ConstantPredictionLoss()
+        mean_loss = float(entry_loss(_logits_to_probabilities(comparison, predictions), targets).mean())
         matching_batches = [
-            batch for batch in labels if batch.shape[1:] == targets.shape[1:] and not comparison.has_classes
+            batch for batch in labels if batch.shape[1:] == targets.shape[1:] and not comparison.has_class_axis
         ]
         all_targets = np.concatenate(matching_batches or [targets]).astype(float)
-        return mean_loss, _estimate_constant_loss(entry_loss, all_targets, comparison.has_classes)
+        return mean_loss, _estimate_constant_loss(entry_loss, all_targets, comparison.has_class_axis)
 
     def _choose_entry_loss(self, targets: np.ndarray) -> _EntryLoss | None:
         """Return the loss of each entry as a function of predictions p and targets y; None for an unknown formula."""
-        if self.comparison.kind == "values":
-            if self.op not in _LOSS_OF_ERROR:
+        if self.loss_call.prediction_kind == "values":
+            if self.op not in _REGRESSION_LOSS_BY_OP:
                 return None
-            return lambda p, y: _LOSS_OF_ERROR[self.op](p - y)
+            return lambda p, y: _REGRESSION_LOSS_BY_OP[self.op](p - y)
         if targets.min() < 0:  # the targets are logarithms
             return None
-        if not self.comparison.has_classes:  # the binary cross entropy
+        if not self.loss_call.has_class_axis:  # the binary cross entropy
             return lambda p, y: -y * _safe_log(p) - (1 - y) * _safe_log(1 - p)
         if self.op == "kl_div":
             return lambda p, y: y * (_safe_log(y) - _safe_log(p))
@@ -142,28 +146,28 @@ def _log_softmax(scores: np.ndarray) -> np.ndarray:
     return scores - np.logaddexp.reduce(scores, axis=-1, keepdims=True)
 
 
-def _to_target_scale(comparison: Comparison, predictions: np.ndarray) -> np.ndarray:
+def _logits_to_probabilities(loss_call: LossFunctionCall, predictions: np.ndarray) -> np.ndarray:
     """Turn logits into probabilities, by a softmax or a sigmoid. Other predictions stay as they are."""
-    if comparison.has_classes:
+    if loss_call.has_class_axis:
         return np.exp(_log_softmax(predictions))
-    if comparison.kind == "binary logits":
+    if loss_call.prediction_kind == "binary logits":
         return (1 + np.tanh(predictions / 2)) / 2
     return predictions
 
 
 def _compute_entropies(
     logits: np.ndarray, labels: np.ndarray, label_batches: Sequence[np.ndarray], ignored_label: int | None
-) -> tuple[float, Chance]:
+) -> tuple[float, ConstantPredictionLoss]:
     """Return the cross entropy of `logits` for their `labels`, and the loss of the best constant prediction.
 
-    The latter is the entropy of the class frequencies in `label_batches`, as a `Chance` with lower and upper bounds.
+    The latter is the entropy of the class frequencies in `label_batches`, as a `ConstantPredictionLoss` with lower and upper bounds.
     Labels equal to `ignored_label` do not count.
     """
     all_labels = np.concatenate([batch.ravel() for batch in label_batches])
     _, class_counts = np.unique(all_labels[all_labels != ignored_label], return_counts=True)
     is_counted = labels != ignored_label
     if not is_counted.any() or not class_counts.size:
-        return math.nan, Chance()
+        return math.nan, ConstantPredictionLoss()
 
     log_probabilities = _log_softmax(logits[is_counted])
     cross_entropy = -np.take_along_axis(log_probabilities, labels[is_counted][:, None].astype(int), -1).mean()
@@ -173,10 +177,10 @@ def _compute_entropies(
     entropy = float(-class_counts @ np.log(class_counts / label_count) / label_count)
     has_enough_labels = label_count >= _MIN_LABELS_PER_CLASS * len(class_counts)
     high = entropy if has_enough_labels else math.log(logits.shape[-1])
-    return float(cross_entropy), Chance(estimate=high, low=entropy, high=high)
+    return float(cross_entropy), ConstantPredictionLoss(estimate=high, lower_bound=entropy, upper_bound=high)
 
 
-def _estimate_constant_loss(entry_loss: _EntryLoss, targets: np.ndarray, has_classes: bool) -> Chance:
+def _estimate_constant_loss(entry_loss: _EntryLoss, targets: np.ndarray, has_classes: bool) -> ConstantPredictionLoss:
     """Estimate the loss of the best constant prediction of `targets`, with bounds of two standard errors.
 
     The constant is each column's mean or median, whichever has the lower `entry_loss(prediction, target)`. With
@@ -191,9 +195,9 @@ def _estimate_constant_loss(entry_loss: _EntryLoss, targets: np.ndarray, has_cla
     estimate = float(row_losses.mean())
     margin = 2 * float(row_losses.std()) / len(row_losses) ** 0.5
     if len(row_losses) >= _MIN_ROWS:
-        return Chance(estimate, low=estimate - margin, high=estimate + margin)
+        return ConstantPredictionLoss(estimate, lower_bound=estimate - margin, upper_bound=estimate + margin)
 
     # The column means of a few rows overfit them. So take the upper bound from one constant for all columns.
     pooled_constant = np.array(1 / targets.shape[-1] if has_classes else targets.mean())
     high = float(entry_loss(pooled_constant, targets).mean()) + margin
-    return Chance(estimate=high, low=estimate - margin, high=high)
+    return ConstantPredictionLoss(estimate=high, lower_bound=estimate - margin, upper_bound=high)

@@ -7,9 +7,9 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...core.models.tensors import pytorch
-from .._inspection.signs import Sign, fault_sign
-from .steps import EARLY_STEPS, checksum, find_with_gradient
+from ...core.models.tensors import import_torch
+from .._inspection.signs import FaultSign, make_fault_sign
+from .steps import NUM_GRADIENT_CHECK_STEPS, checksum, find_parameter_with_gradient
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
@@ -18,58 +18,58 @@ _NORM_TOLERANCE = 1e-4  # relative, of two norms at one limit: rounding in float
 _MIN_FAULTY_STEPS = 3  # in a row with a misplaced clip: a skipped step leaves its calls to the next one
 
 
-class _Norms(NamedTuple):
+class _GradientNorms(NamedTuple):
     """The two norms of all gradients together that a clip may limit."""
 
     euclidean: float
     maximum: float
 
 
-def _measure_gradients(models: Iterable[nn.Module]) -> _Norms:
+def _compute_gradient_norms(models: Iterable[nn.Module]) -> _GradientNorms:
     """Return the Euclidean norm and the largest entry of all dense gradients of some models."""
-    torch = pytorch()
+    torch = import_torch()
     gradients = {id(p): p.grad for model in models for p in model.parameters()}.values()
     dense = [g.detach() for g in gradients if g is not None and type(g) is torch.Tensor and not g.is_sparse]
     dense = [g for g in dense if g.numel() and not g.is_meta]
     if not dense:
-        return _Norms(0.0, 0.0)
+        return _GradientNorms(0.0, 0.0)
 
     device = dense[0].device
     norms = [torch.linalg.vector_norm(g, order).to(device) for g in dense for order in (2, math.inf)]
     on_host = torch.stack(norms).tolist()  # one copy, since each waits for the device
-    return _Norms(euclidean=math.hypot(*on_host[::2]), maximum=max(on_host[1::2]))
+    return _GradientNorms(euclidean=math.hypot(*on_host[::2]), maximum=max(on_host[1::2]))
 
 
-class ManualClipping:
+class ManualClippingDetector:
     """Detects a clip by its effect: it brings gradients of different norms down to the same one.
 
     A constant weight or an average also shrinks the gradients, but not to the same norm.
     """
 
     def __init__(self) -> None:
-        self._after_backward: _Norms | None = None
+        self._norms_after_backward: _GradientNorms | None = None
         self._last_shrinkage: list[tuple[float, float]] = []  # each norm before and after gradients last shrank
 
-    def read(self, models: Iterable[nn.Module]) -> None:
+    def record_gradient_norms(self, models: Iterable[nn.Module]) -> None:
         """Measure the gradients as a backward pass has left them."""
-        self._after_backward = _measure_gradients(models)
+        self._norms_after_backward = _compute_gradient_norms(models)
 
-    def forget(self) -> None:
+    def forget_gradient_norms(self) -> None:
         """Drop that measurement, since the next change of the gradients has a known cause."""
-        self._after_backward = None
+        self._norms_after_backward = None
 
-    def detect(self, models: Iterable[nn.Module]) -> bool:
-        """Return whether the user's own code seems to have clipped the gradients since `read` measured them.
+    def detect_clipping(self, models: Iterable[nn.Module]) -> bool:
+        """Return whether the user's own code seems to have clipped the gradients since `record_gradient_norms` measured them.
 
         Clipping brings gradients of different norms down to the same norm, so this shrinkage is compared with the
         previous one, in both the Euclidean and the maximum norm. The call consumes the measurement, and stores the new
         shrinkage.
         """
-        norms_before = self._after_backward
-        self._after_backward = None
+        norms_before = self._norms_after_backward
+        self._norms_after_backward = None
         if norms_before is None:
             return False
-        norms_after = _measure_gradients(models)
+        norms_after = _compute_gradient_norms(models)
         has_shrunk = 0 < norms_after.euclidean < (1 - _NORM_TOLERANCE) * norms_before.euclidean < math.inf
         if not has_shrunk:
             return False
@@ -87,29 +87,31 @@ class ManualClipping:
         return False
 
 
-class ClipOrder:
-    """Checks that a clip comes once, between the last backward pass and the step. `line` is the user's that clips."""
+class ClipOrderCheck:
+    """Checks that a clip comes once, between the last backward pass and the step. `clip_source_line` is the user's that clips."""
 
     def __init__(self) -> None:
-        self.line = ""
-        self._parameter: weakref.ref[Tensor] | None = None
+        self.clip_source_line = ""
+        self._sentinel_parameter: weakref.ref[Tensor] | None = None
         self._gradient_checksum = 0.0
-        self._early_steps = 0
-        self._ineffective_steps = 0
+        self._num_early_clip_steps = 0
+        self._num_ineffective_clip_steps = 0
 
     def remember_gradient(self, models: Iterable[nn.Module]) -> None:
         """Remember one parameter's gradient as a backward pass has left it, to see whether anything changes it."""
-        parameter = find_with_gradient([p for model in models for p in model.parameters()])
+        parameter = find_parameter_with_gradient([p for model in models for p in model.parameters()])
         if parameter is None or parameter.grad is None or parameter.grad.is_sparse:
-            self._parameter = None
+            self._sentinel_parameter = None
         else:
             self._gradient_checksum = checksum(parameter.grad)
-            self._parameter = weakref.ref(parameter)
+            self._sentinel_parameter = weakref.ref(parameter)
 
-    def check_step(self, events: Sequence[str], counts: Mapping[str, int], *, can_accumulate: bool) -> Iterator[Sign]:
+    def check_step(
+        self, events: Sequence[str], event_counts: Mapping[str, int], *, can_accumulate: bool
+    ) -> Iterator[FaultSign]:
         """At an optimizer step, yield a sign if gradient clipping has been misplaced for several steps in a row.
 
-        `events` lists, in order, what happened since the last step ("backward", "clip", …), and `counts` has the number
+        `events` lists, in order, what happened since the last step ("backward", "clip", …), and `event_counts` has the number
         of each event in the whole loop. `can_accumulate` says that several backward passes in a step mean gradient
         accumulation, and not a closure or several optimizers.
         """
@@ -117,36 +119,38 @@ class ClipOrder:
         clips_each_batch = events.count("clip") > 1 and events.count("backward") > 1
         follows_skipped_step = events.count("scaler step") >= 2
         is_early = can_accumulate and clips_each_batch and not follows_skipped_step
-        self._early_steps = self._early_steps + 1 if is_early else 0
-        if self._early_steps == _MIN_FAULTY_STEPS:
+        self._num_early_clip_steps = self._num_early_clip_steps + 1 if is_early else 0
+        if self._num_early_clip_steps == _MIN_FAULTY_STEPS:
             sentence = "the gradients are clipped after each accumulated batch, which weights the earlier ones less"
             advice = "clip once, just before the step"
-            yield fault_sign("clipping during accumulation", sentence, advice, self.line)
+            yield make_fault_sign("clipping during accumulation", sentence, advice, self.clip_source_line)
 
         # Second fault: the last clip precedes the last backward pass, and so does nothing. Clipping by hand is exempt,
         # since it is detected only by its effect.
-        is_misplaced = _precedes_last_backward(events) and not counts["clip by hand"]
-        is_ineffective = is_misplaced and not self._may_gradient_have_changed(counts)
-        self._ineffective_steps = self._ineffective_steps + 1 if is_ineffective else 0
-        if self._ineffective_steps == _MIN_FAULTY_STEPS:
+        is_misplaced = _is_clip_before_last_backward(events) and not event_counts["clip by hand"]
+        is_ineffective = is_misplaced and not self._may_gradient_have_changed(event_counts)
+        self._num_ineffective_clip_steps = self._num_ineffective_clip_steps + 1 if is_ineffective else 0
+        if self._num_ineffective_clip_steps == _MIN_FAULTY_STEPS:
             sentence = (
                 "the gradients are clipped before the backward pass or after the step, where that changes nothing"
             )
-            yield fault_sign("clipping without effect", sentence, "clip between backward() and step()", self.line)
+            yield make_fault_sign(
+                "clipping without effect", sentence, "clip between backward() and step()", self.clip_source_line
+            )
 
-    def _may_gradient_have_changed(self, counts: Mapping[str, int]) -> bool:
+    def _may_gradient_have_changed(self, event_counts: Mapping[str, int]) -> bool:
         """Return whether anything but a scaler, such as manual clipping, may have changed the remembered gradient."""
-        if counts["step"] > EARLY_STEPS:  # gradients are no longer read
+        if event_counts["step"] > NUM_GRADIENT_CHECK_STEPS:  # gradients are no longer read
             return True
-        if self._parameter is None or counts["scale"]:
+        if self._sentinel_parameter is None or event_counts["scale"]:
             return False
-        parameter = self._parameter()
+        parameter = self._sentinel_parameter()
         if parameter is None or parameter.grad is None:
             return False
         return abs(checksum(parameter.grad) - self._gradient_checksum) > 0  # false for the NaN of a sharded gradient
 
 
-def _precedes_last_backward(events: Sequence[str]) -> bool:
+def _is_clip_before_last_backward(events: Sequence[str]) -> bool:
     """Return whether a step has a clip and a backward pass, and no clip comes after its last backward pass."""
     if "clip" not in events or "backward" not in events:
         return False

@@ -7,105 +7,126 @@ import weakref
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from ...core.models.tensors import arrays_in, pytorch
-from .._inspection.examples import ENOUGH_EXAMPLES, Example, Tokenizer, read_examples
+from ...core.models.tensors import arrays_by_path, import_torch
+from .._inspection.examples import MIN_EXAMPLES_FOR_PATTERN, TokenizedExample, Tokenizer, read_tokenized_examples
 from .._inspection.graph import Trace
-from .._inspection.signs import Sign
-from .._inspection.target_checks import SETTLED_STEPS, Targets, read_targets, target_signs
-from .._inspection.token_checks import show_example, token_signs
-from .._inspection.weight_checks import frozen_head_signs, silent_matrix_signs, untrained_model_signs
-from .first_passes import Call, unwrap_module, with_keywords
+from .._inspection.signs import FaultSign
+from .._inspection.target_checks import (
+    MIN_STEPS_TO_LEARN_LABELS,
+    PerTargetResults,
+    check_learned_targets,
+    read_per_target_results,
+)
+from .._inspection.token_checks import check_tokens_and_labels, format_first_example
+from .._inspection.weight_checks import (
+    check_pretrained_weights,
+    find_frozen_random_head,
+    find_matrices_without_gradient,
+)
+from .first_passes import ModelCall, convert_args_to_keywords, unwrap_module
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
-_MAX_BATCHES = 64  # whose targets are kept: with 8 examples in each, a class with 5% of them can be judged
-_DENSE_PASSES = 128  # in which all targets are read; later ever fewer are, so that the kept ones span half of the run
-_SILENT_STEPS = 8  # in which a matrix has had no gradient: by then LoRA's second factor has left 0, also in a warm-up
+_MAX_STORED_BATCHES = 64  # whose targets are kept: with 8 examples in each, a class with 5% of them can be judged
+_NUM_FULLY_READ_PASSES = (
+    128  # in which all targets are read; later ever fewer are, so that the kept ones span half of the run
+)
+_MIN_STEPS_WITHOUT_GRADIENT = (
+    8  # in which a matrix has had no gradient: by then LoRA's second factor has left 0, also in a warm-up
+)
 
 
-class FineTuning:
-    """Follows the model that a loop trains. `example` is its first example as text, where a tokenizer is at hand."""
+class FineTuningChecks:
+    """Follows the model that a loop trains. `example_text` is its first example as text, where a tokenizer is at hand."""
 
     def __init__(self, tokenizer: Tokenizer | None):
         self.tokenizer = tokenizer
-        self.example = ""
+        self.example_text = ""
         self.reset()
 
     def reset(self) -> None:
         """Forget what was read: another model is trained from here on."""
         self._model: weakref.ref[nn.Module] | None = None
-        self._examples: list[Example] = []
+        self._examples: list[TokenizedExample] = []
         self._are_examples_checked = False
-        self._targets: collections.deque[tuple[int, Targets]] = collections.deque(maxlen=_MAX_BATCHES)
-        self._pass_count = 0
-        self._step_count = 0
-        self._silent: set[str] | None = None  # the trainable parameters that have had no gradient yet
+        self._recent_target_results: collections.deque[tuple[int, PerTargetResults]] = collections.deque(
+            maxlen=_MAX_STORED_BATCHES
+        )
+        self._num_passes = 0
+        self._num_steps = 0
+        self._names_without_gradient: set[str] | None = None  # the trainable parameters that have had no gradient yet
 
-    def read_pass(self, loss: Tensor, call: Call, trace: Trace | None) -> Iterator[Sign]:
+    def check_pass(self, loss: Tensor, call: ModelCall, trace: Trace | None) -> Iterator[FaultSign]:
         """Just before a backward pass, collect its examples and per-target losses, and yield any signs of faults.
 
         `call` is the model's last call, and `trace` the recorded graph of this pass, if there is one.
         """
-        self._pass_count += 1
+        self._num_passes += 1
         model = unwrap_module(call.module)
 
         # At the first pass, check the initial weights.
         if self._model is None:
             self._model = weakref.ref(model)
-            yield from untrained_model_signs(model)
+            yield from check_pretrained_weights(model)
             if trace is not None:
-                yield from frozen_head_signs(trace, model)
+                yield from find_frozen_random_head(trace, model)
 
         # Collect text examples until there are enough. Give up after as many passes, since the model may take no text.
-        if not self._are_examples_checked and self._pass_count <= ENOUGH_EXAMPLES:
-            self._examples += read_examples(with_keywords(call).kwargs)
-            if len(self._examples) >= ENOUGH_EXAMPLES:
+        if not self._are_examples_checked and self._num_passes <= MIN_EXAMPLES_FOR_PATTERN:
+            self._examples += read_tokenized_examples(convert_args_to_keywords(call).kwargs)
+            if len(self._examples) >= MIN_EXAMPLES_FOR_PATTERN:
                 yield from self._check_examples()
 
         # Read the targets in every pass at first, and then at growing intervals.
-        reading_interval = 1 + self._pass_count // _DENSE_PASSES
-        if self._pass_count % reading_interval == 0:
-            inputs = arrays_in((call.args, call.kwargs)).values()
+        reading_interval = 1 + self._num_passes // _NUM_FULLY_READ_PASSES
+        if self._num_passes % reading_interval == 0:
+            inputs = arrays_by_path((call.args, call.kwargs)).values()
             example_count = next((len(array) for array in inputs if array.ndim), 0)
-            targets = read_targets(loss, example_count)
+            targets = read_per_target_results(loss, example_count)
             if targets is not None:
-                self._targets.append((self._pass_count, targets))
+                self._recent_target_results.append((self._num_passes, targets))
 
-    def read_step(self) -> Iterator[Sign]:
+    def check_step_gradients(self) -> Iterator[FaultSign]:
         """At each of the first optimizer steps, note which parameters have a gradient; then report those that had none.
 
-        `_silent` holds the names of the trainable parameters whose gradient has been missing or 0 in every step so far.
+        `_names_without_gradient` holds the names of the trainable parameters whose gradient has been missing or 0 in every step so far.
         """
-        self._step_count += 1
+        self._num_steps += 1
         model = self._find_model()
-        if model is None or self._step_count > _SILENT_STEPS:
+        if model is None or self._num_steps > _MIN_STEPS_WITHOUT_GRADIENT:
             return
 
         parameters = dict(model.named_parameters())
-        if self._silent is None:
-            self._silent = {name for name, parameter in parameters.items() if parameter.requires_grad}
-        self._silent &= parameters.keys()
-        self._silent -= _find_nonzero_gradients({name: parameters[name] for name in self._silent})
+        if self._names_without_gradient is None:
+            self._names_without_gradient = {name for name, parameter in parameters.items() if parameter.requires_grad}
+        self._names_without_gradient &= parameters.keys()
+        self._names_without_gradient -= _find_nonzero_gradients(
+            {name: parameters[name] for name in self._names_without_gradient}
+        )
 
-        if self._step_count == _SILENT_STEPS:
-            are_zero = all(parameters[name].grad is not None for name in self._silent)
-            yield from silent_matrix_signs(parameters, self._silent, are_zero=are_zero)
+        if self._num_steps == _MIN_STEPS_WITHOUT_GRADIENT:
+            are_zero = all(parameters[name].grad is not None for name in self._names_without_gradient)
+            yield from find_matrices_without_gradient(
+                parameters, self._names_without_gradient, are_gradients_zero=are_zero
+            )
 
-    def finish(self) -> Iterator[Sign]:
+    def finish(self) -> Iterator[FaultSign]:
         """Check the examples of a run that was too short to have done so."""
         if not self._are_examples_checked:
             yield from self._check_examples()
 
-    def find_unlearned_targets(self, place: str) -> Iterator[Sign]:
-        """Judge the targets of the last third of the run. `place` is the line of the backward pass."""
-        recent = [targets for number, targets in self._targets if 3 * number > 2 * self._pass_count]
-        return target_signs(recent, self.tokenizer, place, is_settled=self._step_count >= SETTLED_STEPS)
+    def find_unlearned_targets(self, location: str) -> Iterator[FaultSign]:
+        """Judge the targets of the last third of the run. `location` is the line of the backward pass."""
+        recent = [targets for number, targets in self._recent_target_results if 3 * number > 2 * self._num_passes]
+        return check_learned_targets(
+            recent, self.tokenizer, location, has_trained_enough=self._num_steps >= MIN_STEPS_TO_LEARN_LABELS
+        )
 
     def _find_model(self) -> nn.Module | None:
         return None if self._model is None else self._model()
 
-    def _check_examples(self) -> Iterator[Sign]:
+    def _check_examples(self) -> Iterator[FaultSign]:
         self._are_examples_checked = True
         examples = self._examples
         self._examples = []
@@ -113,8 +134,8 @@ class FineTuning:
         if model is None or not examples:
             return
         if self.tokenizer is not None:
-            self.example = show_example(examples, model, self.tokenizer)
-        yield from token_signs(examples, model, self.tokenizer)
+            self.example_text = format_first_example(examples, model, self.tokenizer)
+        yield from check_tokens_and_labels(examples, model, self.tokenizer)
 
 
 def _find_nonzero_gradients(parameters: dict[str, Tensor]) -> set[str]:
@@ -122,7 +143,7 @@ def _find_nonzero_gradients(parameters: dict[str, Tensor]) -> set[str]:
 
     Sparse and sharded gradients count as nonzero, since reading them is slow or would communicate.
     """
-    torch = pytorch()
+    torch = import_torch()
     gradients = {name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None}
     dense = {
         name: gradient

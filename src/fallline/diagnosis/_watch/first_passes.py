@@ -10,31 +10,36 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from ...core.models.tensors import arrays_in, as_array, is_tensor, map_arrays, pytorch
-from ...core.models.torch_state import module_kept, random_state_kept
+from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor, map_arrays
+from ...core.models.torch_state import preserving_module, preserving_random_state
 from .._collectives import without_collectives
 from .._inspection import finite_checks, graph, torch_checks
-from .._inspection.flow_checks import Probe, dependence_signs
+from .._inspection.flow_checks import ModelRerunner, check_prediction_dependence
 from .._inspection.graph import Node, Trace
-from .._inspection.label_checks import TARGET_ADVICE, find_badly_scaled_targets, input_signs, label_signs
-from .._inspection.loss_checks import direction_signs, loss_signs
-from .._inspection.signs import Sign, fault_sign
-from .._inspection.terms import find_inert, list_inert
-from .._inspection.torch_trace import Recorder, intercept_calls
-from .._side_effects import SideEffects
+from .._inspection.label_checks import (
+    STANDARDIZE_TARGETS_ADVICE,
+    check_first_layer_inputs,
+    check_ignored_labels,
+    find_badly_scaled_targets,
+)
+from .._inspection.loss_checks import check_loss_direction, check_loss_formula
+from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.terms import find_gradient_free_terms, list_gradient_free_terms
+from .._inspection.torch_trace import TraceRecorder, intercept_calls
+from .._side_effects import SideEffectRestorer
 
 if TYPE_CHECKING:
     from jaxtyping import PyTree
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
-_INSPECTED_PASSES = 3  # of each model: an adversarial training has up to three losses
+_NUM_INSPECTED_PASSES = 3  # of each model: an adversarial training has up to three losses
 _MAX_LATER_MODELS = 8  # that are inspected when they come in later stages or folds; a loop may make one at each step
 _MAX_RECORDED_CALLS = 64  # of a model without a backward pass, after which recording is given up
 _WRAPPER_CLASSES = ("OptimizedModule", "DistributedDataParallel", "DataParallel")
 _SHARDED_CLASS_WORDS = ("FSDP", "FullySharded", "DeepSpeed")
 
 
-class Call(NamedTuple):
+class ModelCall(NamedTuple):
     """A call of a model."""
 
     module: nn.Module
@@ -49,7 +54,7 @@ def unwrap_module(module: nn.Module) -> nn.Module:
     return module
 
 
-def with_keywords(call: Call) -> Call:
+def convert_args_to_keywords(call: ModelCall) -> ModelCall:
     """Return the call with its positional arguments passed by name, where the model's `forward` allows that."""
     if not call.args:
         return call
@@ -63,7 +68,7 @@ def with_keywords(call: Call) -> Call:
     names = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
     if len(names) < len(call.args):
         return call
-    return Call(call.module, (), dict(zip(names, call.args, strict=True)) | call.kwargs)
+    return ModelCall(call.module, (), dict(zip(names, call.args, strict=True)) | call.kwargs)
 
 
 def is_sharded(module: nn.Module) -> bool:
@@ -80,7 +85,7 @@ def _is_compiled(module: nn.Module) -> bool:
 
 
 @contextlib.contextmanager
-def isolated(call: Call, *, evaluation: bool) -> Generator[tuple[tuple[object, ...], dict[str, object]]]:
+def isolate_call(call: ModelCall, *, evaluation: bool) -> Generator[tuple[tuple[object, ...], dict[str, object]]]:
     """Open a context in which a call can be repeated without a trace, and give it copies of the call's arguments.
 
     Inside, gradients and communication are off, and with `evaluation` the model is in evaluation mode. Afterwards the
@@ -88,11 +93,11 @@ def isolated(call: Call, *, evaluation: bool) -> Generator[tuple[tuple[object, .
     """
     module = unwrap_module(call.module)
     with (
-        SideEffects(module, call.args, call.kwargs) as effects,
-        module_kept(module, evaluation=evaluation),
-        random_state_kept(0, {p.device for p in module.parameters()}),
+        SideEffectRestorer(module, call.args, call.kwargs) as effects,
+        preserving_module(module, in_eval_mode=evaluation),
+        preserving_random_state(0, {p.device for p in module.parameters()}),
         without_collectives(),
-        pytorch().no_grad(),
+        import_torch().no_grad(),
     ):
         copies = map_arrays(lambda _, a: a.detach().clone() if is_tensor(a) else a, (call.args, call.kwargs))
         with effects.recording():
@@ -104,7 +109,7 @@ def remove_function_mode(function_mode: object) -> bool:
 
     While a mode handles a call, such as `backward`, it is not on the stack.
     """
-    overrides = pytorch().overrides
+    overrides = import_torch().overrides
     stack = overrides._get_current_function_mode_stack()
     if not any(other is function_mode for other in stack):
         return False
@@ -117,7 +122,9 @@ def remove_function_mode(function_mode: object) -> bool:
     return True
 
 
-def replay(call: Call, *, evaluation: bool, checks: bool = False, samples: bool = False) -> tuple[Trace, Tensor] | None:
+def replay_model_call(
+    call: ModelCall, *, evaluation: bool, checks: bool = False, samples: bool = False
+) -> tuple[Trace, Tensor] | None:
     """Run a model's call again without side effects, and return the recorded graph and the predictions.
 
     Return None if the call fails or the model is sharded. `evaluation` selects evaluation mode. With `checks` the graph
@@ -126,46 +133,46 @@ def replay(call: Call, *, evaluation: bool, checks: bool = False, samples: bool 
     if is_sharded(call.module):
         return None
     module = unwrap_module(call.module)
-    recorder = Recorder(checks=checks, samples=samples)
-    recorder.add_module(module)
+    recorder = TraceRecorder(checks=checks, samples=samples)
+    recorder.register_module(module)
     recorder.outermost_layer = type(module).__name__
 
-    with contextlib.suppress(Exception), isolated(call, evaluation=evaluation) as (args, kwargs):
-        for path, tensor in arrays_in((args, kwargs)).items():
+    with contextlib.suppress(Exception), isolate_call(call, evaluation=evaluation) as (args, kwargs):
+        for path, tensor in arrays_by_path((args, kwargs)).items():
             if is_tensor(tensor):
-                recorder.add_data(path, tensor)
+                recorder.register_batch_tensor(path, tensor)
         with intercept_calls(recorder):
             output = module.forward(*args, **kwargs)  # calling `forward` directly bypasses the hooks on the model
 
         # Take the first output that is not a scalar, since a model may return its loss before its predictions.
-        tensors = [array for array in arrays_in(getattr(output, "logits", output)).values() if is_tensor(array)]
+        tensors = [array for array in arrays_by_path(getattr(output, "logits", output)).values() if is_tensor(array)]
         predictions = next((tensor for tensor in tensors if tensor.ndim), tensors[0])
         return recorder.finish(predictions), predictions
     return None
 
 
-class FirstPasses:
+class FirstPassInspector:
     """Records the operations from the first call of a model to the backward pass, and checks them.
 
-    The recording is made by a `TorchFunctionMode`. `trace` is the last complete one.
+    The recording is made by a `TorchFunctionMode`. `last_trace` is the last complete one.
     """
 
     def __init__(self) -> None:
         """Start without a recording, and with full budgets of passes, model calls and further models to record."""
-        self.trace: Trace | None = None
-        self._passes_left = _INSPECTED_PASSES
+        self.last_trace: Trace | None = None
+        self._passes_left = _NUM_INSPECTED_PASSES
         self._calls_left = _MAX_RECORDED_CALLS
         self._models_left = _MAX_LATER_MODELS
-        self._models: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those that have been recorded
-        self._unregistered: dict[Node, Tensor] = {}  # tensors that get gradients but are no parameters
-        self._traces_with_inert_terms: list[Trace] = []  # whose loss has a summand without a gradient
+        self._recorded_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those that have been recorded
+        self._unregistered_tensors: dict[Node, Tensor] = {}  # tensors that get gradients but are no parameters
+        self._gradient_free_term_traces: list[Trace] = []  # whose loss has a summand without a gradient
 
         # The recording that is under way.
-        self._recorder: Recorder | None = None
+        self._recorder: TraceRecorder | None = None
         self._function_mode: object = None
-        self._calls: list[Call] = []
+        self._model_calls: list[ModelCall] = []
         self._gradient_hooks = contextlib.ExitStack()
-        self._paused_by: nn.Module | None = None
+        self._pausing_module: nn.Module | None = None
 
     @property
     def is_recording(self) -> bool:
@@ -173,75 +180,75 @@ class FirstPasses:
 
     def has_varying_targets(self) -> bool:
         """Return whether a loss function of the last recorded pass has targets that are not all equal."""
-        comparisons = [] if self.trace is None else self.trace.comparisons
+        comparisons = [] if self.last_trace is None else self.last_trace.loss_function_calls
         all_targets = (comparison.target_values for comparison in comparisons)
         return any(targets is not None and targets.size and targets.min() < targets.max() for targets in all_targets)
 
     def restart_for_new_model(self, model: nn.Module) -> bool:
         """Record further passes if a new trainable model runs after the recorded ones. Return whether one does."""
         is_unfinished = self._passes_left > 0 and self._calls_left > 0
-        if is_unfinished or not self._models_left or unwrap_module(model) in self._models:
+        if is_unfinished or not self._models_left or unwrap_module(model) in self._recorded_models:
             return False
-        if not pytorch().is_grad_enabled() or not any(p.requires_grad for p in model.parameters()):
+        if not import_torch().is_grad_enabled() or not any(p.requires_grad for p in model.parameters()):
             return False
 
-        self._passes_left = _INSPECTED_PASSES
+        self._passes_left = _NUM_INSPECTED_PASSES
         self._calls_left = _MAX_RECORDED_CALLS
         self._models_left -= 1
         return True
 
-    def begin(self, call: Call, model: nn.Module) -> None:
+    def begin_recording(self, call: ModelCall, model: nn.Module) -> None:
         """Begin or continue to record a pass, at an outermost `call` of `model` or of one of its parts.
 
         Recording is given up once its budgets are spent, or if the model has uninitialized lazy parameters. It pauses
         during a call without gradients, and inside a compiled module.
         """
-        torch = pytorch()
+        torch = import_torch()
         is_finished = self._passes_left <= 0 or self._calls_left <= 0
         if is_finished or any(map(torch.nn.parameter.is_lazy, model.parameters())):
             self.discard_recording()
             return
         if not torch.is_grad_enabled():
-            self.pause(call.module)
+            self.pause_inside_module(call.module)
             return
 
         # Stop intercepting while the recorder is set up, so that its own PyTorch calls are not recorded.
         self._calls_left -= 1
         self._stop_intercepting()
         if self._recorder is None:
-            self._recorder = Recorder(checks=True)
-        self._recorder.add_module(unwrap_module(model))
-        self._models.add(unwrap_module(model))
+            self._recorder = TraceRecorder(checks=True)
+        self._recorder.register_module(unwrap_module(model))
+        self._recorded_models.add(unwrap_module(model))
 
         # Mark the arguments as data, unless they depend on parameters, as the output of another model does.
-        call = with_keywords(call)
-        self._calls.append(call)
-        for path, tensor in arrays_in((call.args, call.kwargs)).items():
-            if is_tensor(tensor) and not self._recorder.node_of(tensor).is_trained:
-                self._recorder.add_data(path, tensor)
+        call = convert_args_to_keywords(call)
+        self._model_calls.append(call)
+        for path, tensor in arrays_by_path((call.args, call.kwargs)).items():
+            if is_tensor(tensor) and not self._recorder.get_producer_node(tensor).depends_on_parameters:
+                self._recorder.register_batch_tensor(path, tensor)
 
         if _is_compiled(call.module):
-            self._paused_by = call.module  # a function mode would make it compile again
+            self._pausing_module = call.module  # a function mode would make it compile again
         else:
             self._start_intercepting()
 
-    def enter(self, module: nn.Module) -> None:
+    def on_module_enter(self, module: nn.Module) -> None:
         """Pause inside attention in evaluation mode, which takes its fused kernel only without a function mode."""
-        layers = pytorch().nn
+        layers = import_torch().nn
         attention = layers.MultiheadAttention | layers.TransformerEncoderLayer | layers.TransformerEncoder
         if not module.training and isinstance(module, attention):
-            self.pause(module)
+            self.pause_inside_module(module)
 
-    def pause(self, module: nn.Module) -> None:
+    def pause_inside_module(self, module: nn.Module) -> None:
         """Record nothing until this module is left."""
-        if self._paused_by is None:
-            self._paused_by = module
+        if self._pausing_module is None:
+            self._pausing_module = module
             self._stop_intercepting()
 
-    def leave(self, module: nn.Module) -> None:
+    def on_module_exit(self, module: nn.Module) -> None:
         """Continue to record if this module had paused the recording."""
-        if module is self._paused_by:
-            self._paused_by = None
+        if module is self._pausing_module:
+            self._pausing_module = None
             if self._recorder is not None:
                 self._start_intercepting()
 
@@ -249,7 +256,7 @@ class FirstPasses:
         """Pass all calls of PyTorch to the recorder, unless a function mode of the user's is active."""
         assert self._recorder is not None
         # The user's mode would remove ours when it ends, in place of itself.
-        stack = pytorch().overrides._get_current_function_mode_stack()
+        stack = import_torch().overrides._get_current_function_mode_stack()
         if self._function_mode is None and all(type(other).__name__ == "DeviceContext" for other in stack):
             self._function_mode = intercept_calls(self._recorder).__enter__()
 
@@ -261,19 +268,19 @@ class FirstPasses:
     def discard_recording(self) -> None:
         """End the recording that is under way, without a result."""
         if self._recorder is not None:
-            self._recorder.is_on = False
+            self._recorder.is_recording = False
         self._recorder = None
-        self._calls = []
-        self._paused_by = None
+        self._model_calls = []
+        self._pausing_module = None
         self._gradient_hooks.close()
         self._stop_intercepting()
 
-    def stop(self, *, for_good: bool) -> None:
-        """End the recording of the present models; with `for_good` that of later ones too."""
+    def stop_recording(self, *, permanently: bool) -> None:
+        """End the recording of the present models; with `permanently` that of later ones too."""
         self._passes_left = 0
-        if for_good:
+        if permanently:
             self._models_left = 0
-        self._unregistered = {}
+        self._unregistered_tensors = {}
         self.discard_recording()
 
     def before_backward(self, loss: Tensor, is_scaled: bool) -> None:
@@ -284,70 +291,76 @@ class FirstPasses:
         self._passes_left -= 1
         if recorder.error is not None:
             raise recorder.error
-        self.trace = recorder.finish(loss)
+        self.last_trace = recorder.finish(loss)
         if not is_scaled:
             self._gradient_hooks.enter_context(recorder.checking_gradients(loss))
 
-    def after_backward(self, batch_sizes: Collection[int], pass_name: str) -> Iterator[Sign]:
+    def after_backward(self, batch_sizes: Collection[int], pass_name: str) -> Iterator[FaultSign]:
         """End the recording of a pass, and yield the signs of faults in it.
 
         `batch_sizes` are those of the loop's data loaders, and `pass_name` names the pass in messages.
         """
         recorder = self._recorder
-        calls = self._calls
-        trace = self.trace
+        calls = self._model_calls
+        trace = self.last_trace
         self.discard_recording()
         if recorder is None or trace is None:
             return
 
-        is_first_pass = self._passes_left == _INSPECTED_PASSES - 1
+        is_first_pass = self._passes_left == _NUM_INSPECTED_PASSES - 1
         yield from _check_trace(trace, pass_name, is_first_pass=is_first_pass)
 
         # A term of the loss without a gradient (an inert one) is a fault only if it changes between passes. So keep
         # such traces until the last inspected pass.
-        if list_inert(trace):
-            self._traces_with_inert_terms.append(trace)
+        if list_gradient_free_terms(trace):
+            self._gradient_free_term_traces.append(trace)
         if self._passes_left <= 0:
-            traces = self._traces_with_inert_terms
-            self._traces_with_inert_terms = []
-            yield from find_inert(traces)
+            traces = self._gradient_free_term_traces
+            self._gradient_free_term_traces = []
+            yield from find_gradient_free_terms(traces)
 
-        self._unregistered = recorder.unregistered
+        self._unregistered_tensors = recorder.unregistered_tensors
 
         # Rerunning the model on altered inputs is costly, so it is done only for a first pass with a single call.
-        if len(calls) == 1 and np.isfinite(trace.value) and is_first_pass:
+        if len(calls) == 1 and np.isfinite(trace.loss_value) and is_first_pass:
             yield from _check_dependence(trace, calls[0], batch_sizes)
 
-    def registration_signs(self, ids_in_optimizers: Collection[int]) -> Iterator[Sign]:
+    def find_unregistered_tensors(self, ids_in_optimizers: Collection[int]) -> Iterator[FaultSign]:
         """Yield a sign if the last recorded pass used trainable tensors that no module or optimizer holds."""
-        unregistered = self._unregistered
-        self._unregistered = {}
-        if self.trace is not None:
-            yield from torch_checks.registration_signs(self.trace, unregistered, list(self._models), ids_in_optimizers)
+        unregistered = self._unregistered_tensors
+        self._unregistered_tensors = {}
+        if self.last_trace is not None:
+            yield from torch_checks.find_unregistered_weights(
+                self.last_trace, unregistered, list(self._recorded_models), ids_in_optimizers
+            )
 
 
-def _check_trace(trace: Trace, pass_name: str, *, is_first_pass: bool) -> Iterator[Sign]:
+def _check_trace(trace: Trace, pass_name: str, *, is_first_pass: bool) -> Iterator[FaultSign]:
     """Yield the signs of faults that one recorded pass shows in its labels, its loss, its gradients and its data.
 
     `pass_name` names the pass in messages. Float16 underflow is reported only for the first pass.
     """
-    yield from label_signs(trace)
-    yield from loss_signs(trace)
-    yield from finite_checks.operation_signs(trace, pass_name)
-    yield from direction_signs(trace)
+    yield from check_ignored_labels(trace)
+    yield from check_loss_formula(trace)
+    yield from finite_checks.find_nonfinite_operation(trace, pass_name)
+    yield from check_loss_direction(trace)
 
-    if trace.underflow is not None and is_first_pass:
-        sentence = f"the gradient at {trace.underflow} is too small for float16, and there is no loss scale"
-        yield fault_sign("underflow", sentence, "use torch.amp.GradScaler, or bfloat16", trace.underflow.where)
+    if trace.underflow_node is not None and is_first_pass:
+        sentence = f"the gradient at {trace.underflow_node} is too small for float16, and there is no loss scale"
+        yield make_fault_sign(
+            "underflow", sentence, "use torch.amp.GradScaler, or bfloat16", trace.underflow_node.location
+        )
 
-    yield from input_signs(trace)
+    yield from check_first_layer_inputs(trace)
     badly_scaled = find_badly_scaled_targets(trace)
     if badly_scaled is not None:
         comparison, sentence = badly_scaled
-        yield fault_sign("badly scaled targets", sentence, TARGET_ADVICE, comparison.node.where, certain=False)
+        yield make_fault_sign(
+            "badly scaled targets", sentence, STANDARDIZE_TARGETS_ADVICE, comparison.node.location, is_certain=False
+        )
 
 
-def _check_dependence(trace: Trace, call: Call, batch_sizes: Collection[int]) -> Iterator[Sign]:
+def _check_dependence(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) -> Iterator[FaultSign]:
     """Rerun a model's `call` on altered inputs, and yield signs of predictions that depend on the wrong inputs.
 
     `trace` is the recorded training pass, and `batch_sizes` are those of the loop's data loaders.
@@ -355,19 +368,19 @@ def _check_dependence(trace: Trace, call: Call, batch_sizes: Collection[int]) ->
 
     def predict(arguments: PyTree, samples: bool) -> tuple[Trace, np.ndarray | None]:
         """Rerun the call on other (args, kwargs), and return its trace and a few classes of each prediction."""
-        replayed = replay(Call(call.module, *arguments), evaluation=True, samples=samples)
+        replayed = replay_model_call(ModelCall(call.module, *arguments), evaluation=True, samples=samples)
         if replayed is None:
             return Trace(), None
         new_trace, predictions = replayed
 
         # The loss function's class axis applies only if the model's output enters it without a reshape.
-        comparison = trace.comparisons[0]
-        enters_loss_as_is = tuple(predictions.shape) == comparison.predictions.shape
-        class_axis = comparison.node.axis if enters_loss_as_is else -1
-        return new_trace, np.array(as_array(graph.outline(predictions, class_axis)))
+        comparison = trace.loss_function_calls[0]
+        enters_loss_as_is = tuple(predictions.shape) == comparison.prediction_node.shape
+        class_axis = comparison.node.class_axis if enters_loss_as_is else -1
+        return new_trace, np.array(as_array(graph.sample_class_columns(predictions, class_axis)))
 
     # The first axis is known to count examples only if its length is the batch size of a loader.
     arguments = call.args, call.kwargs
-    row_count = next((len(array) for array in arrays_in(arguments).values() if array.ndim), 0)
+    row_count = next((len(array) for array in arrays_by_path(arguments).values() if array.ndim), 0)
     batch_size = row_count if row_count in batch_sizes else None
-    return dependence_signs(trace, Probe(predict, arguments, batch_size))
+    return check_prediction_dependence(trace, ModelRerunner(predict, arguments, batch_size))

@@ -17,10 +17,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Protocol, SupportsFloat, cast
 
-from ...core.models.tensors import pytorch
-from ...core.models.torch_state import is_measuring
+from ...core.models.tensors import import_torch
+from ...core.models.torch_state import is_in_library_call
 from .._inspection.graph import is_user_file
-from .._inspection.torch_trace import is_transformed, tensors_in
+from .._inspection.torch_trace import is_inside_torch_transform, iterate_tensors
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
@@ -29,25 +29,25 @@ if TYPE_CHECKING:
     from torch.utils.data import DataLoader  # pyright: ignore[reportMissingImports]
 
 _CLIP_FUNCTIONS = ("clip_grad_norm_", "clip_grad_value_", "clip_grads_with_norm_")
-_GRAD_PARAMETERS = ("outputs", "inputs", "grad_outputs", "retain_graph", "create_graph")  # of `autograd.grad`
+_AUTOGRAD_GRAD_ARGUMENTS = ("outputs", "inputs", "grad_outputs", "retain_graph", "create_graph")  # of `autograd.grad`
 
 
-class Listener(Protocol):
+class LoopEventListener(Protocol):
     """An object that is notified of the events of a loop."""
 
-    def enter(self, module: nn.Module, args: tuple[object, ...], frame: FrameType) -> None: ...
-    def leave(self, module: nn.Module, output: object) -> None: ...
+    def on_module_enter(self, module: nn.Module, args: tuple[object, ...], frame: FrameType) -> None: ...
+    def on_module_exit(self, module: nn.Module, output: object) -> None: ...
     def before_backward(self, loss: Tensor) -> None: ...
     def after_backward(self) -> None: ...
     def before_gradient(self, loss: Tensor) -> None: ...
     def after_gradient(self, gradients: Mapping[int, Tensor | None]) -> None: ...
     def before_step(self, optimizer: Optimizer, has_closure: bool) -> None: ...
     def after_step(self, optimizer: Optimizer, has_closure: bool) -> None: ...
-    def clip(self) -> None: ...
-    def scaler(self, method: str, argument: object) -> None: ...
-    def epoch(self, loader: DataLoader[object]) -> None: ...
-    def load(self, module: nn.Module, state: Mapping[str, object]) -> None: ...
-    def failed(self, error: Exception) -> None: ...
+    def on_gradient_clip(self) -> None: ...
+    def on_scaler_call(self, method: str, argument: object) -> None: ...
+    def on_epoch_start(self, loader: DataLoader[object]) -> None: ...
+    def on_load_state_dict(self, module: nn.Module, state: Mapping[str, object]) -> None: ...
+    def on_check_error(self, error: Exception) -> None: ...
 
 
 def _remove_warning_filter(entry: object, original_filters: object) -> None:
@@ -57,7 +57,7 @@ def _remove_warning_filter(entry: object, original_filters: object) -> None:
             cast(list[object], filters).remove(entry)
 
 
-def _find_aliases(functions: Collection[object]) -> Iterator[tuple[ModuleType, str]]:
+def _find_imported_aliases(functions: Collection[object]) -> Iterator[tuple[ModuleType, str]]:
     """Yield each of the user's modules that has imported one of these functions, with the name that it has there."""
     function_ids = set(map(id, functions))
     for module in list(sys.modules.values()):
@@ -65,15 +65,15 @@ def _find_aliases(functions: Collection[object]) -> Iterator[tuple[ModuleType, s
             yield from ((module, name) for name, value in list(vars(module).items()) if id(value) in function_ids)
 
 
-class Hooks:
+class TorchLoopHooks:
     """Notifies a listener of the events of this thread until `remove`. Its exceptions go to its method `failed`."""
 
-    def __init__(self, listener: Listener):
-        self._torch = pytorch()
+    def __init__(self, listener: LoopEventListener):
+        self._torch = import_torch()
         self._listener = listener
         self._process_and_thread = (os.getpid(), threading.get_ident())
-        self._is_on = True
-        self._undo = contextlib.ExitStack()
+        self._is_installed = True
+        self._cleanup_stack = contextlib.ExitStack()
         self._is_in_backward = False
         self._step_frame: FrameType | None = None  # of the outermost step that is under way
 
@@ -81,64 +81,68 @@ class Hooks:
         self._wrap_functions()
 
     def _register_global_hooks(self) -> None:
-        """Hook into the forward pass of every module and the step of every optimizer. `_undo` collects the clean-up."""
+        """Hook into the forward pass of every module and the step of every optimizer. `_cleanup_stack` collects the clean-up."""
         # Silence PyTorch's warning about these global hooks. The new filter is the first in the list.
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
-        self._undo.callback(_remove_warning_filter, warnings.filters[0], warnings.filters)
+        self._cleanup_stack.callback(_remove_warning_filter, warnings.filters[0], warnings.filters)
 
         modules = self._torch.nn.modules.module
         optimizers = importlib.import_module("torch.optim.optimizer")
         for handle in (
-            modules.register_module_forward_pre_hook(self._enter),
-            modules.register_module_forward_hook(self._leave, always_call=True),
+            modules.register_module_forward_pre_hook(self._on_module_enter),
+            modules.register_module_forward_hook(self._on_module_exit, always_call=True),
             optimizers.register_optimizer_step_pre_hook(self._before_step),
             optimizers.register_optimizer_step_post_hook(self._after_step),
         ):
-            self._undo.callback(handle.remove)
+            self._cleanup_stack.callback(handle.remove)
 
     def _wrap_functions(self) -> None:
         """Wrap the PyTorch functions that have no hooks, so that their calls are reported to the listener.
 
         These are `backward`, `autograd.grad`, the clipping functions, the methods of `GradScaler`, the start of an
-        iteration over a loader, and `load_state_dict`. `_find_aliases` lists the (module, name) under which the user's
+        iteration over a loader, and `load_state_dict`. `_find_imported_aliases` lists the (module, name) under which the user's
         modules have imported a function, so that those references are wrapped too.
         """
         torch = self._torch
-        self._wrap(torch.autograd, "backward", self._around_backward)
-        for owner, name in ((torch.autograd, "grad"), *_find_aliases([torch.autograd.grad])):
-            self._wrap(owner, name, self._around_grad)
+        self._patch_function(torch.autograd, "backward", self._around_backward)
+        for owner, name in ((torch.autograd, "grad"), *_find_imported_aliases([torch.autograd.grad])):
+            self._patch_function(owner, name, self._around_grad)
 
         clip_locations = [
             (owner, name) for owner in (torch.nn.utils, torch.nn.utils.clip_grad) for name in _CLIP_FUNCTIONS
         ]
         clip_functions = [getattr(owner, name) for owner, name in clip_locations if hasattr(owner, name)]
-        for owner, name in (*clip_locations, *_find_aliases(clip_functions)):
+        for owner, name in (*clip_locations, *_find_imported_aliases(clip_functions)):
             self._notify_before(owner, name, self._on_clip)
 
         for method in ("scale", "unscale_", "step"):
             self._notify_before(torch.amp.GradScaler, method, functools.partial(self._on_scaler, method))
-        self._notify_before(torch.utils.data.DataLoader, "__iter__", self._listener.epoch)
+        self._notify_before(torch.utils.data.DataLoader, "__iter__", self._listener.on_epoch_start)
         self._notify_before(torch.nn.Module, "load_state_dict", self._on_load)
 
     def remove(self) -> None:
         """Restore PyTorch."""
-        self._is_on = False
-        self._undo.close()
+        self._is_installed = False
+        self._cleanup_stack.close()
 
     def _is_listening(self) -> bool:
         """Return whether a call belongs to the watched loop: not to a compiler, a measurement or another thread."""
-        if self._torch.compiler.is_compiling() or is_transformed():
+        if self._torch.compiler.is_compiling() or is_inside_torch_transform():
             return False
-        return self._is_on and not is_measuring() and (os.getpid(), threading.get_ident()) == self._process_and_thread
+        return (
+            self._is_installed
+            and not is_in_library_call()
+            and (os.getpid(), threading.get_ident()) == self._process_and_thread
+        )
 
     def _notify(self, handler: Callable[..., None], *args: object, **kwargs: object) -> None:
         """Call the handler of an event, and keep its exceptions away from the user's loop."""
         try:
             handler(*args, **kwargs)
         except Exception as error:
-            self._listener.failed(error)
+            self._listener.on_check_error(error)
 
-    def _wrap(self, owner: object, name: str, around: Callable[..., object]) -> None:
+    def _patch_function(self, owner: object, name: str, around: Callable[..., object]) -> None:
         """Until `remove`, replace `owner.name` by a wrapper that calls `around(original, *args, **kwargs)`.
 
         Calls that do not belong to the watched loop go straight to the original.
@@ -157,7 +161,7 @@ class Hooks:
                 setattr(owner, name, original)
 
         setattr(owner, name, wrapper)
-        self._undo.callback(restore)
+        self._cleanup_stack.callback(restore)
 
     def _notify_before(self, owner: object, name: str, handler: Callable[..., None]) -> None:
         """Until `remove`, call a handler before each call of a function, with the same arguments."""
@@ -166,34 +170,34 @@ class Hooks:
             self._notify(handler, *args, **kwargs)
             return original(*args, **kwargs)
 
-        self._wrap(owner, name, around)
+        self._patch_function(owner, name, around)
 
     def _on_clip(self, *args: SupportsFloat, **kwargs: SupportsFloat) -> None:
         """Pass on a clip, unless its limit is infinite: that only serves to log a norm."""
         limit = args[1] if len(args) > 1 else kwargs.get("max_norm", kwargs.get("clip_value", 0))
         if float(limit) < math.inf:
-            self._listener.clip()
+            self._listener.on_gradient_clip()
 
     def _on_load(
         self, module: nn.Module, state_dict: Mapping[str, object], strict: bool = True, *_: object, **__: object
     ) -> None:
         """Pass on the loading of a state, unless it is `strict`: PyTorch then refuses keys that do not match."""
         if not strict:
-            self._listener.load(module, state_dict)
+            self._listener.on_load_state_dict(module, state_dict)
 
     def _on_scaler(self, method: str, scaler: GradScaler, *args: object, **kwargs: object) -> None:
         """Pass on the call of an enabled scaler's method, with its first argument."""
         if scaler.is_enabled():
             first_argument = next(iter((*args, *kwargs.values())), None)
-            self._listener.scaler(method, first_argument)
+            self._listener.on_scaler_call(method, first_argument)
 
-    def _enter(self, module: nn.Module, args: tuple[object, ...]) -> None:
+    def _on_module_enter(self, module: nn.Module, args: tuple[object, ...]) -> None:
         if self._is_listening() and not self._is_in_backward:
-            self._notify(self._listener.enter, module, args, sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+            self._notify(self._listener.on_module_enter, module, args, sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
 
-    def _leave(self, module: nn.Module, _: object, output: object) -> None:
+    def _on_module_exit(self, module: nn.Module, _: object, output: object) -> None:
         if self._is_listening() and not self._is_in_backward:
-            self._notify(self._listener.leave, module, output)
+            self._notify(self._listener.on_module_exit, module, output)
 
     def _around_backward(
         self, original: Callable[..., object], tensors: Tensor | Sequence[Tensor], *args: object, **kwargs: object
@@ -226,9 +230,9 @@ class Hooks:
             kwargs["inputs"] = tuple(named_inputs)
 
         # Give the positional arguments their names, to classify the call.
-        arguments = dict(zip(_GRAD_PARAMETERS, args, strict=False)) | kwargs
-        losses = list(tensors_in([arguments.get("outputs")]))
-        inputs = list(tensors_in([arguments.get("inputs")]))
+        arguments = dict(zip(_AUTOGRAD_GRAD_ARGUMENTS, args, strict=False)) | kwargs
+        losses = list(iterate_tensors([arguments.get("outputs")]))
+        inputs = list(iterate_tensors([arguments.get("inputs")]))
         has_one_loss = len(losses) == 1 and losses[0].numel() == 1 and arguments.get("grad_outputs") is None
         is_training = has_one_loss and all(isinstance(p, self._torch.nn.Parameter) for p in inputs)
         if self._is_in_backward or not is_training or arguments.get("create_graph"):
@@ -249,7 +253,7 @@ class Hooks:
         if not self._is_listening():
             return
         frame = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
-        if self._step_frame is None or not _runs_inside(frame, self._step_frame):
+        if self._step_frame is None or not _is_frame_inside(frame, self._step_frame):
             self._step_frame = frame
             self._notify(self._listener.before_step, optimizer, _has_closure(args, kwargs))
 
@@ -260,7 +264,7 @@ class Hooks:
             self._notify(self._listener.after_step, optimizer, _has_closure(args, kwargs))
 
 
-def _runs_inside(frame: FrameType | None, outer: FrameType) -> bool:
+def _is_frame_inside(frame: FrameType | None, outer: FrameType) -> bool:
     """Return whether `outer` is this stack frame or one of its callers."""
     while frame is not None and frame is not outer:
         frame = frame.f_back

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ...core.models.tensors import arrays_in, as_array, is_tensor
+from ...core.models.tensors import arrays_by_path, as_array, is_tensor
 from .._inspection import finite_checks
-from .._inspection.graph import Trace, is_assembled, is_residual
-from .._inspection.order_checks import order_sign
-from .._inspection.signs import Sign, fault_sign
-from .._inspection.torch_trace import backward_functions, find_user_line, nonfinite_kind
-from .chance import Baseline, Chance
-from .first_passes import Call, replay, unwrap_module
+from .._inspection.graph import Trace, has_concatenated_logits, is_equation_residual_loss
+from .._inspection.order_checks import check_label_order
+from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.torch_trace import classify_nonfinite_tensor, find_user_line, walk_autograd_graph
+from .chance import ConstantPredictionLoss, RecognizedLoss
+from .first_passes import ModelCall, replay_model_call, unwrap_module
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
-_SEARCHED_NODES = 12  # of autograd's graph, in which the loss function is looked for
+_MAX_SEARCHED_AUTOGRAD_NODES = 12  # of autograd's graph, in which the loss function is looked for
 _MAX_LABELS_PER_BATCH = 2**14  # more are pixels or tokens, which are costly to copy and have no order to check
 _MIN_LABEL_BATCHES = 32  # from which their order is checked during the loop
 _MAX_LABEL_BATCHES = 256  # that are read where the labels vary
@@ -30,94 +30,98 @@ _MAX_CONSTANT_LABEL_BATCHES = 8192  # that are read while all labels are equal, 
 
 _EXPLOSION_FACTOR = 100.0  # times the smallest loss before
 _MIN_STALLED_PASSES = 100  # from which a training can be called stalled
-_CHANCE_FRACTION = 0.9  # a loss above this fraction of the best constant prediction's is no better than that
+_CONSTANT_LOSS_FRACTION = 0.9  # a loss above this fraction of the best constant prediction's is no better than that
 _DRIFT_FACTOR = 4.0  # from the first loss and from that of a constant prediction: the targets may have changed
 _MIN_CONSTANT_PASSES = 32  # a warm-up on a single batch may leave the loss as it is for some passes
-_ROUNDING = 1e-6  # relative change of a loss that rounding in float32 can cause
+_RELATIVE_ROUNDING_ERROR = 1e-6  # relative change of a loss that rounding in float32 can cause
 _MIN_DECREASE = 0.02  # relative, from one quarter of the training to the next, of a loss that still falls
 
 
 def _read_saved_targets(loss: Tensor) -> Tensor | None:
     """Return the targets that the loss function has saved for its backward pass, if it has."""
-    for function in itertools.islice(backward_functions(loss), _SEARCHED_NODES):
+    for function in itertools.islice(walk_autograd_graph(loss), _MAX_SEARCHED_AUTOGRAD_NODES):
         saved = getattr(function, "_raw_saved_target", None)
         if saved is not None and getattr(saved, "unpack_hook", True) is None:  # a hook would compute them again
             return function._saved_target
     return None
 
 
-def _find_nonfinite_weights(call: Call) -> dict[str, str]:
+def _find_nonfinite_weights(call: ModelCall) -> dict[str, str]:
     """Return "NaN" or "inf" for each parameter of the called model that has such entries. Sharded ones are not read."""
     named_parameters = unwrap_module(call.module).named_parameters()
-    kinds = {name: nonfinite_kind(p) for name, p in named_parameters if type(p).__name__ == "Parameter"}
+    kinds = {name: classify_nonfinite_tensor(p) for name, p in named_parameters if type(p).__name__ == "Parameter"}
     return {name: kind for name, kind in kinds.items() if kind}
 
 
-def _find_nonfinite_data(loss: Tensor, call: Call, pass_name: str, place: str) -> Sign | None:
+def _find_nonfinite_data(loss: Tensor, call: ModelCall, pass_name: str, location: str) -> FaultSign | None:
     """Return a sign for the first of the model's arguments and the loss's targets that is not finite."""
     positional = {f"argument {i} of the model": argument for i, argument in enumerate(call.args)}
     data = {**positional, **call.kwargs, "the targets": _read_saved_targets(loss)}
     for name, container in data.items():
-        for path, tensor in arrays_in(container).items():
-            kind = nonfinite_kind(tensor) if is_tensor(tensor) else ""
+        for path, tensor in arrays_by_path(container).items():
+            kind = classify_nonfinite_tensor(tensor) if is_tensor(tensor) else ""
             if kind == "NaN" or (kind == "inf" and "mask" not in name):  # a mask may be infinite
-                return finite_checks.data_sign(f"{name}{path} in {pass_name}", as_array(tensor), place)
+                return finite_checks.make_nonfinite_data_sign(
+                    f"{name}{path} in {pass_name}", as_array(tensor), location
+                )
     return None
 
 
 def _list_singular_operations(trace: Trace | None) -> str:
     """Name the last operations of a pass that are infinite at some argument, such as a logarithm; empty if none."""
-    ancestors = [] if trace is None else trace.ancestors
-    singular = [node for node in ancestors if node.op in finite_checks.SINGULAR and node.is_trained]
-    return "; ".join(dict.fromkeys(f"{node} in {node.where}" for node in singular[:3]))
+    ancestors = [] if trace is None else trace.loss_ancestors
+    singular = [node for node in ancestors if node.op in finite_checks.SINGULAR_OPS and node.depends_on_parameters]
+    return "; ".join(dict.fromkeys(f"{node} in {node.location}" for node in singular[:3]))
 
 
-class Losses:
+class LossHistory:
     """`values` has the loss of each backward pass. Of several trainings in a row, each is judged by itself."""
 
     def __init__(self) -> None:
         """Start with no losses. A loop may train several models in a row, and each training is judged separately."""
         self.values = array.array("d")
         self._has_nonfinite_loss = False
-        self._earlier_stalls: list[Sign] = []
+        self._earlier_stalls: list[FaultSign] = []
 
         # The present training.
-        self._first_index = 0  # where its losses begin in `values`
-        self._labels: list[np.ndarray] = []  # the targets of each batch, while `_reads_labels`
-        self._reads_labels = True
-        self._label_place = ""  # the user's line, for messages about the labels
+        self._training_start_index = 0  # where its losses begin in `values`
+        self._labels: list[np.ndarray] = []  # the targets of each batch, while `_is_collecting_labels`
+        self._is_collecting_labels = True
+        self._label_source_line = ""  # the user's line, for messages about the labels
         self._knows_loss_function = False
-        self._baseline: Baseline | None = None  # estimates the loss of a constant prediction
+        self._recognized_loss: RecognizedLoss | None = None  # estimates the loss of a constant prediction
         self._has_classes = False
         self._may_have_constant_targets = True
 
-    def begin_training(self, judges_last: bool) -> None:
-        """Begin the losses of another model. With `judges_last`, remember whether the last training has stalled."""
-        if judges_last:
-            self._earlier_stalls = list(self.stall_signs())
-        self._first_index = len(self.values)
+    def begin_training(self, check_previous_training: bool) -> None:
+        """Begin the losses of another model. With `check_previous_training`, remember whether the last training has stalled."""
+        if check_previous_training:
+            self._earlier_stalls = list(self.find_stalled_trainings())
+        self._training_start_index = len(self.values)
         self._labels = []
-        self._reads_labels = True
-        self._label_place = ""
+        self._is_collecting_labels = True
+        self._label_source_line = ""
         self._knows_loss_function = False
-        self._baseline = None
+        self._recognized_loss = None
 
     @property
-    def _present_losses(self) -> np.ndarray:
+    def _current_training_losses(self) -> np.ndarray:
         """The losses of the last training."""
-        return np.array(self.values[self._first_index :])
+        return np.array(self.values[self._training_start_index :])
 
     def read_loss_function(self, trace: Trace) -> None:
         """Learn the loss function from the first recorded pass of a training."""
         if self._knows_loss_function:
             return
         self._knows_loss_function = True
-        self._baseline = Baseline.of(trace)
-        self._has_classes = bool(trace.comparisons) and trace.comparisons[0].kind != "values"
-        needs_constant_targets = is_residual(trace) or any(map(is_assembled, trace.comparisons))
-        self._may_have_constant_targets = not trace.comparisons or needs_constant_targets
+        self._recognized_loss = RecognizedLoss.from_trace(trace)
+        self._has_classes = bool(trace.loss_function_calls) and trace.loss_function_calls[0].prediction_kind != "values"
+        needs_constant_targets = is_equation_residual_loss(trace) or any(
+            map(has_concatenated_logits, trace.loss_function_calls)
+        )
+        self._may_have_constant_targets = not trace.loss_function_calls or needs_constant_targets
 
-    def add(self, loss: Tensor, call: Call, trace: Trace | None, is_recorded: bool) -> Iterator[Sign]:
+    def record_loss(self, loss: Tensor, call: ModelCall, trace: Trace | None, is_recorded: bool) -> Iterator[FaultSign]:
         """Store a loss and its labels before the backward pass, and explain the first loss that is not finite.
 
         `call` is the last call of a model. `trace` is the graph of the last recorded pass, and `is_recorded` says that
@@ -135,104 +139,112 @@ class Losses:
                 yield self._explain_nonfinite_loss(loss, call, bad_weights, trace)
 
         # Stop collecting labels for good once they are unavailable or too large.
-        if self._reads_labels:
+        if self._is_collecting_labels:
             targets = _read_saved_targets(loss)
-            self._reads_labels = targets is not None and targets.ndim > 0 and targets.numel() <= _MAX_LABELS_PER_BATCH
-            if targets is not None and self._reads_labels:
+            self._is_collecting_labels = (
+                targets is not None and targets.ndim > 0 and targets.numel() <= _MAX_LABELS_PER_BATCH
+            )
+            if targets is not None and self._is_collecting_labels:
                 self._labels.append(np.array(as_array(targets)))
-                self._label_place = self._label_place or find_user_line()
+                self._label_source_line = self._label_source_line or find_user_line()
 
     def _explain_nonfinite_loss(
-        self, loss: Tensor, call: Call, bad_weights: dict[str, str], trace: Trace | None
-    ) -> Sign:
+        self, loss: Tensor, call: ModelCall, nonfinite_weights: dict[str, str], trace: Trace | None
+    ) -> FaultSign:
         """Return a sign for the cause of a loss that is NaN or inf.
 
         The candidates are tried in order: the data, a divergence of the loss, weights spoiled by the last step, an
-        operation in the model, and the loss function. `bad_weights` has "NaN" or "inf" for each parameter with such
+        operation in the model, and the loss function. `nonfinite_weights` has "NaN" or "inf" for each parameter with such
         entries. `call` is the model's last call, and `trace` an earlier recorded pass, if any.
         """
         pass_name = f"pass {len(self.values)}"
         place = find_user_line()
-        data_sign = None if bad_weights else _find_nonfinite_data(loss, call, pass_name, place)
+        data_sign = None if nonfinite_weights else _find_nonfinite_data(loss, call, pass_name, place)
         if data_sign is not None:
             return data_sign
 
         # The loss has diverged if its last values are far above its minimum. That minimum is floored at a tenth of the
         # first loss, since a loss near 0 can grow a hundredfold by chance.
-        earlier = np.abs(self._present_losses[:-1])
+        earlier = np.abs(self._current_training_losses[:-1])
         if earlier.size and earlier[-3:].max() > _EXPLOSION_FACTOR * max(earlier.min(), earlier[0] / 10):
             sentence = (
                 f"the loss grew from {earlier.min():.3g} to {earlier[-3:].max():.3g}, and is not finite in {pass_name}"
             )
             advice = "lower the learning rate ten times, and standardize the inputs and the targets"
-            return fault_sign("learning rate too high", sentence, advice, place)
+            return make_fault_sign("learning rate too high", sentence, advice, place)
 
         singular_operations = _list_singular_operations(trace)
         guard_advice = f"guard the arguments of {singular_operations}" if singular_operations else ""
-        if bad_weights:
-            layer, kind = next(iter(bad_weights.items()))
+        if nonfinite_weights:
+            layer, kind = next(iter(nonfinite_weights.items()))
             sentence = f"the loss was finite until the step before {pass_name} made {layer} {kind}"
             advice = guard_advice or "lower the learning rate, or clip the gradients"
-            return fault_sign("gradient not finite", sentence, advice, place)
+            return make_fault_sign("gradient not finite", sentence, advice, place)
 
-        # Rerun the model with checks of every result. `replay` returns (trace, predictions).
-        replayed = replay(call, evaluation=False, checks=True)
-        signs_in_model = [] if replayed is None else finite_checks.operation_signs(replayed[0], pass_name)
+        # Rerun the model with checks of every result. `replay_model_call` returns (trace, predictions).
+        replayed = replay_model_call(call, evaluation=False, checks=True)
+        signs_in_model = [] if replayed is None else finite_checks.find_nonfinite_operation(replayed[0], pass_name)
         if signs_in_model:
             return signs_in_model[0]
         sentence = (
             f"inputs, weights and the model's output are finite in {pass_name}, but the loss is {self.values[-1]}"
         )
         advice = guard_advice or "look for a batch in which no label counts"
-        return fault_sign("operation not finite", sentence, advice, place)
+        return make_fault_sign("operation not finite", sentence, advice, place)
 
-    def order_signs(self, *, has_ended: bool) -> Iterator[Sign]:
+    def check_collected_label_order(self, *, has_ended: bool) -> Iterator[FaultSign]:
         """Yield a sign if the collected labels are sorted or constant.
 
         The check runs when the loop `has_ended`, and before that whenever the number of batches is a power of two.
         Collecting stops once there are enough batches; constant labels are collected for much longer.
         """
         batch_count = len(self._labels)
-        is_due = self._reads_labels and batch_count >= _MIN_LABEL_BATCHES and batch_count.bit_count() == 1
+        is_due = self._is_collecting_labels and batch_count >= _MIN_LABEL_BATCHES and batch_count.bit_count() == 1
         if not has_ended and not is_due:
             return
 
-        sign = order_sign(self._labels, self._label_place)
+        sign = check_label_order(self._labels, self._label_source_line)
         are_constant = sign is not None and sign.finding.name == "constant labels"
-        self._reads_labels &= batch_count < (_MAX_CONSTANT_LABEL_BATCHES if are_constant else _MAX_LABEL_BATCHES)
+        self._is_collecting_labels &= batch_count < (
+            _MAX_CONSTANT_LABEL_BATCHES if are_constant else _MAX_LABEL_BATCHES
+        )
 
         # A rare label may come late, so constant labels count only at the end, and not for a loss that may need them.
         is_fault = not are_constant or (has_ended and not self._may_have_constant_targets)
         if sign is not None and is_fault:
             yield sign
 
-    def find_constant_loss(self, place: str) -> Iterator[Sign]:
+    def find_constant_loss(self, location: str) -> Iterator[FaultSign]:
         """Find a loss that is the same number in every pass, whatever the batch and the steps before it."""
-        values = self._present_losses
+        values = self._current_training_losses
         if len(values) < _MIN_CONSTANT_PASSES or not np.isfinite(values).all():
             return
-        if np.ptp(values) <= _ROUNDING * abs(values[0]) and values[0] != 0:
+        if np.ptp(values) <= _RELATIVE_ROUNDING_ERROR * abs(values[0]) and values[0] != 0:
             sentence = (
                 f"the loss is {values[0]:.4g} in each of {len(values)} passes, whatever the batch and the weights"
             )
             advice = "look for terms that cancel, as when a reference model shares its weights with the trained one"
-            yield fault_sign("constant loss", sentence, advice, place)
+            yield make_fault_sign("constant loss", sentence, advice, location)
 
-    def first_and_last(self) -> tuple[float, float]:
+    def compute_start_and_end_losses(self) -> tuple[float, float]:
         """Return the mean loss of the first tenth of the training, but of at most 5 passes, and of its last tenth."""
-        values = self._present_losses
+        values = self._current_training_losses
         tenth = max(len(values) // 10, 1)
         with np.errstate(invalid="ignore", over="ignore"):
             return float(values[: min(tenth, 5)].mean()), float(values[-tenth:].mean())
 
-    def _estimate_chance(self) -> Chance:
+    def _estimate_best_constant_loss(self) -> ConstantPredictionLoss:
         """Estimate the loss of the best constant prediction."""
         with np.errstate(all="ignore"):
-            return Chance() if self._baseline is None else self._baseline.chance(self._labels)
+            return (
+                ConstantPredictionLoss()
+                if self._recognized_loss is None
+                else self._recognized_loss.estimate_best_constant_loss(self._labels)
+            )
 
-    def still_falls(self) -> bool:
+    def is_still_falling(self) -> bool:
         """Return whether the last quarter of the losses is below the one before, by more than two standard errors."""
-        values = self._present_losses
+        values = self._current_training_losses
         quarter = len(values) // 4
         if quarter < 2:
             return False
@@ -241,44 +253,44 @@ class Losses:
         decrease = previous.mean() - last.mean()
         return bool(decrease > max(_MIN_DECREASE * abs(previous.mean()), 2 * standard_error))
 
-    def is_at_rest(self) -> bool:
+    def has_plateaued(self) -> bool:
         """Return whether the loss has stopped falling without having shown that the model learns."""
-        return not self.still_falls() and not self.is_learning()
+        return not self.is_still_falling() and not self.is_learning()
 
     def is_learning(self) -> bool:
         """Return whether the loss is clearly below that of a constant prediction; if that is open, whether it falls.
 
         A fall at the beginning proves nothing: a model that ignores its inputs learns the mean of the targets.
         """
-        first, last = self.first_and_last()
-        chance = self._estimate_chance()
-        may_beat_chance = last < _CHANCE_FRACTION * chance.high
+        first, last = self.compute_start_and_end_losses()
+        chance = self._estimate_best_constant_loss()
+        may_beat_chance = last < _CONSTANT_LOSS_FRACTION * chance.upper_bound
         if not may_beat_chance or not math.isfinite(first + last):
             return False
 
-        beats_chance = last < _CHANCE_FRACTION * chance.low
-        has_fallen = first - last > (1 - _CHANCE_FRACTION) * abs(first)
-        return beats_chance or (has_fallen and self.still_falls())
+        beats_chance = last < _CONSTANT_LOSS_FRACTION * chance.lower_bound
+        has_fallen = first - last > (1 - _CONSTANT_LOSS_FRACTION) * abs(first)
+        return beats_chance or (has_fallen and self.is_still_falling())
 
-    def stall_signs(self) -> Iterator[Sign]:
+    def find_stalled_trainings(self) -> Iterator[FaultSign]:
         """Yield a sign for each training whose loss has stopped falling, no lower than that of a constant prediction.
 
         The signs of earlier trainings in the same loop come first. `chance` estimates the loss of the best constant
-        prediction, with the upper bound `high`, which is infinite if unknown.
+        prediction, with the upper bound `upper_bound`, which is infinite if unknown.
         """
         yield from self._earlier_stalls
-        values = self._present_losses
-        chance = self._estimate_chance()
+        values = self._current_training_losses
+        chance = self._estimate_best_constant_loss()
         if len(values) < _MIN_STALLED_PASSES or self._has_nonfinite_loss:
             return
 
-        first_loss, last_loss = self.first_and_last()
-        if last_loss < _CHANCE_FRACTION * chance.high:
+        first_loss, last_loss = self.compute_start_and_end_losses()
+        if last_loss < _CONSTANT_LOSS_FRACTION * chance.upper_bound:
             return
 
         # The targets of a regression may drift, as in reinforcement learning, and then the estimate is out of date.
         is_near_first = first_loss / _DRIFT_FACTOR < last_loss < _DRIFT_FACTOR * first_loss
-        if not self._has_classes and last_loss > _DRIFT_FACTOR * chance.high and not is_near_first:
+        if not self._has_classes and last_loss > _DRIFT_FACTOR * chance.upper_bound and not is_near_first:
             return
 
         quarter = len(values) // 4
@@ -290,4 +302,4 @@ class Losses:
                 f"a constant prediction has {chance.estimate:.3g}"
             )
             advice = "run `diagnose`, which tries learning rates, batch sizes and new weights"
-            yield fault_sign("not learning", sentence, advice)
+            yield make_fault_sign("not learning", sentence, advice)

@@ -7,8 +7,8 @@ import weakref
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from ...core.models.tensors import pytorch
-from .._inspection.signs import Sign, fault_sign
+from ...core.models.tensors import import_torch
+from .._inspection.signs import FaultSign, make_fault_sign
 from .._inspection.torch_trace import find_user_line
 
 if TYPE_CHECKING:
@@ -19,22 +19,22 @@ _MIN_EVALUATION_PASSES = 3  # in a row without gradients; pseudo-labels take one
 
 
 @dataclasses.dataclass
-class _History:
+class _ModeHistory:
     """The modes that one model has run in."""
 
-    layer: str  # its first dropout or batch normalization, which the mode acts on; empty without one
+    mode_dependent_layer: str  # its first dropout or batch normalization, which the mode acts on; empty without one
     was_trained: bool = False  # whether an earlier step was in training mode
     trains_in_this_step: bool | None = None  # whether a pass with gradients was in training mode; None without one
     steps_in_evaluation_mode: int = 0
     passes_without_gradients: int = 0
     last_evaluated_step: int = -2
     is_evaluated_each_step: bool = False
-    line: str = ""  # of the user's last call with gradients in evaluation mode
+    source_line: str = ""  # of the user's last call with gradients in evaluation mode
 
 
 def _find_mode_dependent_layer(module: nn.Module, *, must_be_training: bool) -> str:
     """Return the name and class of a model's first dropout or batch normalization; empty if it has none."""
-    layers = pytorch().nn.modules
+    layers = import_torch().nn.modules
     for name, part in module.named_modules():
         is_random = isinstance(part, layers.dropout._DropoutNd) and getattr(part, "p", 0) > 0
         # Without a momentum the statistics are being computed anew, as after weight averaging.
@@ -44,36 +44,36 @@ def _find_mode_dependent_layer(module: nn.Module, *, must_be_training: bool) -> 
     return ""
 
 
-class Modes:
+class TrainEvalModeChecks:
     """Follows the mode of each model in its passes with and without gradients."""
 
     def __init__(self) -> None:
-        self._histories: weakref.WeakKeyDictionary[nn.Module, _History] = weakref.WeakKeyDictionary()
+        self._histories: weakref.WeakKeyDictionary[nn.Module, _ModeHistory] = weakref.WeakKeyDictionary()
 
-    def check_call(self, module: nn.Module, step_count: int, has_one_optimizer: bool) -> Iterator[Sign]:
+    def check_call(self, module: nn.Module, num_steps: int, has_one_optimizer: bool) -> Iterator[FaultSign]:
         """Record the mode of a model's call, and yield a sign if the model is being evaluated in training mode.
 
-        Evaluation is recognized by calls without gradients. `step_count` is the number of optimizer steps so far.
-        Models without dropout or batch normalization (`history.layer`) are ignored, since their mode makes no
+        Evaluation is recognized by calls without gradients. `num_steps` is the number of optimizer steps so far.
+        Models without dropout or batch normalization (`history.mode_dependent_layer`) are ignored, since their mode makes no
         difference.
         """
         if module not in self._histories:
-            self._histories[module] = _History(_find_mode_dependent_layer(module, must_be_training=False))
+            self._histories[module] = _ModeHistory(_find_mode_dependent_layer(module, must_be_training=False))
         history = self._histories[module]
-        if not history.layer:
+        if not history.mode_dependent_layer:
             return
 
-        if pytorch().is_grad_enabled():
+        if import_torch().is_grad_enabled():
             history.passes_without_gradients = 0
             history.trains_in_this_step = bool(history.trains_in_this_step or module.training)
             if not module.training:
-                history.line = find_user_line()
+                history.source_line = find_user_line()
             return
 
         # At the first of a series of passes without gradients, note whether the previous series was only a step ago.
         if not history.passes_without_gradients:
-            history.is_evaluated_each_step = step_count - history.last_evaluated_step <= 1
-            history.last_evaluated_step = step_count
+            history.is_evaluated_each_step = num_steps - history.last_evaluated_step <= 1
+            history.last_evaluated_step = num_steps
         history.passes_without_gradients += 1
 
         # The first such pass gives a note, and only several in a row give a finding.
@@ -82,15 +82,17 @@ class Modes:
             return
         layer = _find_mode_dependent_layer(module, must_be_training=True)
         if layer:
-            is_evaluation = history.passes_without_gradients == _MIN_EVALUATION_PASSES and step_count > 1
+            is_evaluation = history.passes_without_gradients == _MIN_EVALUATION_PASSES and num_steps > 1
 
             # If such passes occur in every step, they are part of the training method and not an evaluation.
             is_certain = is_evaluation and has_one_optimizer and not history.is_evaluated_each_step
             sentence = f"the model runs without gradients but in training mode, so that {layer} acts as in training"
             advice = "call model.eval() before evaluating, and model.train() after it"
-            yield fault_sign("evaluation in training mode", sentence, advice, find_user_line(), certain=is_certain)
+            yield make_fault_sign(
+                "evaluation in training mode", sentence, advice, find_user_line(), is_certain=is_certain
+            )
 
-    def check_step(self) -> Iterator[Sign]:
+    def check_step(self) -> Iterator[FaultSign]:
         """At an optimizer step, yield a sign for each model whose last few steps were all made in evaluation mode.
 
         `history.trains_in_this_step` says whether the model ran with gradients in training mode since the last step; it
@@ -108,10 +110,10 @@ class Modes:
 
             is_due = history.steps_in_evaluation_mode == _MIN_STEPS_IN_EVALUATION
             if is_due and any(p.requires_grad for p in module.parameters()):
-                sentence = f"the model is trained in evaluation mode, so that {history.layer} is off"
+                sentence = f"the model is trained in evaluation mode, so that {history.mode_dependent_layer} is off"
                 if history.was_trained:
                     sentence += "; earlier steps were in training mode"
                 advice = "call model.train() before the steps, also after each evaluation"
                 name = "training in evaluation mode"
-                yield fault_sign(name, sentence, advice, history.line, certain=history.was_trained)
+                yield make_fault_sign(name, sentence, advice, history.source_line, is_certain=history.was_trained)
             history.trains_in_this_step = None

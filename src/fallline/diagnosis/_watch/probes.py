@@ -7,45 +7,49 @@ import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...core.models.tensors import arrays_in, is_tensor, map_arrays, pytorch
+from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
 from .._inspection import properties
-from .._inspection.signs import Sign, fault_sign
-from .._inspection.torch_trace import intercept_calls, tensors_in
-from ..batches import label_paths
-from .first_passes import Call, is_sharded, isolated, remove_function_mode, unwrap_module
-from .tape import Tape
+from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.torch_trace import intercept_calls, iterate_tensors
+from ..batches import find_label_paths
+from .first_passes import ModelCall, is_sharded, isolate_call, remove_function_mode, unwrap_module
+from .tape import LossTape
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
 _FIRST_PROBED_PASS = 8  # then each power of 2, so that the cost grows with the logarithm of the run
-_SETTLED_PASSES = 128  # after which running statistics have forgotten their start, and a first plateau is over
+_MIN_PASSES_FOR_CERTAINTY = (
+    128  # after which running statistics have forgotten their start, and a first plateau is over
+)
 _MAX_RETRIES = 2  # after a pass that could not be recorded, as when an evaluation with gradients came before it
-_MAX_CALLS = 8  # of models in one pass: each is run again three times, and a loop over time may make thousands
+_MAX_MODEL_CALLS_PER_PASS = (
+    8  # of models in one pass: each is run again three times, and a loop over time may make thousands
+)
 _MIN_EXAMPLES = 8  # so that a permutation mismatches most of them
 
 # Relative changes of a loss. With mismatched inputs, that of a model that uses its inputs rises by far more.
 _NEGLIGIBLE_CHANGE = 0.01
-_DOUBTFUL_CHANGE = 0.05  # within the noise of one batch: no finding, but no all-clear
-_DROPOUT_CHANGE = 0.5  # between the loop's loss and its repetition, which other dropout masks can explain
+_INCONCLUSIVE_CHANGE = 0.05  # within the noise of one batch: no finding, but no all-clear
+_MAX_DROPOUT_CHANGE = 0.5  # between the loop's loss and its repetition, which other dropout masks can explain
 
 _RUNAWAY_FACTOR = 100.0  # times the first loss: likelihoods and rewards take a loss below 0, but not so far
 
 
-class _Loss(NamedTuple):
+class _LossWithTerms(NamedTuple):
     """The `value` of a loss, its summands, and the user's line that computes each summand."""
 
     value: float
     terms: list[float]
-    places: list[str]
+    term_source_lines: list[str]
 
 
-class _Measurement(NamedTuple):
+class _ProbeResult(NamedTuple):
     """The losses of one pass: as it ran, in evaluation mode, and with inputs that do not match their targets."""
 
     pass_number: int
     model_name: str
-    loss: _Loss
+    loss: _LossWithTerms
     evaluation_loss: float
     mismatched_loss: float = math.nan
     unchanged_places: list[str] | None = None  # of the terms that mismatched inputs do not change; None if unknown
@@ -54,88 +58,90 @@ class _Measurement(NamedTuple):
 class _RecordedPass:
     """The calls of models in one pass, and the operations from the first one's output to the loss."""
 
-    def __init__(self, call: Call, output: object):
-        self.tape = Tape(list(tensors_in([output])))
+    def __init__(self, call: ModelCall, output: object):
+        self.tape = LossTape(list(iterate_tensors([output])))
         self.loss: Tensor | None = None
         self._first_call = call
-        self._is_chain = True  # whether all data enter by the first call
+        self._has_single_data_entry = True  # whether all data enter by the first call
         self._model_names = [type(unwrap_module(call.module)).__name__]
-        self._evaluation = False
+        self._is_replaying_in_eval_mode = False
         self._has_scalar_output = False
 
-    def add_call(self, call: Call, output: object) -> None:
+    def add_call(self, call: ModelCall, output: object) -> None:
         """Record the call of a further model, as one operation of the tape."""
 
         def call_again(*args: object, **kwargs: object) -> object:
-            return self._forward(Call(call.module, args, kwargs))
+            return self._rerun_later_model(ModelCall(call.module, args, kwargs))
 
-        self._is_chain &= self.tape.add_call(call_again, call.args, call.kwargs, output)
+        self._has_single_data_entry &= self.tape.record_model_call(call_again, call.args, call.kwargs, output)
         self._model_names.append(type(unwrap_module(call.module)).__name__)
 
-    def _forward(self, call: Call) -> object:
+    def _rerun_later_model(self, call: ModelCall) -> object:
         """Run a further model again, in the mode of the present repetition and without side effects."""
-        with isolated(call, evaluation=self._evaluation) as (args, kwargs):
+        with isolate_call(call, evaluation=self._is_replaying_in_eval_mode) as (args, kwargs):
             output = unwrap_module(call.module).forward(*args, **kwargs)
-        self._has_scalar_output |= any(tensor.ndim == 0 for tensor in tensors_in([output]))
+        self._has_scalar_output |= any(tensor.ndim == 0 for tensor in iterate_tensors([output]))
         return output
 
-    def _repeat(self, call: Call, *, evaluation: bool) -> _Loss:
+    def _replay_pass(self, call: ModelCall, *, evaluation: bool) -> _LossWithTerms:
         """Return the loss of the pass with `call` in place of its first call."""
         assert self.loss is not None
-        self._evaluation = evaluation
-        with isolated(call, evaluation=evaluation) as (args, kwargs):  # the loss function may have a state too
-            outputs = list(tensors_in([unwrap_module(call.module).forward(*args, **kwargs)]))
+        self._is_replaying_in_eval_mode = evaluation
+        with isolate_call(call, evaluation=evaluation) as (args, kwargs):  # the loss function may have a state too
+            outputs = list(iterate_tensors([unwrap_module(call.module).forward(*args, **kwargs)]))
             self._has_scalar_output |= any(output.ndim == 0 for output in outputs)
-            value, terms = self.tape.compute_terms(outputs, self.loss)
-            return _Loss(float(value), [float(term.value) for term in terms], [term.place for term in terms])
+            value, terms = self.tape.replay_loss_and_terms(outputs, self.loss)
+            return _LossWithTerms(
+                float(value), [float(term.value) for term in terms], [term.source_line for term in terms]
+            )
 
-    def measure(self, pass_number: int) -> _Measurement | None:
+    def measure_replayed_losses(self, pass_number: int) -> _ProbeResult | None:
         """Repeat the recorded pass in three ways, and return its losses: as it was, in evaluation mode, and mismatched.
 
         In the mismatched pass the examples of the inputs are permuted while the targets keep their order; it is left
         out if that cannot be done. Return None if the plain repetition does not roughly reproduce the loop's own loss.
         """
         assert self.loss is not None
-        loss = self._repeat(self._first_call, evaluation=False)
-        is_reproduced = abs(loss.value - float(self.loss.detach().mean())) <= _DROPOUT_CHANGE * abs(loss.value)
+        loss = self._replay_pass(self._first_call, evaluation=False)
+        is_reproduced = abs(loss.value - float(self.loss.detach().mean())) <= _MAX_DROPOUT_CHANGE * abs(loss.value)
         if not is_reproduced:
             return None
 
         # A model that computes its own loss may be given its targets too, which would be permuted with the inputs.
-        may_hide_targets = self._has_scalar_output and not label_paths(self._first_call.kwargs)
+        may_hide_targets = self._has_scalar_output and not find_label_paths(self._first_call.kwargs)
 
         evaluation_loss = math.nan
         with contextlib.suppress(Exception):  # some models return something else in that mode
-            evaluation_loss = self._repeat(self._first_call, evaluation=True).value
-        measurement = _Measurement(pass_number, ", ".join(dict.fromkeys(self._model_names)), loss, evaluation_loss)
+            evaluation_loss = self._replay_pass(self._first_call, evaluation=True).value
+        measurement = _ProbeResult(pass_number, ", ".join(dict.fromkeys(self._model_names)), loss, evaluation_loss)
 
-        # Permuting the first call's inputs mismatches them only if all data enter through that call (`_is_chain`).
+        # Permuting the first call's inputs mismatches them only if all data enter through that call (`_has_single_data_entry`).
         permuted_call = _permute_inputs(self._first_call)
-        if permuted_call is None or may_hide_targets or not self._is_chain:
+        if permuted_call is None or may_hide_targets or not self._has_single_data_entry:
             return measurement
-        mismatched = self._repeat_mismatched(permuted_call, loss.value)
+        mismatched = self._replay_with_permuted_inputs(permuted_call, loss.value)
         unchanged_places = _find_unchanged_terms(loss, mismatched)
         return measurement._replace(mismatched_loss=mismatched.value, unchanged_places=unchanged_places)
 
-    def _repeat_mismatched(self, permuted_call: Call, matched_loss: float) -> _Loss:
+    def _replay_with_permuted_inputs(self, permuted_call: ModelCall, matched_loss: float) -> _LossWithTerms:
         """Return the loss with all inputs permuted; or with only the first one, if just that changes the loss.
 
         Two views of each example, as in contrastive learning, stay matched where both are permuted alike.
         """
-        all_permuted = self._repeat(permuted_call, evaluation=False)
+        all_permuted = self._replay_pass(permuted_call, evaluation=False)
         change = abs(all_permuted.value - matched_loss)
-        if change < _DOUBTFUL_CHANGE * abs(matched_loss):
-            partly_permuted_call = _permute_inputs(self._first_call, count=1)
+        if change < _INCONCLUSIVE_CHANGE * abs(matched_loss):
+            partly_permuted_call = _permute_inputs(self._first_call, num_permuted_inputs=1)
             if partly_permuted_call is not None:
-                first_permuted = self._repeat(partly_permuted_call, evaluation=False)
+                first_permuted = self._replay_pass(partly_permuted_call, evaluation=False)
                 if abs(first_permuted.value - matched_loss) > change:
                     return first_permuted
         return all_permuted
 
 
-def _find_unchanged_terms(matched: _Loss, mismatched: _Loss) -> list[str]:
+def _find_unchanged_terms(matched: _LossWithTerms, mismatched: _LossWithTerms) -> list[str]:
     """Return the places of the terms that mismatched inputs hardly change. A loss without terms counts as one."""
-    places = matched.places or [""]
+    places = matched.term_source_lines or [""]
     terms_before = matched.terms or [matched.value]
     terms_after = mismatched.terms or [mismatched.value]
     return [
@@ -145,122 +151,132 @@ def _find_unchanged_terms(matched: _Loss, mismatched: _Loss) -> list[str]:
     ]
 
 
-class Probes:
+class ReplayProbes:
     """At ever rarer passes, records the loss function behind the calls of the models, and runs both again.
 
     Such a repetition is a probe. One batch decides nothing, so each check needs the last two probes to agree.
     """
 
     def __init__(self) -> None:
-        self._measurements: list[_Measurement] = []
-        self._pass: _RecordedPass | None = None
+        self._probe_results: list[_ProbeResult] = []
+        self._recorded_pass: _RecordedPass | None = None
         self._function_mode: object = None
-        self._call_count = 0  # with gradients, since the last backward pass
-        self._pass_count = 0  # of the present model
+        self._num_model_calls = 0  # with gradients, since the last backward pass
+        self._num_passes = 0  # of the present model
         self._next_probed_pass = _FIRST_PROBED_PASS
 
     def reset(self) -> None:
         """Forget the measurements: another model is trained from here on."""
-        self._measurements = []
-        self._pass_count = 0
+        self._probe_results = []
+        self._num_passes = 0
         self._next_probed_pass = _FIRST_PROBED_PASS
 
     def pause(self) -> None:
         """Stop recording while a model runs, since its operations may write to its state."""
-        if self._pass is not None:
-            self._pass.tape.is_on = False
+        if self._recorded_pass is not None:
+            self._recorded_pass.tape.is_recording = False
         if self._function_mode is not None and remove_function_mode(self._function_mode):
             self._function_mode = None
 
-    def leave(self, call: Call | None, output: object) -> None:
+    def on_model_return(self, call: ModelCall | None, output: object) -> None:
         """After a model has returned, record what is computed from its `output`, if this pass is due for a probe.
 
         `call` is None for a call without gradients, whose output is then a constant, like a target. The operations are
         recorded on a tape, through a PyTorch function mode.
         """
         if call is not None:
-            self._call_count += 1
-        if self._pass_count + 1 < self._next_probed_pass:
+            self._num_model_calls += 1
+        if self._num_passes + 1 < self._next_probed_pass:
             return
 
         # Give up on this pass if another function mode is active, if there are too many calls, or if the model is
         # sharded.
-        has_other_function_mode = bool(pytorch().overrides._get_current_function_mode_stack())
-        if has_other_function_mode or self._call_count > _MAX_CALLS or (call is not None and is_sharded(call.module)):
+        has_other_function_mode = bool(import_torch().overrides._get_current_function_mode_stack())
+        if (
+            has_other_function_mode
+            or self._num_model_calls > _MAX_MODEL_CALLS_PER_PASS
+            or (call is not None and is_sharded(call.module))
+        ):
             self.discard_recording()
             return
 
         # The first call of a pass starts the recording, and later calls are appended to it.
-        if call is not None and self._pass is not None:
-            self._pass.add_call(call, output)
-        elif call is not None and self._call_count == 1:
-            self._pass = _RecordedPass(call, output)
+        if call is not None and self._recorded_pass is not None:
+            self._recorded_pass.add_call(call, output)
+        elif call is not None and self._num_model_calls == 1:
+            self._recorded_pass = _RecordedPass(call, output)
 
-        if self._pass is not None and self._pass.loss is None:
-            self._pass.tape.is_on = True
-            self._function_mode = intercept_calls(self._pass.tape).__enter__()
+        if self._recorded_pass is not None and self._recorded_pass.loss is None:
+            self._recorded_pass.tape.is_recording = True
+            self._function_mode = intercept_calls(self._recorded_pass.tape).__enter__()
 
     def discard_recording(self) -> None:
         """End a recording, and free its tensors."""
         self.pause()
-        if self._pass is not None:
-            self._pass.tape = Tape([])  # its entries refer to the pass, and hold tensors
-        self._pass = None
+        if self._recorded_pass is not None:
+            self._recorded_pass.tape = LossTape([])  # its entries refer to the pass, and hold tensors
+        self._recorded_pass = None
 
     def before_backward(self, loss: Tensor) -> None:
         """Close the recording at the loss."""
-        self._call_count = 0
-        if self._pass is not None and self._pass.tape.close(loss):
-            self._pass.loss = loss
+        self._num_model_calls = 0
+        if self._recorded_pass is not None and self._recorded_pass.tape.close(loss):
+            self._recorded_pass.loss = loss
 
     def after_backward(self) -> None:
         """If this pass was recorded up to its loss, repeat it to take a measurement, and schedule the next probe."""
-        self._pass_count += 1
+        self._num_passes += 1
         self.pause()
 
-        is_recorded = self._pass is not None and self._pass.loss is not None
-        if self._pass is not None and is_recorded:
+        is_recorded = self._recorded_pass is not None and self._recorded_pass.loss is not None
+        if self._recorded_pass is not None and is_recorded:
             with contextlib.suppress(Exception):  # if the model cannot be rerun, this probe is left out
-                measurement = self._pass.measure(self._pass_count)
+                measurement = self._recorded_pass.measure_replayed_losses(self._num_passes)
                 if measurement is not None:
-                    self._measurements.append(measurement)
+                    self._probe_results.append(measurement)
 
         # The next probe comes after twice as many passes. A pass that could not be recorded is retried a few times
         # first.
-        if is_recorded or self._pass_count >= self._next_probed_pass + _MAX_RETRIES:
+        if is_recorded or self._num_passes >= self._next_probed_pass + _MAX_RETRIES:
             self._next_probed_pass *= 2
         self.discard_recording()
 
     @property
-    def measured(self) -> set[str]:
+    def measured_properties(self) -> set[str]:
         """The names of the properties that both of the last two probes have measured."""
-        recent = self._measurements[-2:]
+        recent = self._probe_results[-2:]
         names: set[str] = set()
         if len(recent) < 2:
             return names
         if all(math.isfinite(probe.evaluation_loss) for probe in recent):
-            names.add(properties.MODES)
+            names.add(properties.EVALUATION_MODE_CHECK)
         if all(probe.unchanged_places is not None for probe in recent):
-            names |= {properties.INPUTS, properties.TERMS}
+            names |= {properties.INPUT_DEPENDENCE_CHECK, properties.TERM_BALANCE_CHECK}
         return names
 
     @property
-    def pending(self) -> set[str]:
+    def pending_properties(self) -> set[str]:
         """The properties that a longer run would measure. After two attempts the others count as out of reach."""
         has_tried_twice = self._next_probed_pass > 2 * _FIRST_PROBED_PASS
-        return set() if has_tried_twice else {properties.MODES, properties.INPUTS, properties.TERMS}
+        return (
+            set()
+            if has_tried_twice
+            else {properties.EVALUATION_MODE_CHECK, properties.INPUT_DEPENDENCE_CHECK, properties.TERM_BALANCE_CHECK}
+        )
 
-    def find_mode_gap(self, first_loss: float) -> Iterator[Sign]:
+    def find_mode_gap(self, first_loss: float) -> Iterator[FaultSign]:
         """Yield a sign if the loss is clearly higher in evaluation mode than in training mode, in the last two probes.
 
         A probe is a repetition of one training pass. `first_loss`, the loss at the start of the training, sets the
         scale. The sign is certain only after enough passes for running statistics to have settled.
         """
-        recent = self._measurements[-2:]
+        recent = self._probe_results[-2:]
         if len(recent) < 2:
             return
         for probe in recent:
-            if not properties.is_gap(probe.evaluation_loss - probe.loss.value, probe.loss.value, first_loss):
+            if not properties.is_harmful_mode_gap(
+                probe.evaluation_loss - probe.loss.value, probe.loss.value, first_loss
+            ):
                 return
 
         last = recent[-1]
@@ -268,22 +284,22 @@ class Probes:
             f"in pass {last.pass_number} the loss is {last.loss.value:.3g}, "
             f"but {last.evaluation_loss:.3g} after model.eval()"
         )
-        is_settled = last.pass_number >= _SETTLED_PASSES
+        is_settled = last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
         name = "evaluation differs from training"
-        yield fault_sign(name, sentence, properties.MODE_ADVICE, last.model_name, certain=is_settled)
+        yield make_fault_sign(name, sentence, properties.MODE_GAP_ADVICE, last.model_name, is_certain=is_settled)
 
-    def find_ignored_inputs(self, *, is_loss_at_rest: bool) -> Iterator[Sign]:
+    def find_ignored_inputs(self, *, has_loss_plateaued: bool) -> Iterator[FaultSign]:
         """Yield a sign if the model ignores its inputs: mismatching them with the targets hardly changes the loss.
 
         That must hold on average in the last two probes, which are repetitions of single passes. The sign is certain
-        only late in a training whose loss has stopped falling without learning (`is_loss_at_rest`).
+        only late in a training whose loss has stopped falling without learning (`has_loss_plateaued`).
         """
-        recent = self._measurements[-2:]
+        recent = self._probe_results[-2:]
 
         # `unchanged_places` is None if a probe could not mismatch the inputs.
         usable = [probe for probe in recent if probe.unchanged_places is not None and probe.loss.value > 0]
         relative_changes = [abs(probe.mismatched_loss / probe.loss.value - 1) for probe in usable]
-        if len(relative_changes) < 2 or not sum(relative_changes) / 2 < _DOUBTFUL_CHANGE:
+        if len(relative_changes) < 2 or not sum(relative_changes) / 2 < _INCONCLUSIVE_CHANGE:
             return
 
         last = recent[-1]
@@ -293,25 +309,27 @@ class Probes:
         )
         advice = "check that the inputs reach the output, and that they belong to their targets"
 
-        # `places` has the source line of each summand of the loss.
-        term_count = len(last.loss.places)
+        # `term_source_lines` has the source line of each summand of the loss.
+        term_count = len(last.loss.term_source_lines)
         if term_count > 1:
             sentence += ": one of its terms may drown the others"
             advice = f"see whether one of the {term_count} terms drowns the others, as a sum does beside a mean"
 
-        place = "; ".join(dict.fromkeys(filter(None, last.loss.places))) or last.model_name
+        place = "; ".join(dict.fromkeys(filter(None, last.loss.term_source_lines))) or last.model_name
         is_certain = (
-            is_loss_at_rest and max(relative_changes) < _NEGLIGIBLE_CHANGE and last.pass_number >= _SETTLED_PASSES
+            has_loss_plateaued
+            and max(relative_changes) < _NEGLIGIBLE_CHANGE
+            and last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
         )
-        yield fault_sign("predictions ignore the inputs", sentence, advice, place, certain=is_certain)
+        yield make_fault_sign("predictions ignore the inputs", sentence, advice, place, is_certain=is_certain)
 
-    def find_runaway_term(self, first_loss: float) -> Iterator[Sign]:
+    def find_unbounded_term(self, first_loss: float) -> Iterator[FaultSign]:
         """Yield a sign if a summand of the loss seems unbounded below, which suggests a wrong sign in it.
 
         In the last probe (a repeated pass), the lowest summand must be below −|`first_loss`|, and below twice the
-        lowest one of the previous probe. `places` has the source line of each summand.
+        lowest one of the previous probe. `term_source_lines` has the source line of each summand.
         """
-        recent = [probe for probe in self._measurements[-2:] if len(probe.loss.terms) > 1]
+        recent = [probe for probe in self._probe_results[-2:] if len(probe.loss.terms) > 1]
         if len(recent) < 2:
             return
         previous, last = recent
@@ -319,49 +337,51 @@ class Probes:
         if not runs_away:
             return
 
-        value, place = min(zip(last.loss.terms, last.loss.places, strict=True))
+        value, place = min(zip(last.loss.terms, last.loss.term_source_lines, strict=True))
         sentence = (
             f"a term of the loss has fallen to {value:.3g} in pass {last.pass_number}, and keeps falling; "
             f"the whole loss began at {first_loss:.3g}"
         )
         advice = "check the signs in this term: it has no minimum"
         is_certain = value < -_RUNAWAY_FACTOR * abs(first_loss)
-        yield fault_sign("loss has the wrong sign", sentence, advice, place, certain=is_certain)
+        yield make_fault_sign("loss has the wrong sign", sentence, advice, place, is_certain=is_certain)
 
-    def find_idle_terms(self) -> Iterator[Sign]:
+    def find_input_independent_terms(self) -> Iterator[FaultSign]:
         """Yield a note if some terms of the loss ignore the inputs while others do not. They may be regularizers."""
-        recent = self._measurements[-2:]
-        are_some_idle = [0 < len(probe.unchanged_places or ()) < len(probe.loss.places) for probe in recent]
+        recent = self._probe_results[-2:]
+        are_some_idle = [0 < len(probe.unchanged_places or ()) < len(probe.loss.term_source_lines) for probe in recent]
         if len(recent) == 2 and all(are_some_idle):
             sentence = "a term of the loss is the same with mismatched inputs: a regularizer, or one that others drown"
             place = "; ".join(recent[-1].unchanged_places or ())
-            yield fault_sign("loss term drowned", sentence, "if it has targets, raise its weight", place, certain=False)
+            yield make_fault_sign(
+                "loss term drowned", sentence, "if it has targets, raise its weight", place, is_certain=False
+            )
 
 
-def _permute_inputs(call: Call, count: int | None = None) -> Call | None:
+def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> ModelCall | None:
     """Return the call with the examples of its input tensors permuted, but not those of arguments named as labels.
 
-    With a `count`, only the first `count` inputs are permuted, and the result is None unless some input remains in its
+    With a `num_permuted_inputs`, only the first `num_permuted_inputs` inputs are permuted, and the result is None unless some input remains in its
     order. It is also None for a batch that is too small.
     """
     arguments = (call.args, call.kwargs)
-    tensors = {path: array for path, array in arrays_in(arguments).items() if is_tensor(array) and array.ndim}
+    tensors = {path: array for path, array in arrays_by_path(arguments).items() if is_tensor(array) and array.ndim}
     row_count = len(next(iter(tensors.values()), ()))
     if row_count < _MIN_EXAMPLES:
         return None
 
     # An input is a tensor with one row for each example that is not a label.
-    label_suffixes = tuple(label_paths(call.kwargs))
+    label_suffixes = tuple(find_label_paths(call.kwargs))
     input_paths = [
         path for path, tensor in tensors.items() if len(tensor) == row_count and not path.endswith(label_suffixes)
     ]
-    if count is not None and len(input_paths) <= count:
+    if num_permuted_inputs is not None and len(input_paths) <= num_permuted_inputs:
         return None
 
-    torch = pytorch()
+    torch = import_torch()
     order = torch.randperm(row_count, generator=torch.Generator().manual_seed(0))
 
     def permute(path: str, tensor: Tensor) -> Tensor:
-        return tensor[order] if path in input_paths[:count] else tensor
+        return tensor[order] if path in input_paths[:num_permuted_inputs] else tensor
 
-    return Call(call.module, *map_arrays(permute, arguments))
+    return ModelCall(call.module, *map_arrays(permute, arguments))

@@ -7,24 +7,24 @@ import weakref
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...core.models.tensors import pytorch
-from .._inspection.signs import Sign, fault_sign
-from .._inspection.torch_checks import Schedule, schedule_signs
+from ...core.models.tensors import import_torch
+from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.torch_checks import SchedulerState, check_scheduler_step_counts
 from .._inspection.torch_trace import find_user_line
-from .._torch_optimizer import ENDED, held_by, peak_of, schedulers_of
+from .._torch_optimizer import NEGLIGIBLE_RATE_FRACTION, find_schedulers, get_peak_rate, list_optimized_parameters
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
-EARLY_STEPS = 50  # in which gradients are read; later steps are only counted
+NUM_GRADIENT_CHECK_STEPS = 50  # in which gradients are read; later steps are only counted
 UNFINISHED_WARM_UP = "run ends inside its warm-up"
 
 _MIN_FAULTY_STEPS = 3  # in a row with the same fault: a single one may be intended
 _MAX_EXACT_INTEGER = 2**53  # in a float
-_MIN_ZERO_STEPS = 8  # a hinge loss, or a group of equal rewards, leaves a few steps without a gradient
+_MIN_ZERO_GRADIENT_STEPS = 8  # a hinge loss, or a group of equal rewards, leaves a few steps without a gradient
 _WARM_UP_FRACTION = 0.5  # of its peak: a rate that has only risen, and is still below this, has done little
-_SEARCHED_PER_END = 8  # of the smallest and of the largest parameters are searched for a gradient
+_NUM_SEARCHED_PER_SIZE_EXTREME = 8  # of the smallest and of the largest parameters are searched for a gradient
 
 
 def _has_nonzero_gradient(parameter: Tensor) -> bool:
@@ -32,23 +32,23 @@ def _has_nonzero_gradient(parameter: Tensor) -> bool:
     gradient = parameter.grad
     if gradient is None:
         return False
-    if type(gradient) is not pytorch().Tensor:
+    if type(gradient) is not import_torch().Tensor:
         return True
     entries = gradient._values() if gradient.is_sparse else gradient  # pyright: ignore[reportPrivateUsage]
     return bool(entries.any())
 
 
-def find_with_gradient(parameters: Sequence[Tensor]) -> Tensor | None:
+def find_parameter_with_gradient(parameters: Sequence[Tensor]) -> Tensor | None:
     """Return a parameter whose gradient is not 0, a small one if possible. Only a few are tried, to save time."""
     by_size = sorted((p for p in parameters if p.grad is not None), key=lambda p: p.numel())
-    smallest = by_size[:_SEARCHED_PER_END]
-    largest = by_size[_SEARCHED_PER_END:][-_SEARCHED_PER_END:]
+    smallest = by_size[:_NUM_SEARCHED_PER_SIZE_EXTREME]
+    largest = by_size[_NUM_SEARCHED_PER_SIZE_EXTREME:][-_NUM_SEARCHED_PER_SIZE_EXTREME:]
     return next(filter(_has_nonzero_gradient, smallest + largest), None)
 
 
 def checksum(tensor: Tensor) -> float:
     """Return a number that changes with a tensor's entries; NaN for a sharded one, whose sum would communicate."""
-    torch = pytorch()
+    torch = import_torch()
     if type(tensor.data) is not torch.Tensor:
         return float("nan")
 
@@ -58,7 +58,7 @@ def checksum(tensor: Tensor) -> float:
     return float(int(bits.sum()) % _MAX_EXACT_INTEGER)
 
 
-class Rates(NamedTuple):
+class LearningRateSummary(NamedTuple):
     """The learning rates of an optimizer's steps. Of several parameter groups the largest rate counts."""
 
     first: float = 0.0
@@ -66,25 +66,25 @@ class Rates(NamedTuple):
     last: float = 0.0
 
 
-class OptimizerSteps:
-    """Follows one optimizer without keeping it alive. `count` is the number of its steps."""
+class OptimizerTracker:
+    """Follows one optimizer without keeping it alive. `num_steps` is the number of its steps."""
 
-    def __init__(self, optimizer: Optimizer, *, finds_scheduler: bool):
-        """Start to follow `optimizer`, by weak references. `finds_scheduler` asks for a search for its schedulers."""
+    def __init__(self, optimizer: Optimizer, *, search_for_schedulers: bool):
+        """Start to follow `optimizer`, by weak references. `search_for_schedulers` asks for a search for its schedulers."""
         self._optimizer = weakref.ref(optimizer)
-        self.count = 0
-        self._streaks: collections.Counter[str] = collections.Counter()  # the steps in a row with each fault
+        self.num_steps = 0
+        self._fault_streaks: collections.Counter[str] = collections.Counter()  # the steps in a row with each fault
 
         # To save time, only one parameter is read, the witness. It is one that had a gradient at the last step.
-        self._witness: weakref.ref[Tensor] | None = None
-        self._witness_checksum = float("nan")
-        self._was_cleared = True  # whether its gradient has been set to 0 since the last step
+        self._sentinel_parameter: weakref.ref[Tensor] | None = None
+        self._sentinel_checksum = float("nan")
+        self._was_gradient_cleared = True  # whether its gradient has been set to 0 since the last step
         self._has_unused_gradient = False  # whether it has a gradient of training that no step has used yet
 
         # The backward passes since the last step.
-        self._pass_count = 0
-        self._accumulated_passes = 0  # whose gradients are still there
-        self._discarded_passes = 0
+        self._num_passes_since_step = 0
+        self._num_accumulated_passes = 0  # whose gradients are still there
+        self._num_discarded_passes = 0
         self._last_pass_gave_gradient = False
 
         # For detecting gradients that are exactly 0 in every step.
@@ -92,21 +92,21 @@ class OptimizerSteps:
         self._zero_gradient_steps = 0
 
         # The learning rate and its schedule.
-        self.rates = Rates()
-        self._has_rate = all(group.get("lr") is not None for group in optimizer.param_groups)
+        self.learning_rates = LearningRateSummary()
+        self._has_learning_rate = all(group.get("lr") is not None for group in optimizer.param_groups)
         self._has_rate_only_risen = True
         self._steps_near_zero_rate = 0
-        self._schedulers = [weakref.ref(a) for a in schedulers_of(optimizer)] if finds_scheduler else []
-        self._schedules: list[Schedule] = []
+        self._schedulers = [weakref.ref(a) for a in find_schedulers(optimizer)] if search_for_schedulers else []
+        self._scheduler_states: list[SchedulerState] = []
 
     @property
     def parameters(self) -> list[Tensor]:
-        return held_by(self._optimizer())
+        return list_optimized_parameters(self._optimizer())
 
-    def _completes_streak(self, fault: str, is_present: bool, length: int = _MIN_FAULTY_STEPS) -> bool:
+    def _update_fault_streak(self, fault: str, is_present: bool, length: int = _MIN_FAULTY_STEPS) -> bool:
         """Count the steps in a row with a fault, and return whether there are now exactly `length` of them."""
-        self._streaks[fault] = self._streaks[fault] + 1 if is_present else 0
-        return self._streaks[fault] == length
+        self._fault_streaks[fault] = self._fault_streaks[fault] + 1 if is_present else 0
+        return self._fault_streaks[fault] == length
 
     def before_backward(self, is_for_training: bool) -> None:
         """Before a backward pass, note whether the gradients were cleared, and whether any went unused.
@@ -114,169 +114,179 @@ class OptimizerSteps:
         Only one parameter, the witness, is read, and only in the early steps. `is_for_training` is False for a pass
         that differentiates with respect to an input, whose parameter gradients nobody needs.
         """
-        witness = None if self._witness is None else self._witness()
-        if self.count > EARLY_STEPS or witness is None:
+        witness = None if self._sentinel_parameter is None else self._sentinel_parameter()
+        if self.num_steps > NUM_GRADIENT_CHECK_STEPS or witness is None:
             return
 
         if not _has_nonzero_gradient(witness):
-            self._was_cleared = True
+            self._was_gradient_cleared = True
 
             # A gradient was wasted only if the weights are unchanged. Sharpness-aware methods also clear a gradient
             # before the step, but have moved the weights with it.
-            if self._has_unused_gradient and checksum(witness) == self._witness_checksum:
-                self._discarded_passes += self._accumulated_passes
-            self._accumulated_passes = 0
+            if self._has_unused_gradient and checksum(witness) == self._sentinel_checksum:
+                self._num_discarded_passes += self._num_accumulated_passes
+            self._num_accumulated_passes = 0
 
         if is_for_training:
-            self._accumulated_passes += 1
+            self._num_accumulated_passes += 1
         self._has_unused_gradient = is_for_training
-        self._witness_checksum = checksum(witness)
+        self._sentinel_checksum = checksum(witness)
 
     def after_backward(self) -> None:
         """Count a backward pass, and note whether it gave a gradient to the optimizer's parameters."""
-        self._pass_count += 1
-        if self.count <= EARLY_STEPS:
-            witness = None if self._witness is None else self._witness()
+        self._num_passes_since_step += 1
+        if self.num_steps <= NUM_GRADIENT_CHECK_STEPS:
+            witness = None if self._sentinel_parameter is None else self._sentinel_parameter()
             self._has_unused_gradient &= witness is not None and _has_nonzero_gradient(witness)
-            self._last_pass_gave_gradient = find_with_gradient(self.parameters) is not None
+            self._last_pass_gave_gradient = find_parameter_with_gradient(self.parameters) is not None
 
     def allow_skipped_step(self) -> None:
         """Forget the unused gradients, since a scaler may skip this step and rightly discard them."""
         self._has_unused_gradient = False
-        self._accumulated_passes = 0
+        self._num_accumulated_passes = 0
 
-    def check_gradients(self, has_one_optimizer: bool, has_closure: bool) -> Iterator[Sign]:
+    def check_gradients(self, has_one_optimizer: bool, has_closure: bool) -> Iterator[FaultSign]:
         """At an early step, check the order of `zero_grad`, `backward` and `step`, and reset the per-step state.
 
         This also picks the witness, a parameter with a nonzero gradient that stands for all until the next step.
         """
-        if self.count > EARLY_STEPS:
+        if self.num_steps > NUM_GRADIENT_CHECK_STEPS:
             return
         parameters = self.parameters
-        witness = find_with_gradient(parameters)
+        witness = find_parameter_with_gradient(parameters)
         yield from self._find_misordered_calls(witness is not None, has_one_optimizer, has_closure)
 
         # Until the first nonzero gradient appears, count the steps whose gradients exist. `find_zero_gradients` uses
         # that.
         if not self._has_seen_gradient:
             self._has_seen_gradient = self._last_pass_gave_gradient or any(map(_has_nonzero_gradient, parameters))
-            if self._pass_count > 0 and any(p.grad is not None for p in parameters):
+            if self._num_passes_since_step > 0 and any(p.grad is not None for p in parameters):
                 self._zero_gradient_steps += 1
 
-        self._witness = None if witness is None else weakref.ref(witness)
-        self._was_cleared = False
+        self._sentinel_parameter = None if witness is None else weakref.ref(witness)
+        self._was_gradient_cleared = False
         self._has_unused_gradient = False
-        self._accumulated_passes = 0
-        self._discarded_passes = 0
+        self._num_accumulated_passes = 0
+        self._num_discarded_passes = 0
 
-    def _find_misordered_calls(self, has_gradient: bool, has_one_optimizer: bool, has_closure: bool) -> Iterator[Sign]:
+    def _find_misordered_calls(
+        self, has_gradient: bool, has_one_optimizer: bool, has_closure: bool
+    ) -> Iterator[FaultSign]:
         """Yield signs of a wrong order of `zero_grad`, `backward` and `step` that recurs in consecutive steps.
 
-        `has_gradient` says whether this step has a nonzero gradient. `_completes_streak(fault, is_present)` counts the
+        `has_gradient` says whether this step has a nonzero gradient. `_update_fault_streak(fault, is_present)` counts the
         consecutive steps with a fault, and is true just once per streak, when it is long enough.
         """
         parameters = self.parameters
         line = find_user_line()
-        has_backward = self._pass_count > 0
+        has_backward = self._num_passes_since_step > 0
 
-        # `_was_cleared` is tracked on one parameter, `_witness`, which exists only if the previous step had a gradient.
-        is_stale = has_gradient and has_backward and not self._was_cleared and self._witness is not None
-        if self._completes_streak("stale", is_stale):
+        # `_was_gradient_cleared` is tracked on one parameter, `_sentinel_parameter`, which exists only if the previous step had a gradient.
+        is_stale = (
+            has_gradient and has_backward and not self._was_gradient_cleared and self._sentinel_parameter is not None
+        )
+        if self._update_fault_streak("stale", is_stale):
             sentence = "the gradients of each step are still there at the next backward pass, so they add up"
             advice = "call optimizer.zero_grad() before each backward pass"
-            yield fault_sign("missing zero_grad", sentence, advice, line)
+            yield make_fault_sign("missing zero_grad", sentence, advice, line)
 
-        if self._completes_streak("no backward", not has_backward and not has_gradient and not has_closure):
+        if self._update_fault_streak("no backward", not has_backward and not has_gradient and not has_closure):
             sentence = "optimizer.step() is called without a backward pass before it, and has no gradients"
             advice = "call loss.backward(), with its parentheses, before the step"
-            yield fault_sign("missing backward", sentence, advice, line)
+            yield make_fault_sign("missing backward", sentence, advice, line)
 
-        if self._completes_streak("erased", has_backward and not has_gradient and self._last_pass_gave_gradient):
+        if self._update_fault_streak("erased", has_backward and not has_gradient and self._last_pass_gave_gradient):
             sentence = "the gradients are set to 0 between the backward pass and the step"
             advice = "call zero_grad() after the step, or before backward()"
-            yield fault_sign("zero_grad before step", sentence, advice, line)
+            yield make_fault_sign("zero_grad before step", sentence, advice, line)
 
         are_all_gradients_none = all(p.grad is None for p in parameters)
-        if self._completes_streak(
+        if self._update_fault_streak(
             "absent", has_backward and are_all_gradients_none and not self._last_pass_gave_gradient
         ):
             sentence = f"none of the {len(parameters)} arrays of the optimizer gets a gradient from the backward pass"
             advice = "make the optimizer from the model that is trained, after it was copied, reloaded or unfrozen"
-            yield fault_sign("optimizer without gradients", sentence, advice, line)
+            yield make_fault_sign("optimizer without gradients", sentence, advice, line)
 
         # With several optimizers, clearing the gradients from another one's backward pass is normal.
-        if self._completes_streak("discarded", has_one_optimizer and self._discarded_passes > 0, length=2):
+        if self._update_fault_streak("discarded", has_one_optimizer and self._num_discarded_passes > 0, length=2):
             sentence = (
-                f"{self._discarded_passes} of the {self._pass_count} backward passes "
+                f"{self._num_discarded_passes} of the {self._num_passes_since_step} backward passes "
                 "before a step are erased by zero_grad"
             )
             advice = "make a step for each batch; to accumulate gradients, call zero_grad() only after the step"
-            yield fault_sign("gradients discarded", sentence, advice, line)
+            yield make_fault_sign("gradients discarded", sentence, advice, line)
 
-    def find_zero_gradients(self, place: str) -> Iterator[Sign]:
+    def find_zero_gradients(self, location: str) -> Iterator[FaultSign]:
         """Yield a sign if the gradients exist, but are exactly 0 in every step that was read."""
-        if not self._has_seen_gradient and self._zero_gradient_steps >= _MIN_ZERO_STEPS:
+        if not self._has_seen_gradient and self._zero_gradient_steps >= _MIN_ZERO_GRADIENT_STEPS:
             sentence = f"every gradient is exactly 0 in the first {self._zero_gradient_steps} steps"
             advice = "look for a factor of 0 in the loss, such as a weight or beta, and for terms that cancel"
-            yield fault_sign("no gradient", sentence, advice, place)
+            yield make_fault_sign("no gradient", sentence, advice, location)
 
-    def after_step(self, *, has_scaler: bool) -> Iterator[Sign]:
+    def after_step(self, *, has_scaler: bool) -> Iterator[FaultSign]:
         """Count an optimizer step and record its learning rate. Yield a sign if the scheduler stepped first.
 
         Of several parameter groups, the largest rate counts.
         """
         optimizer = self._optimizer()
         assert optimizer is not None
-        self.count += 1
-        self._pass_count = 0
-        is_first_step = self.count == 1
+        self.num_steps += 1
+        self._num_passes_since_step = 0
+        is_first_step = self.num_steps == 1
 
         rate = max(float(group.get("lr") or 0) for group in optimizer.param_groups)
-        self._has_rate_only_risen &= is_first_step or rate > self.rates.last
-        first_rate = rate if is_first_step else self.rates.first
-        self.rates = Rates(first=first_rate, largest=max(self.rates.largest, rate), last=rate)
+        self._has_rate_only_risen &= is_first_step or rate > self.learning_rates.last
+        first_rate = rate if is_first_step else self.learning_rates.first
+        self.learning_rates = LearningRateSummary(
+            first=first_rate, largest=max(self.learning_rates.largest, rate), last=rate
+        )
 
-        # `ENDED` is the fraction of the peak rate below which a schedule counts as having reached 0.
-        if rate <= ENDED * self.rates.largest:
+        # `NEGLIGIBLE_RATE_FRACTION` is the fraction of the peak rate below which a schedule counts as having reached 0.
+        if rate <= NEGLIGIBLE_RATE_FRACTION * self.learning_rates.largest:
             self._steps_near_zero_rate += 1
 
         # A gradient scaler (`has_scaler`) may skip the first optimizer steps, and then the scheduler is rightly ahead.
-        self._read_schedules()
-        if is_first_step and not has_scaler and any(schedule.step_count == 1 for schedule in self._schedules):
+        self._update_scheduler_states()
+        if is_first_step and not has_scaler and any(schedule.num_steps == 1 for schedule in self._scheduler_states):
             sentence = "the scheduler makes its first step before the optimizer, so that its first rate is skipped"
             advice = "call scheduler.step() after optimizer.step()"
-            yield fault_sign("scheduler before step", sentence, advice, find_user_line())
+            yield make_fault_sign("scheduler before step", sentence, advice, find_user_line())
 
-    def _read_schedules(self) -> bool:
+    def _update_scheduler_states(self) -> bool:
         """Update the states of the optimizer's schedulers, and return whether any of them is still alive."""
         optimizer = self._optimizer()
         schedulers = [scheduler for reference in self._schedulers if (scheduler := reference())]
         if optimizer is not None and schedulers:
-            self._schedules = [Schedule.of(scheduler, optimizer) for scheduler in schedulers]
+            self._scheduler_states = [SchedulerState.from_scheduler(scheduler, optimizer) for scheduler in schedulers]
         elif optimizer is not None and not self._schedulers:
             # A scheduler that was created and dropped has left its peak in the parameter groups.
-            peak = max(map(peak_of, optimizer.param_groups))
-            is_constant = self.rates.first == self.rates.largest == self.rates.last
-            is_stuck = is_constant and peak > 2 * self.rates.last
-            self._schedules = [Schedule(name="", step_count=0, rate=self.rates.last, peak=peak)] if is_stuck else []
+            peak = max(map(get_peak_rate, optimizer.param_groups))
+            is_constant = self.learning_rates.first == self.learning_rates.largest == self.learning_rates.last
+            is_stuck = is_constant and peak > 2 * self.learning_rates.last
+            self._scheduler_states = (
+                [SchedulerState(class_name="", num_steps=0, learning_rate=self.learning_rates.last, peak_rate=peak)]
+                if is_stuck
+                else []
+            )
         return bool(schedulers)
 
-    def schedule_signs(self, epochs: int, *, has_ended: bool, is_loss_level: bool) -> Iterator[Sign]:
+    def check_schedule(self, epochs: int, *, has_ended: bool, is_loss_flat: bool) -> Iterator[FaultSign]:
         """Yield the signs of a faulty learning rate schedule, during the loop or when it `has_ended`.
 
         `epochs` counts the iterations over a loader that have begun, and is 0 without one. A scheduler that is never
-        stepped does harm if it holds the rate below its peak, or if the loss has leveled off (`is_loss_level`) without
+        stepped does harm if it holds the rate below its peak, or if the loss has leveled off (`is_loss_flat`) without
         a decay. Only that fault can be reported before the end.
         """
-        has_scheduler = self._read_schedules()
-        is_held_low = any(self.rates.last < schedule.peak for schedule in self._schedules)
-        has_harm = is_held_low or (is_loss_level and self.count >= EARLY_STEPS)
+        has_scheduler = self._update_scheduler_states()
+        is_held_low = any(self.learning_rates.last < schedule.peak_rate for schedule in self._scheduler_states)
+        has_harm = is_held_low or (is_loss_flat and self.num_steps >= NUM_GRADIENT_CHECK_STEPS)
 
         # Decide whether even a scheduler that steps once an epoch must have stepped by now.
         is_due_at_end = epochs == 2 or (not epochs and has_scheduler)
         is_overdue = epochs > 2 or (has_ended and is_due_at_end)
 
-        for sign in schedule_signs(self._schedules, self.count):
+        for sign in check_scheduler_step_counts(self._scheduler_states, self.num_steps):
             if sign.finding.name != "scheduler not stepped":
                 if has_ended:
                     yield sign
@@ -287,32 +297,30 @@ class OptimizerSteps:
             yield from self._find_unfinished_warm_up()
             yield from self._find_vanished_rate()
 
-    def _find_unfinished_warm_up(self) -> Iterator[Sign]:
+    def _find_unfinished_warm_up(self) -> Iterator[FaultSign]:
         """After the loop, yield a sign if the rate has risen in every step and is still far below its peak."""
-        peak = max((schedule.peak for schedule in self._schedules), default=0.0)
-        is_far_below_peak = self.rates.last < _WARM_UP_FRACTION * peak
-        if self.count >= _MIN_ZERO_STEPS and self._has_rate_only_risen and is_far_below_peak:
-            sentence = (
-                f"the rate has risen in all {self.count} steps, and only to {self.rates.last / peak:.0%} of its peak"
-            )
+        peak = max((schedule.peak_rate for schedule in self._scheduler_states), default=0.0)
+        is_far_below_peak = self.learning_rates.last < _WARM_UP_FRACTION * peak
+        if self.num_steps >= _MIN_ZERO_GRADIENT_STEPS and self._has_rate_only_risen and is_far_below_peak:
+            sentence = f"the rate has risen in all {self.num_steps} steps, and only to {self.learning_rates.last / peak:.0%} of its peak"
             advice = "shorten the warm-up to a tenth of the steps"
             # Only the beginning of a longer run may have been watched.
-            yield fault_sign(UNFINISHED_WARM_UP, sentence, advice, certain=False)
+            yield make_fault_sign(UNFINISHED_WARM_UP, sentence, advice, is_certain=False)
 
-    def _find_vanished_rate(self) -> Iterator[Sign]:
+    def _find_vanished_rate(self) -> Iterator[FaultSign]:
         """After the loop, yield a sign if the learning rate was always 0, or was near 0 in more than half of the steps.
 
         Short runs, and optimizers without a learning rate, are not judged.
         """
-        if self.count < EARLY_STEPS or not self._has_rate:
+        if self.num_steps < NUM_GRADIENT_CHECK_STEPS or not self._has_learning_rate:
             return
-        if not self.rates.largest:
-            if not self._schedules:  # otherwise the scheduler is to blame
-                sentence = f"the rate was 0 in all {self.count} steps"
-                yield fault_sign("learning rate too low", sentence, "set a learning rate")
-        elif 2 * self._steps_near_zero_rate > self.count:
+        if not self.learning_rates.largest:
+            if not self._scheduler_states:  # otherwise the scheduler is to blame
+                sentence = f"the rate was 0 in all {self.num_steps} steps"
+                yield make_fault_sign("learning rate too low", sentence, "set a learning rate")
+        elif 2 * self._steps_near_zero_rate > self.num_steps:
             sentence = (
-                f"the rate was below a thousandth of its peak in {self._steps_near_zero_rate} of {self.count} steps"
+                f"the rate was below a thousandth of its peak in {self._steps_near_zero_rate} of {self.num_steps} steps"
             )
             advice = "step the scheduler in the unit that its settings count, epochs or batches, and check its length"
-            yield fault_sign("schedule ended early", sentence, advice)
+            yield make_fault_sign("schedule ended early", sentence, advice)

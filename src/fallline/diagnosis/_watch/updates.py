@@ -8,31 +8,31 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from ...core.models.tensors import as_array, pytorch
-from .._inspection.signs import Sign, fault_sign
-from .._inspection.updates import ASCENT_ADVICE, ASCENT_COSINE, OVERSIZED_CHANGE
-from ..result import listed
+from ...core.models.tensors import as_array, import_torch
+from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.updates import ASCENT_ADVICE, MIN_ASCENT_COSINE, OVERSIZED_RELATIVE_UPDATE
+from ..result import format_name_list
 from .first_passes import unwrap_module
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
 # Tensors are read only in the first passes, since each reading waits for the device.
-_READ_PASSES = 32
-_MAX_READ_PASSES = 256  # where few steps have come yet, as with accumulated gradients
+_NUM_SAMPLED_PASSES = 32
+_MAX_SAMPLED_PASSES = 256  # where few steps have come yet, as with accumulated gradients
 
-_SAMPLED_ENTRIES = 256  # of a tensor, which give a cosine to about 0.06
+_NUM_SAMPLED_ENTRIES = 256  # of a tensor, which give a cosine to about 0.06
 _MIN_UPDATES = 3  # of a tensor, from which their mean is judged
 
 
 def _sample_entries(tensors: Sequence[Tensor]) -> list[np.ndarray]:
     """Return a few hundred evenly spaced entries of each tensor, as NumPy vectors in the order of `tensors`."""
-    torch = pytorch()
+    torch = import_torch()
 
     # Group the samples by device and dtype, under the index of their tensor.
     groups: dict[object, dict[int, Tensor]] = collections.defaultdict(dict)
     for index, tensor in enumerate(tensors):
-        stride = (tensor.numel() // _SAMPLED_ENTRIES) | 1  # odd, so that it does not stay in one column
+        stride = (tensor.numel() // _NUM_SAMPLED_ENTRIES) | 1  # odd, so that it does not stay in one column
         positions = torch.arange(0, tensor.numel(), stride, device=tensor.device)
         groups[tensor.device, tensor.dtype][index] = tensor.detach().take(positions)
 
@@ -45,7 +45,7 @@ def _sample_entries(tensors: Sequence[Tensor]) -> list[np.ndarray]:
     return [samples[index] for index in range(len(tensors))]
 
 
-class _Reading(NamedTuple):
+class _ParameterSample(NamedTuple):
     """Some entries of a parameter and of its gradient, after a backward pass."""
 
     name: str
@@ -54,34 +54,36 @@ class _Reading(NamedTuple):
     gradient: np.ndarray
 
 
-class Updates:
+class UpdateChecks:
     """Compares the change of some entries of each parameter with their gradient."""
 
     def __init__(self) -> None:
-        self._readings: list[_Reading] = []
-        self._cosines: dict[str, list[float]] = collections.defaultdict(list)
+        self._parameter_samples: list[_ParameterSample] = []
+        self._update_gradient_cosines: dict[str, list[float]] = collections.defaultdict(list)
         self._relative_changes: dict[str, list[float]] = collections.defaultdict(list)
-        self._pass_count = 0
-        self._is_readable = False
+        self._num_passes = 0
+        self._are_gradients_readable = False
 
     @property
-    def is_measured(self) -> bool:
+    def has_enough_updates(self) -> bool:
         """Whether enough updates of some parameter have been seen to judge them."""
-        return any(len(cosines) >= _MIN_UPDATES for cosines in self._cosines.values())
+        return any(len(cosines) >= _MIN_UPDATES for cosines in self._update_gradient_cosines.values())
 
     @property
-    def is_pending(self) -> bool:
+    def is_awaiting_updates(self) -> bool:
         """Whether gradients can be read, but too few updates have followed them yet."""
-        return self._is_readable and not self.is_measured and self._pass_count <= _MAX_READ_PASSES
+        return self._are_gradients_readable and not self.has_enough_updates and self._num_passes <= _MAX_SAMPLED_PASSES
 
-    def read_gradients(self, models: Iterable[nn.Module], gradients: Mapping[int, Tensor | None] | None = None) -> None:
-        """After a backward pass, store a sample of each parameter and of its gradient, for `read_changes`.
+    def sample_weights_and_gradients(
+        self, models: Iterable[nn.Module], gradients: Mapping[int, Tensor | None] | None = None
+    ) -> None:
+        """After a backward pass, store a sample of each parameter and of its gradient, for `record_weight_changes`.
 
         Only the first passes are read, and only dense gradients. After `autograd.grad`, which does not set `p.grad`,
         `gradients` has each gradient under the `id` of its parameter.
         """
-        self._pass_count += 1
-        if self._pass_count > (_READ_PASSES if self.is_measured else _MAX_READ_PASSES):
+        self._num_passes += 1
+        if self._num_passes > (_NUM_SAMPLED_PASSES if self.has_enough_updates else _MAX_SAMPLED_PASSES):
             return
 
         # Models may share parameters, so deduplicate them by `id`.
@@ -89,27 +91,29 @@ class Updates:
         readable: list[tuple[str, Tensor, Tensor]] = []
         for name, p in distinct.values():
             gradient = p.grad if gradients is None else gradients.get(id(p))
-            if gradient is None or type(gradient) is not pytorch().Tensor or gradient.is_sparse or p.is_meta:
+            if gradient is None or type(gradient) is not import_torch().Tensor or gradient.is_sparse or p.is_meta:
                 continue
             if p.is_floating_point() and p.numel() == gradient.numel() > 0:
                 readable.append((name, p, gradient))
-        self._is_readable |= bool(readable)
+        self._are_gradients_readable |= bool(readable)
 
         # The samples of weights and of gradients alternate.
         samples = _sample_entries([tensor for _, p, gradient in readable for tensor in (p, gradient)])
         for (name, p, _), weights, gradient in zip(readable, samples[::2], samples[1::2], strict=True):
-            self._readings.append(_Reading(name, p, weights, gradient))
+            self._parameter_samples.append(_ParameterSample(name, p, weights, gradient))
 
-    def read_changes(self) -> None:
-        """Compare the parameters with the samples that `read_gradients` has stored, and discard those samples.
+    def record_weight_changes(self) -> None:
+        """Compare the parameters with the samples that `sample_weights_and_gradients` has stored, and discard those samples.
 
         For each parameter that has changed, record the cosine between its change and its gradient, and for a weight
         matrix also ‖change‖ / ‖weights‖.
         """
         readings = [
-            reading for reading in self._readings if not reading.parameter.is_meta and reading.parameter.numel()
+            reading
+            for reading in self._parameter_samples
+            if not reading.parameter.is_meta and reading.parameter.numel()
         ]
-        self._readings = []
+        self._parameter_samples = []
         samples = _sample_entries([reading.parameter for reading in readings])
 
         with np.errstate(all="ignore"):
@@ -120,28 +124,34 @@ class Updates:
                 cosine = change @ gradient / (np.linalg.norm(change) * np.linalg.norm(gradient))
                 if not np.isfinite(cosine):  # there was no step, or no gradient
                     continue
-                self._cosines[name].append(float(cosine))
+                self._update_gradient_cosines[name].append(float(cosine))
                 if parameter.ndim > 1 and before.any():  # biases begin near 0, so their relative change is large
                     self._relative_changes[name].append(float(np.linalg.norm(change) / np.linalg.norm(before)))
 
-    def find_ascent(self, first_loss: float, last_loss: float, place: str, *, has_harm: bool) -> Iterator[Sign]:
+    def find_uphill_updates(
+        self, first_loss: float, last_loss: float, location: str, *, is_harmful: bool
+    ) -> Iterator[FaultSign]:
         """Yield a sign if some parameters move along their gradient, and not against it."""
-        means = {name: np.mean(cosines) for name, cosines in self._cosines.items() if len(cosines) >= _MIN_UPDATES}
-        ascending = [name for name, cosine in means.items() if cosine > ASCENT_COSINE]
+        means = {
+            name: np.mean(cosines)
+            for name, cosines in self._update_gradient_cosines.items()
+            if len(cosines) >= _MIN_UPDATES
+        }
+        ascending = [name for name, cosine in means.items() if cosine > MIN_ASCENT_COSINE]
         if ascending:
             sentence = (
-                f"the updates of {listed(ascending)} point along their gradient "
+                f"the updates of {format_name_list(ascending)} point along their gradient "
                 f"(cosine {means[ascending[0]]:.2f}), and the loss goes from {first_loss:.3g} to {last_loss:.3g}"
             )
-            yield fault_sign("update goes uphill", sentence, ASCENT_ADVICE, place, certain=has_harm)
+            yield make_fault_sign("update goes uphill", sentence, ASCENT_ADVICE, location, is_certain=is_harmful)
 
-    def find_oversized(self, place: str) -> Iterator[Sign]:
+    def find_oversized_updates(self, location: str) -> Iterator[FaultSign]:
         """Yield a note if each step changes some weights by a large part of their size."""
         medians = {
             name: np.median(changes) for name, changes in self._relative_changes.items() if len(changes) >= _MIN_UPDATES
         }
-        oversized = [name for name, change in medians.items() if change > OVERSIZED_CHANGE]
+        oversized = [name for name, change in medians.items() if change > OVERSIZED_RELATIVE_UPDATE]
         if oversized:
-            sentence = f"a step changes {listed(oversized)} by {medians[oversized[0]]:.0%} of their size"
+            sentence = f"a step changes {format_name_list(oversized)} by {medians[oversized[0]]:.0%} of their size"
             advice = "lower their learning rate, ten times"
-            yield fault_sign("learning rate too high", sentence, advice, place, certain=False)
+            yield make_fault_sign("learning rate too high", sentence, advice, location, is_certain=False)

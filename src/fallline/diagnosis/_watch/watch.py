@@ -9,31 +9,41 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ...core.errors import InputError, in_one_line
-from ...core.models.tensors import is_torch_module, pytorch
-from ...data.reading import printable
+from ...core.errors import InputError, summarize_error
+from ...core.models.tensors import import_torch, is_torch_module
+from ...data.reading import escape_control_characters
 from .._inspection import properties
 from .._inspection.examples import Tokenizer
-from .._inspection.signs import Sign
-from .._torch_optimizer import unwrapped
-from ..result import Finding, described
-from .hooks import Hooks
-from .loop import Loop
+from .._inspection.signs import FaultSign
+from .._torch_optimizer import unwrap_optimizer
+from ..result import Finding, format_report
+from .hooks import TorchLoopHooks
+from .loop import LoopWatcher
 from .steps import UNFINISHED_WARM_UP
 
 if TYPE_CHECKING:
     from torch import nn  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
-_OUT_OF_SIGHT = "whether other hyperparameters would do better (use `diagnose`), your metrics, and overfitting"
-_PROPERTIES = (properties.INPUTS, properties.MODES, properties.TERMS, properties.UPDATES)
+_NOT_CHECKED_TEXT = "whether other hyperparameters would do better (use `diagnose`), your metrics, and overfitting"
+_HEALTH_PROPERTIES = (
+    properties.INPUT_DEPENDENCE_CHECK,
+    properties.EVALUATION_MODE_CHECK,
+    properties.TERM_BALANCE_CHECK,
+    properties.UPDATE_CHECK,
+)
 _MAX_RATE_ROWS = 4  # in the table: a loop may make an optimizer for each of many folds
 
 # These failed properties cause a stall, and are reported before it. The others follow from a stall.
 _CAUSES_OF_STALL = ("update goes uphill", "learning rate too high", "constant loss")
 
 # Even as mere notes, these signs forbid the verdict "nothing wrong".
-_DOUBTS = ("predictions ignore the inputs", "update goes uphill", "loss has the wrong sign", "no gradient")
+_INCONCLUSIVE_SIGN_NAMES = (
+    "predictions ignore the inputs",
+    "update goes uphill",
+    "loss has the wrong sign",
+    "no gradient",
+)
 
 
 def print_finding(finding: Finding) -> None:
@@ -66,56 +76,58 @@ class Watch:
         self._models = models
         self._optimizers = optimizers
         self._log = log
-        self._signs: dict[str, Sign] = {}
-        self._hooks: Hooks | None = None
-        self._loop: Loop | None = None
-        self._failure = ""
+        self._signs_by_name: dict[str, FaultSign] = {}
+        self._hooks: TorchLoopHooks | None = None
+        self._loop_watcher: LoopWatcher | None = None
+        self._check_failure_text = ""
         self._tokenizer = tokenizer
         self._is_whole_run = is_whole_run
 
     def start(self) -> Watch:
         """Begin to watch, or continue after `stop`."""
         if self._hooks is None:
-            if self._loop is None:
-                self._loop = Loop(self._models, self._optimizers, self._record, self._warn, self._tokenizer)
-            self._hooks = Hooks(self._loop)
+            if self._loop_watcher is None:
+                self._loop_watcher = LoopWatcher(
+                    self._models, self._optimizers, self._record_sign, self._warn_of_check_error, self._tokenizer
+                )
+            self._hooks = TorchLoopHooks(self._loop_watcher)
         return self
 
     def stop(self) -> None:
         """Leave PyTorch as it was, and make the checks that need the whole run."""
-        if self._hooks is None or self._loop is None:
+        if self._hooks is None or self._loop_watcher is None:
             return
         self._hooks.remove()
         self._hooks = None
         try:
-            self._loop.finish()
+            self._loop_watcher.finish()
             if not self.findings:
-                self._judge_outcome(self._loop)
+                self._judge_outcome(self._loop_watcher)
         except Exception as error:
-            self._warn(error)
+            self._warn_of_check_error(error)
 
-    def _judge_outcome(self, loop: Loop) -> None:
+    def _judge_outcome(self, loop: LoopWatcher) -> None:
         """After the loop, record whether the loss has stalled, and which properties of a healthy training fail.
 
         The order matters, since the first finding is the verdict: causes of a stall come first, then the stall, then
-        its consequences. `_record` ignores a sign that it has already.
+        its consequences. `_record_sign` ignores a sign that it has already.
         """
         has_loss_curve = loop.has_one_optimizer and loop.is_training
-        stalls = list(loop.losses.stall_signs()) if has_loss_curve else []
+        stalls = list(loop.loss_history.find_stalled_trainings()) if has_loss_curve else []
         failed_properties = list(loop.find_failed_properties())
 
         for sign in failed_properties:
             if sign.finding.name in _CAUSES_OF_STALL:
-                self._record(sign)
+                self._record_sign(sign)
 
         # If the loss has stalled, the uncertain signs that could explain it become certain.
         if stalls:
-            explanations = [sign for sign in self._signs.values() if sign.can_explain_stall]
+            explanations = [sign for sign in self._signs_by_name.values() if sign.can_explain_stall]
             for sign in [*explanations, *stalls]:
-                self._record(sign._replace(is_certain=True))
+                self._record_sign(sign._replace(is_certain=True))
 
         for sign in failed_properties:
-            self._record(sign)
+            self._record_sign(sign)
 
     def __enter__(self) -> Watch:
         return self.start()
@@ -123,7 +135,7 @@ class Watch:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _record(self, sign: Sign) -> None:
+    def _record_sign(self, sign: FaultSign) -> None:
         """Store a sign of a fault under its name, and log it if it is certain.
 
         A name is stored only once, except that a certain sign replaces an uncertain one.
@@ -134,39 +146,39 @@ class Watch:
         if self._is_whole_run and name == UNFINISHED_WARM_UP:
             sign = sign._replace(is_certain=True)
 
-        earlier = self._signs.get(name)
+        earlier = self._signs_by_name.get(name)
         if earlier is not None and (earlier.is_certain or not sign.is_certain):
             return
-        if name.endswith("not finite") and any(other.endswith("not finite") for other in self._signs):
+        if name.endswith("not finite") and any(other.endswith("not finite") for other in self._signs_by_name):
             return  # the first NaN or inf causes the others
 
-        self._signs.pop(name, None)  # so that the sign comes last in the order
-        self._signs[name] = sign
+        self._signs_by_name.pop(name, None)  # so that the sign comes last in the order
+        self._signs_by_name[name] = sign
         if sign.is_certain and self._log is not None:
             self._log(sign.finding)
 
-    def _warn(self, error: Exception) -> None:
+    def _warn_of_check_error(self, error: Exception) -> None:
         """Warn of the first check that raises an exception, without ever interrupting the training."""
-        if not self._failure:
-            self._failure = in_one_line(error)
+        if not self._check_failure_text:
+            self._check_failure_text = summarize_error(error)
             with contextlib.suppress(Warning):  # where warnings are errors
-                warnings.warn(f"watch goes on without a check that fails with {self._failure}", stacklevel=2)
+                warnings.warn(f"watch goes on without a check that fails with {self._check_failure_text}", stacklevel=2)
 
     @property
     def findings(self) -> tuple[Finding, ...]:
-        return tuple(sign.finding for sign in self._signs.values() if sign.is_certain)
+        return tuple(sign.finding for sign in self._signs_by_name.values() if sign.is_certain)
 
     @property
     def notes(self) -> tuple[Finding, ...]:
-        return tuple(sign.finding for sign in self._signs.values() if sign.is_note and not sign.is_certain)
+        return tuple(sign.finding for sign in self._signs_by_name.values() if sign.is_note and not sign.is_certain)
 
     @property
     def steps(self) -> int:
-        return 0 if self._loop is None else self._loop.counts["step"]
+        return 0 if self._loop_watcher is None else self._loop_watcher.event_counts["step"]
 
     @property
     def losses(self) -> list[float]:
-        return [] if self._loop is None else self._loop.losses.values.tolist()
+        return [] if self._loop_watcher is None else self._loop_watcher.loss_history.values.tolist()
 
     @property
     def verdict(self) -> str:
@@ -174,70 +186,80 @@ class Watch:
         if self.findings:
             return self.findings[0].name
         try:
-            is_learning = self._loop is not None and self._loop.is_learning()
+            is_learning = self._loop_watcher is not None and self._loop_watcher.is_learning()
         except Exception as error:
-            self._warn(error)
+            self._warn_of_check_error(error)
             return "inconclusive"
-        is_sound = is_learning and not self._failure and not self._explain_doubt()
+        is_sound = is_learning and not self._check_failure_text and not self._explain_inconclusive()
         return "nothing wrong" if is_sound else "inconclusive"
 
-    def _explain_doubt(self) -> str:
+    def _explain_inconclusive(self) -> str:
         """Return why a falling loss is not enough for the verdict "nothing wrong"; empty if it is."""
-        if any(name in _DOUBTS or sign.is_doubt for name, sign in self._signs.items()):
+        if any(name in _INCONCLUSIVE_SIGN_NAMES or sign.is_doubt for name, sign in self._signs_by_name.items()):
             return "a note may be one"
-        if self._loop is None or self._loop.pending:
+        if self._loop_watcher is None or self._loop_watcher.pending_properties:
             return "the run was too short to measure every property of a sound training"
-        return "" if self._loop.measured else "no property of a sound training can be measured in this loop"
+        return (
+            ""
+            if self._loop_watcher.measured_properties
+            else "no property of a sound training can be measured in this loop"
+        )
 
     def table(self) -> list[tuple[str, str]]:
         """Return what was seen and what was checked, as rows of a name and a value in words."""
-        loop = self._loop
-        if loop is None or not loop.counts:
+        loop = self._loop_watcher
+        if loop is None or not loop.event_counts:
             return [("steps", "none: no model of PyTorch was trained in this thread")]
 
         rows = [("steps", f"{self.steps:,}")]
-        if loop.order:
-            rows.append(("one step", " → ".join(loop.order)))
-        if loop.losses.values:
-            first_loss, last_loss = loop.losses.first_and_last()
+        if loop.step_event_order:
+            rows.append(("one step", " → ".join(loop.step_event_order)))
+        if loop.loss_history.values:
+            first_loss, last_loss = loop.loss_history.compute_start_and_end_losses()
             rows.append(("loss", f"from {first_loss:.3g} to {last_loss:.3g}"))
 
-        # `loop.steps` has a record for each optimizer. Show equal rates only once.
+        # `loop.optimizer_trackers` has a record for each optimizer. Show equal rates only once.
         distinct_rates = list(
-            dict.fromkeys(optimizer_steps.rates for optimizer_steps in loop.steps if optimizer_steps.count)
+            dict.fromkeys(
+                optimizer_steps.learning_rates
+                for optimizer_steps in loop.optimizer_trackers
+                if optimizer_steps.num_steps
+            )
         )
         for first, largest, last in distinct_rates[:_MAX_RATE_ROWS]:
             rows.append(("learning rate", f"{first:.3g} at first, {largest:.3g} at most, {last:.3g} at last"))
 
-        if loop.fine_tuning.example:
-            rows.append(("example", loop.fine_tuning.example))
+        if loop.fine_tuning_checks.example_text:
+            rows.append(("example", loop.fine_tuning_checks.example_text))
         for note in self.notes:
             rows.append(("note", f"{note.sentence}, in {note.place}" if note.place else note.sentence))
         return rows + self._describe_coverage(loop)
 
-    def _describe_coverage(self, loop: Loop) -> list[tuple[str, str]]:
+    def _describe_coverage(self, loop: LoopWatcher) -> list[tuple[str, str]]:
         """Return (name, text) rows on which checks were made, which were not, and why there is no all-clear.
 
-        `_PROPERTIES` are the general properties of a healthy training, and `loop.measured` those that could be
-        measured. `trace.comparisons` are the loss functions that were recognized in the recorded passes.
+        `_HEALTH_PROPERTIES` are the general properties of a healthy training, and `loop.measured_properties` those that could be
+        measured. `trace.loss_function_calls` are the loss functions that were recognized in the recorded passes.
         """
         checked = ["the order of the calls", "modes", "the rates", "numbers that are not finite"]
-        trace = loop.passes.trace
+        trace = loop.pass_inspector.last_trace
         if trace is not None:
-            checked.append("the first passes and their loss function" if trace.comparisons else "the first passes")
-        checked += [name for name in _PROPERTIES if name in loop.measured]
+            checked.append(
+                "the first passes and their loss function" if trace.loss_function_calls else "the first passes"
+            )
+        checked += [name for name in _HEALTH_PROPERTIES if name in loop.measured_properties]
         rows = [("checked", "; ".join(checked))]
 
-        unmeasured = [name for name in _PROPERTIES if name not in loop.measured]
+        unmeasured = [name for name in _HEALTH_PROPERTIES if name not in loop.measured_properties]
         if unmeasured and not self.findings:
             rows.append(("not measured", "; ".join(unmeasured)))
-        if self._failure:
-            rows.append(("left out", f"a check that failed with {self._failure}"))
-        if self.verdict == "inconclusive" and not self._failure:
-            doubt = self._explain_doubt() or "the loss does not show that the model learns"
+        if self._check_failure_text:
+            rows.append(("left out", f"a check that failed with {self._check_failure_text}"))
+        if self.verdict == "inconclusive" and not self._check_failure_text:
+            doubt = self._explain_inconclusive() or "the loss does not show that the model learns"
             rows.append(("no all-clear", f"no fault was found, but {doubt}"))
         if not self.findings:
-            rows.append(("cannot be seen", _OUT_OF_SIGHT))
+            rows.append(("cannot be seen", _NOT_CHECKED_TEXT))
         return rows
 
     def as_dict(self) -> dict[str, Any]:
@@ -253,7 +275,7 @@ class Watch:
         }
 
     def __str__(self) -> str:
-        return printable(described(self.verdict, self.findings, (), self.table()))
+        return escape_control_characters(format_report(self.verdict, self.findings, (), self.table()))
 
     __repr__ = __str__
 
@@ -313,14 +335,16 @@ def watch(
     models = _as_list(model)
     for module in models:
         if not is_torch_module(module):
-            raise InputError("model", type(module).__name__, "a torch.nn.Module; for JAX, use `diagnose` and `Monitor`")
+            raise InputError(
+                "model", got=type(module).__name__, expected="a torch.nn.Module; for JAX, use `diagnose` and `Monitor`"
+            )
 
-    # `unwrapped` takes the optimizer out of a wrapper, such as that of Accelerate.
-    optimizers = [unwrapped(wrapper) for wrapper in _as_list(optimizer)]
+    # `unwrap_optimizer` takes the optimizer out of a wrapper, such as that of Accelerate.
+    optimizers = [unwrap_optimizer(wrapper) for wrapper in _as_list(optimizer)]
     for candidate in optimizers:
-        if not isinstance(candidate, pytorch().optim.Optimizer):
-            raise InputError("optimizer", type(candidate).__name__, "a torch.optim.Optimizer")
+        if not isinstance(candidate, import_torch().optim.Optimizer):
+            raise InputError("optimizer", got=type(candidate).__name__, expected="a torch.optim.Optimizer")
 
     if log is not None and not callable(log):
-        raise InputError("log", repr(log), "a function, or None")
+        raise InputError("log", got=repr(log), expected="a function, or None")
     return Watch(models, optimizers, log)

@@ -13,16 +13,16 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.arrays._keys import draw_words, seed_of
+from ...core.arrays._keys import draw_random_bits, numpy_seed_from_key
 from ...core.errors import InputError
-from ...core.models.tensors import Tensor, as_array, pytorch
+from ...core.models.tensors import Tensor, as_array, import_torch
 from ...core.tracing.layer_inputs import Layer
 from ...distributed.workers import Workers
 from .._local_optimizer import OptimizerFactory
-from ..clients import take
-from .buffers import Changes
-from .data import SAMPLE_BATCHES, Batches, Rows
-from .local_steps import Descent
+from ..clients import take_rows
+from .buffers import BufferChanges
+from .data import MAX_SAMPLE_BATCHES, ArrayData, LoaderData
+from .local_steps import LocalDescent
 from .loss import ModuleLoss, Weights, count_rows, is_unlabeled
 
 
@@ -57,7 +57,7 @@ class ModuleClients:
 class ModuleClient:
     """One client during one task; see `distributed.client.Client`."""
 
-    def __init__(self, problem: ModuleClients, data: Rows | Batches, number: int, round_: int):
+    def __init__(self, problem: ModuleClients, data: ArrayData | LoaderData, number: int, round_: int):
         self.problem = problem
         self.loss = problem.loss
         self.data = data
@@ -65,16 +65,16 @@ class ModuleClient:
         self.round = round_
         self._recent_batches: dict[int, PyTree] = {}  # a loader's batches for the first step and the present one
         self._is_unlabeled = False  # the batch of the last gradient
-        self.changed_buffers: Changes = {}  # after its task
+        self.changed_buffers: BufferChanges = {}  # after its task
 
     @property
     def size(self) -> int:
         return self.data.size
 
-    def count_steps(self, epochs: float, most: int) -> int:
+    def count_steps(self, epochs: float, max_steps: int) -> int:
         """Count the batches of so many epochs. A number that is whole but for rounding is not rounded up."""
         if not self.data.batches_per_pass:
-            raise InputError("epochs", epochs, "a method with local_steps, since a loader has no length")
+            raise InputError("epochs", got=epochs, expected="a method with local_steps, since a loader has no length")
         return max(1, math.ceil(epochs * self.data.batches_per_pass - 1e-3))
 
     def batches(
@@ -85,38 +85,38 @@ class ModuleClient:
         A loader gives its next batches. Rows of arrays are drawn as for a model of JAX: with `order` and `first`, step
         k draws from the first `first[k]` examples in that order.
         """
-        seed = seed_of(key)
-        if isinstance(self.data, Batches):
+        seed = numpy_seed_from_key(key)
+        if isinstance(self.data, LoaderData):
             read_rows = functools.partial(self._take_batch, self.data)
         else:
             read_rows = self._make_sampler(self.data, steps, key, order, first)
 
         def batch_at(k: int) -> ModuleBatch:
             dropout_seed = zlib.crc32(f"{seed} {k}".encode())
-            return ModuleBatch(self.loss.place(read_rows(k)), dropout_seed)
+            return ModuleBatch(self.loss.to_device(read_rows(k)), dropout_seed)
 
         return batch_at
 
     def _make_sampler(
-        self, data: Rows, steps: int, key: Array, order: PyTree, first: PyTree
+        self, data: ArrayData, steps: int, key: Array, order: PyTree, first: PyTree
     ) -> Callable[[int], PyTree]:
         """Return the function that draws the rows of step k from arrays, with replacement."""
         available = np.broadcast_to(data.size if first is None else np.asarray(first), steps)
         batch_size = self.problem.batch_size
-        random_bits = None if batch_size is None else np.asarray(draw_words(key, (steps, batch_size)))
+        random_bits = None if batch_size is None else np.asarray(draw_random_bits(key, (steps, batch_size)))
 
         def draw_rows(k: int) -> PyTree:
             indices = np.arange(available[k]) if random_bits is None else random_bits[k] % available[k]
             if order is not None:
                 indices = np.asarray(order)[indices]
-            return take(data.rows, indices)
+            return take_rows(data.rows, indices)
 
         return draw_rows
 
-    def _take_batch(self, data: Batches, k: int) -> PyTree:
+    def _take_batch(self, data: LoaderData, k: int) -> PyTree:
         """Return a loader's batch for step k. That of step 0 is kept too, since a method may ask again."""
         if k not in self._recent_batches:
-            batch = data.take()
+            batch = data.take_batch()
             self._recent_batches = {0: self._recent_batches.get(0, batch), k: batch}
         return self._recent_batches[k]
 
@@ -133,9 +133,9 @@ class ModuleClient:
 
         The steps get no keys: the generators of PyTorch, NumPy and Python are seeded instead.
         """
-        unused_gradients = {id(zeros) for zeros in self.loss.unused.values()}
-        descent = Descent(start, optimizer, step_size, unused_gradients)
-        self.loss.seed_all(seed_of(key) % 2**32)
+        unused_gradients = {id(zeros) for zeros in self.loss.unused_gradients.values()}
+        descent = LocalDescent(start, optimizer, step_size, unused_gradients)
+        self.loss.seed_all(numpy_seed_from_key(key) % 2**32)
         values = []
         for k in range(steps):
             value = descent.step(lambda k=k: direction(descent.y, k, None))
@@ -154,7 +154,7 @@ class ModuleClient:
 
     def value(self, x: Weights) -> float:
         """Compute the mean loss of the client's rows, or of its loader's sample."""
-        batches = self.data.read_all() if isinstance(self.data, Rows) else self.data.sample(SAMPLE_BATCHES)
+        batches = self.data.read_all() if isinstance(self.data, ArrayData) else self.data.sample(MAX_SAMPLE_BATCHES)
         return self.loss.mean_value(x, batches, "records")
 
     def losses(self, x: Weights) -> np.ndarray:
@@ -164,18 +164,18 @@ class ModuleClient:
         The mode "records" has no dropout, and normalizes by the statistics of each batch. The mode "testing" normalizes
         by given running statistics.
         """
-        assert isinstance(self.data, Rows)
+        assert isinstance(self.data, ArrayData)
         rows = self.data.rows
         all_losses = np.zeros(self.problem.largest, arrays.real_dtype(x))
         for indices in self.data.batch_indices():
-            batch = take(rows, indices)
-            with pytorch().no_grad():
-                losses = as_array(self.loss.losses(x, self.loss.place(batch), "records", 0))
+            batch = take_rows(rows, indices)
+            with import_torch().no_grad():
+                losses = as_array(self.loss.losses(x, self.loss.to_device(batch), "records", 0))
 
             # If the user's loss returns only the batch's mean, call it for each row alone, with the batch's statistics.
             if len(losses) != len(indices):
                 statistics = self.loss.estimate_statistics(x, [batch]) if self.loss.statistics else None
-                losses = [self.loss.mean_value(x, [take(rows, [i])], "testing", statistics) for i in indices]
+                losses = [self.loss.mean_value(x, [take_rows(rows, [i])], "testing", statistics) for i in indices]
             all_losses[indices] = losses
         return all_losses
 
@@ -192,7 +192,7 @@ class ModuleClient:
 
         weighted_sum = 0
         row_count = 0
-        for rows in map(self.loss.place, self.data.read_all()):
+        for rows in map(self.loss.to_device, self.data.read_all()):
             _, gradient = self.loss.gradient(x, rows, "records", 0, only=parameter_names)
             weighted_sum = weighted_sum + count_rows(rows) * layer.matrix(gradient)
             row_count += count_rows(rows)
@@ -227,7 +227,7 @@ class IdleClient(ModuleClient):
 
     def __init__(self, problem: ModuleClients):
         super().__init__(
-            problem, Rows(np.zeros(1), batch_size=None, name=""), int(np.argmax(problem.weights)), round_=0
+            problem, ArrayData(np.zeros(1), batch_size=None, name=""), int(np.argmax(problem.weights)), round_=0
         )
 
     def descend(self, direction: PyTree, start: PyTree, *_: PyTree, **__: PyTree) -> tuple[PyTree, float]:

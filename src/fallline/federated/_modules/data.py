@@ -12,26 +12,26 @@ from typing import TypedDict
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.arrays._columns import match_tables
+from ...core.arrays._columns import reorder_frame_columns
 from ...core.arrays.inputs import as_unrounded_arrays
 from ...core.errors import InputError
-from ...core.models.tensors import arrays_in, is_tensor, map_arrays, pytorch
-from ...core.models.torch_state import random_state_kept
+from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
+from ...core.models.torch_state import preserving_random_state
 from ...core.objectives.batch_reader import BatchReader
-from .._torch_loss import LOCK
-from ..clients import length, take
+from .._torch_loss import TORCH_CALL_LOCK
+from ..clients import count_examples, take_rows
 from ..streams import count_items
 from .loss import count_rows
 
-SAMPLE_BATCHES = 32  # at most, which stand in for a client's data in measurements
+MAX_SAMPLE_BATCHES = 32  # at most, which stand in for a client's data in measurements
 _SAMPLE_BYTES = 2**23  # from which a loader's sample gets no further batch, since every client keeps one
 
 
-class Exhausted(InputError):
+class LoaderExhausted(InputError):
     """An iterator has no further batch."""
 
 
-class Position(TypedDict):
+class LoaderPosition(TypedDict):
     """Where a loader is: its seed, the number of batches taken, and its own state if it tells that."""
 
     seed: int
@@ -39,13 +39,13 @@ class Position(TypedDict):
     state: object
 
 
-class Rows:
+class ArrayData:
     """A client's arrays, and the `name` by which errors refer to them."""
 
     def __init__(self, rows: PyTree, batch_size: int | None, name: str):
         self.name = name
         self.rows = rows
-        self.size = length(rows)
+        self.size = count_examples(rows)
         self.batch_size = batch_size or max(self.size, 1)
         self.batches_per_pass = self.size / self.batch_size
 
@@ -58,14 +58,14 @@ class Rows:
 
     def sample(self, count: int) -> list[PyTree]:
         """Return up to so many batches, the same at each call."""
-        return [take(self.rows, indices) for indices in self.batch_indices()[:count]]
+        return [take_rows(self.rows, indices) for indices in self.batch_indices()[:count]]
 
     def read_all(self) -> Iterator[PyTree]:
         """Yield all rows, in batches."""
-        return (take(self.rows, indices) for indices in self.batch_indices())
+        return (take_rows(self.rows, indices) for indices in self.batch_indices())
 
 
-class Batches:
+class LoaderData:
     """A client's loader, which starts again at its end unless it is an iterator.
 
     The global random generators are seeded for each batch. So the loader shuffles in the same way whoever else is read,
@@ -76,11 +76,11 @@ class Batches:
         self.loader = loader
         self.name = name
         self.batches_per_pass = count_items(loader)
-        self.position = Position(seed=seed, taken=0, state=None)
-        self._tracks = tracks
+        self.position = LoaderPosition(seed=seed, taken=0, state=None)
+        self._tracks_position = tracks
         self._tables = tables
         self._reader: BatchReader | None = None
-        self._next = 0  # number of the batch that the reader gives next
+        self._next_batch_index = 0  # number of the batch that the reader gives next
         self._first_batches: list[PyTree] = []
         self._first_bytes = 0
 
@@ -93,24 +93,24 @@ class Batches:
         batch_sampler = getattr(self.loader, "batch_sampler", None)
         if batch_sampler is None or not self.batches_per_pass:
             return 0
-        if type(batch_sampler) is pytorch().utils.data.BatchSampler:
+        if type(batch_sampler) is import_torch().utils.data.BatchSampler:
             return count_items(batch_sampler.sampler) or count_items(getattr(self.loader, "dataset", None))
 
         # The loader's own `sampler` covers the whole data set, whichever rows the user's batches have.
         generator = getattr(batch_sampler, "generator", None)
-        generators = [generator] if isinstance(generator, pytorch().Generator) else []
-        with LOCK, random_state_kept(self.position["seed"] % 2**32, others=generators):
+        generators = [generator] if isinstance(generator, import_torch().Generator) else []
+        with TORCH_CALL_LOCK, preserving_random_state(self.position["seed"] % 2**32, extra_generators=generators):
             return sum(len(indices) for indices in itertools.islice(batch_sampler, self.batches_per_pass))
 
     @property
     def size(self) -> int:
         """The number of rows of a pass, or of the sample if the loader has no length. It may read the first batch."""
         if not self.batches_per_pass:
-            return sum(map(count_rows, self.sample(SAMPLE_BATCHES)))
+            return sum(map(count_rows, self.sample(MAX_SAMPLE_BATCHES)))
         return self.stated_size or self.batches_per_pass * count_rows(self.sample(1)[0])
 
-    def take(self) -> PyTree:
-        """Return the next batch, and advance the position. Raise `Exhausted` at the end of an iterator.
+    def take_batch(self) -> PyTree:
+        """Return the next batch, and advance the position. Raise `LoaderExhausted` at the end of an iterator.
 
         The first batches of a loader are kept as a sample, and are served from there. `position` records how many were
         taken, and the loader's own state if it reports one.
@@ -123,76 +123,80 @@ class Batches:
         else:
             assert self._reader is not None
 
-            # `_next` is the number of the batch that the reader would give. It lags after resuming from a checkpoint.
-            if self._next < batch_number:
+            # `_next_batch_index` is the number of the batch that the reader would give. It lags after resuming from a checkpoint.
+            if self._next_batch_index < batch_number:
                 self._skip_to(batch_number)
             batch = self._read_next()
             loader_state = self._reader.position
         if batch is None:
-            raise Exhausted(self.name, f"an iterator of {batch_number} batches", "enough for its rounds")
-        self.position = Position(seed=self.position["seed"], taken=batch_number + 1, state=loader_state)
+            raise LoaderExhausted(self.name, f"an iterator of {batch_number} batches", "enough for its rounds")
+        self.position = LoaderPosition(seed=self.position["seed"], taken=batch_number + 1, state=loader_state)
         return batch
 
     def sample(self, count: int) -> list[PyTree]:
         """Return up to so many of the first batches. Those that are read now will still be taken."""
-        max_count = min(count, SAMPLE_BATCHES, self.batches_per_pass or math.inf)
+        max_count = min(count, MAX_SAMPLE_BATCHES, self.batches_per_pass or math.inf)
         while len(self._first_batches) < max_count and self._first_bytes < _SAMPLE_BYTES:
             batch = self._read_next()
             if batch is None:
                 break
             self._first_batches.append(batch)
-            self._first_bytes += sum(a.nbytes for a in arrays_in(batch).values() if not getattr(a, "is_sparse", False))
+            self._first_bytes += sum(
+                a.nbytes for a in arrays_by_path(batch).values() if not getattr(a, "is_sparse", False)
+            )
         return self._first_batches[:count]
 
     def read_all(self) -> Iterator[PyTree]:
         """Read a separate pass of the loader, or return the sample if it has no length or can be read only once."""
         if not self.batches_per_pass or isinstance(self.loader, Iterator):
-            return iter(self.sample(SAMPLE_BATCHES))
+            return iter(self.sample(MAX_SAMPLE_BATCHES))
         return map(self._convert, self.loader)
 
     def _read_next(self) -> PyTree:
         """Read a batch, with the global generators seeded by its number. Return None at an iterator's end."""
-        seed = zlib.crc32(repr((self.position["seed"], self._next)).encode())
-        with LOCK, random_state_kept(seed):
+        seed = zlib.crc32(repr((self.position["seed"], self._next_batch_index)).encode())
+        with TORCH_CALL_LOCK, preserving_random_state(seed):
             if self._reader is None:
-                self._reader = BatchReader(self.loader, self._convert, 0, tracks=self._tracks, argument=self.name)
-            self._next += 1
-            return self._reader.take()
+                self._reader = BatchReader(
+                    self.loader, self._convert, 0, tracks_position=self._tracks_position, argument=self.name
+                )
+            self._next_batch_index += 1
+            return self._reader.next_batch()
 
     def _skip_to(self, number: int) -> None:
         """Advance the reader so that it gives the batch with this `number` next, as needed to resume from a checkpoint.
 
-        Restore the loader's stored state if it has one. Otherwise read and discard the batches before that one. `_next`
+        Restore the loader's stored state if it has one. Otherwise read and discard the batches before that one. `_next_batch_index`
         is the number of the batch that the reader gives next.
         """
         assert self._reader is not None
         if self._reader.seek(self.position["state"]):
-            self._next = number
+            self._next_batch_index = number
             return
 
         # A `DataLoader` without a generator of its own shuffles by the global one, which is seeded for each batch. So
         # earlier passes do not matter, and a new reader can begin at the current pass.
         start_of_pass = number - number % self.batches_per_pass if self.batches_per_pass else 0
         uses_global_generator = getattr(self.loader, "generator", True) is None
-        if uses_global_generator and start_of_pass > self._next:
+        if uses_global_generator and start_of_pass > self._next_batch_index:
             self._reader = None
-            self._next = start_of_pass
-        while self._next < number:
+            self._next_batch_index = start_of_pass
+        while self._next_batch_index < number:
             self._read_next()
 
     def _convert(self, batch: PyTree) -> PyTree:
         """Copy a batch, since a loader may fill the same buffer again. Tables and lists of numbers become arrays."""
-        if not any(map(is_tensor, arrays_in(batch).values())):
+        if not any(map(is_tensor, arrays_by_path(batch).values())):
             if not self._tables:  # the first such batch of any client sets the order of the columns
                 self._tables.append(batch)
-            batch = as_unrounded_arrays(match_tables(f"a batch of {self.name}", batch, self._tables[0]))
+            batch = as_unrounded_arrays(reorder_frame_columns(f"a batch of {self.name}", batch, self._tables[0]))
         return map_arrays(lambda _, a: a.detach().clone() if is_tensor(a) else np.array(a), batch)
 
 
 def as_pytree(data: PyTree) -> PyTree:
     """Convert mappings in a client's arrays, such as a tokenizer's `BatchEncoding`, to dictionaries."""
-    if isinstance(data, pytorch().utils.data.Dataset):
-        raise InputError("clients", f"a {type(data).__name__}", "arrays, or a DataLoader of that data set")
+    if isinstance(data, import_torch().utils.data.Dataset):
+        raise InputError("clients", got=f"a {type(data).__name__}", expected="arrays, or a DataLoader of that data set")
     if isinstance(data, Mapping):
         return dict(data)
     return type(data)(map(as_pytree, data)) if type(data) in (tuple, list) else data

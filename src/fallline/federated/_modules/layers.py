@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from jaxtyping import PyTree
 
 from ...core.errors import InputError
-from ...core.models._torch_products import Product, extract_patches, find_products, intercept
-from ...core.models.tensors import Tensor, pytorch
+from ...core.models._torch_products import LayerCall, extract_patches, find_layer_calls, intercept_torch_calls
+from ...core.models.tensors import Tensor, import_torch
 from ...core.tracing.layer_inputs import Layer
 from .loss import ModuleLoss, Weights
 
 
-def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, visit: Callable[[Layer, Product], object]) -> None:
-    """Evaluate the loss on a batch, and call `visit(layer, product)` each time that it multiplies by a layer's weights.
+def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, context: Callable[[Layer, LayerCall], object]) -> None:
+    """Evaluate the loss on a batch, and call `context(layer, product)` each time that it multiplies by a layer's weights.
 
     `layer` gives the positions of the weights and the bias among the trainable parameters, and `product` describes that
     multiplication and its inputs.
@@ -25,14 +25,14 @@ def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, visit: Callable[[L
 
     def handle(function: Callable, args: tuple, kwargs: dict) -> object:
         """Report the products with weights in one intercepted call of a PyTorch function, and then make the call."""
-        for product in find_products(function, args, kwargs, names):
+        for product in find_layer_calls(function, args, kwargs, names):
             layer = product.layer
             if layer.groups == 1:  # a convolution in groups is no single matrix
-                visit(Layer(numbers[layer.weight], layer.inputs, numbers.get(layer.bias or "")), product)
+                context(Layer(numbers[layer.weight], layer.input_axes, numbers.get(layer.bias or "")), product)
         return function(*args, **kwargs)
 
-    batch = loss.place(batch)
-    with intercept(handle):
+    batch = loss.to_device(batch)
+    with intercept_torch_calls(handle):
         loss.value(x, batch, "records", 0)
 
 
@@ -41,7 +41,9 @@ def find_layers(loss: ModuleLoss, batch: PyTree) -> list[Layer]:
     layers: dict[int, Layer] = {}
     visit_layers(loss, loss.x, batch, lambda layer, _: layers.setdefault(layer.weights, layer))
     if not layers:
-        raise InputError("x0", "a module without such a layer", "dense or convolutional layers that are trained")
+        raise InputError(
+            "x0", got="a module without such a layer", expected="dense or convolutional layers that are trained"
+        )
     return list(layers.values())
 
 
@@ -52,9 +54,9 @@ def collect_inputs(loss: ModuleLoss, x: Weights, batch: PyTree) -> dict[Layer, l
     return uses
 
 
-def _read_inputs(layer: Layer, product: Product) -> tuple[Iterator[Tensor], int]:
+def _read_inputs(layer: Layer, product: LayerCall) -> tuple[Iterator[Tensor], int]:
     """Return the rows that multiply the layer's `matrix`, in pieces, and their number. A bias gets a column of 1."""
-    data = product.read().clone()  # the pieces are read after the pass, which may write to it
+    data = product.read_input().clone()  # the pieces are read after the pass, which may write to it
     if product.window is None:
         pieces = [data.reshape(-1, data.shape[-1])]
         count = len(pieces[0])
@@ -63,4 +65,4 @@ def _read_inputs(layer: Layer, product: Product) -> tuple[Iterator[Tensor], int]
         images = data.reshape(-1, *data.shape[-len(layer.axes) :])
         count = len(images) * math.prod(next(extract_patches(images[:1], product.window, 1)).shape[:2])
     ones = 0 if layer.bias is None else 1
-    return (pytorch().nn.functional.pad(piece, (0, ones), value=1) for piece in pieces), count
+    return (import_torch().nn.functional.pad(piece, (0, ones), value=1) for piece in pieces), count

@@ -13,23 +13,23 @@ import optax
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.models.tensors import Tensor, pytorch
+from ...core.models.tensors import Tensor, import_torch
 from .._local_optimizer import OptimizerFactory, TorchOptimizer
 
 Direction = Callable[[], tuple[Tensor, PyTree]]
 
 
-class Descent:
+class LocalDescent:
     """Steps of a copy `y` of `start`. `unused` has the `id`s of gradients that stand for PyTorch's None."""
 
     def __init__(self, start: PyTree, optimizer: OptimizerFactory, step_size: float, unused: Container[int]):
-        self.y = jax.tree.map(lambda a: a.clone(memory_format=pytorch().contiguous_format), start)
+        self.y = jax.tree.map(lambda a: a.clone(memory_format=import_torch().contiguous_format), start)
         self._factory = optimizer
         self._step_size = float(step_size)
-        self._unused = unused
+        self._unused_gradient_ids = unused
         self._state: PyTree = None
         if isinstance(optimizer, TorchOptimizer):
-            self._parameters = [pytorch().nn.Parameter(a) for a in jax.tree.leaves(self.y)]
+            self._parameters = [import_torch().nn.Parameter(a) for a in jax.tree.leaves(self.y)]
             self._state = optimizer.make(self._parameters, self._step_size)
 
     def step(self, direction: Direction) -> Tensor:
@@ -49,7 +49,9 @@ class Descent:
     def _compute_optax_update(self, gradient: PyTree) -> PyTree:
         """Advance an Optax optimizer on NumPy views of the tensors, and return its update as tensors."""
         step_size = np.asarray(self._step_size, arrays.real_dtype(self.y))
-        update, self._state = _update(self._factory, step_size, self._state, *arrays.to_numpy((gradient, self.y)))
+        update, self._state = _compute_update(
+            self._factory, step_size, self._state, *arrays.to_numpy((gradient, self.y))
+        )
         jax.block_until_ready(self._state)  # JAX may still be reading the memory of y
         return arrays.cast_like(update, self.y)
 
@@ -57,20 +59,20 @@ class Descent:
         """Take a step of a PyTorch optimizer, and return the loss before the step.
 
         `direction()` returns the loss and the gradient at `self.y`. The optimizer may call it repeatedly, as L-BFGS
-        does. `_read_back` keeps `self.y` pointing at the optimizer's current parameters.
+        does. `_sync_with_optimizer` keeps `self.y` pointing at the optimizer's current parameters.
         """
         optimizer = self._state
         values = []
 
         def closure() -> Tensor:
             """Evaluate the direction at the optimizer's current point, and store it as the parameters' gradients."""
-            self._read_back()
+            self._sync_with_optimizer()
             value, gradients = direction()
             for parameter, gradient in zip(self._parameters, jax.tree.leaves(gradients), strict=True):
                 # A parameter that the loss does not use gets None, so that PyTorch skips it and its weight decay.
-                if id(gradient) in self._unused:
+                if id(gradient) in self._unused_gradient_ids:
                     parameter.grad = None
-                elif isinstance(optimizer, pytorch().optim.SparseAdam):
+                elif isinstance(optimizer, import_torch().optim.SparseAdam):
                     parameter.grad = gradient.to_sparse(1)
                 else:
                     parameter.grad = gradient.contiguous()
@@ -83,12 +85,12 @@ class Descent:
             closure()
             optimizer.step()
 
-        self._read_back()
+        self._sync_with_optimizer()
         for parameter in self._parameters:
             parameter.grad = None
         return values[0]
 
-    def _read_back(self) -> None:
+    def _sync_with_optimizer(self) -> None:
         """Follow an optimizer that gives its parameters new `data`, where most write to the old."""
         self.y = jax.tree.unflatten(jax.tree.structure(self.y), [p.detach() for p in self._parameters])
 
@@ -99,7 +101,9 @@ class Descent:
 
 
 @eqx.filter_jit
-def _update(factory: OptimizerFactory, size: np.ndarray, state: PyTree, gradient: PyTree, y: PyTree) -> PyTree:
+def _compute_update(
+    factory: OptimizerFactory, step_size: np.ndarray, state: PyTree, gradient: PyTree, y: PyTree
+) -> PyTree:
     """Compute the update of an Optax optimizer and its new state. A state of None is initialized first."""
-    optimizer = factory(size)
+    optimizer = factory(step_size)
     return optimizer.update(gradient, optimizer.init(y) if state is None else state, y)

@@ -12,25 +12,34 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.errors import InputError, in_one_line
+from ...core.errors import InputError, summarize_error
 from ...core.models._torch_copy import copy_module
-from ...core.models.tensors import Module, Tensor, arrays_in, as_array, as_tensor, is_tensor, map_arrays, pytorch
-from ...core.models.torch_model import parameters_of
-from ...core.models.torch_state import module_kept, random_state_kept
+from ...core.models.tensors import (
+    Module,
+    Tensor,
+    arrays_by_path,
+    as_array,
+    as_tensor,
+    import_torch,
+    is_tensor,
+    map_arrays,
+)
+from ...core.models.torch_model import trainable_parameters
+from ...core.models.torch_state import preserving_module, preserving_random_state
 from ...core.tracing.fingerprint import fingerprint
-from .._torch_loss import LOCK, find_statistics
-from .buffers import Buffers
+from .._torch_loss import TORCH_CALL_LOCK, find_statistics
+from .buffers import CarriedBuffers
 
 Weights = dict[str, Tensor]
 
-_EXPECTED = "a function of the module and a batch that returns the mean loss, or one loss for each row"
-_LARGE_MODEL = 10**6  # parameters, from which a pass through the model costs more than all that surrounds it
+_EXPECTED_LOSS = "a function of the module and a batch that returns the mean loss, or one loss for each row"
+_LARGE_MODEL_PARAMETERS = 10**6  # parameters, from which a pass through the model costs more than all that surrounds it
 _HASHED_ENTRIES = 64  # entries of each frozen array, which are enough to tell two checkpoints of a model apart
 
 
 def count_rows(batch: PyTree) -> int:
     """Return the length of the first array of a batch, or 1 if it has none."""
-    return next((len(a) for a in arrays_in(batch).values() if a.ndim), 1)
+    return next((len(a) for a in arrays_by_path(batch).values() if a.ndim), 1)
 
 
 def is_unlabeled(value: Tensor, gradient: Weights) -> bool:
@@ -39,7 +48,7 @@ def is_unlabeled(value: Tensor, gradient: Weights) -> bool:
 
 
 class ModuleLoss:
-    """`loss(module, batch)` at any weights, inside `borrow`, in the modes of `core/objectives/model_state.py`.
+    """`loss(module, batch)` at any weights, inside `borrow_module`, in the modes of `core/objectives/model_state.py`.
 
     `x` has the initial weights and `statistics` the running statistics or None, both in at least 32 bits: small steps
     would be lost in 16. The passes are in the module's own precision.
@@ -47,12 +56,14 @@ class ModuleLoss:
 
     def __init__(self, function: Callable[..., Tensor], module: Module):
         if not callable(function):
-            raise InputError("loss", type(function).__name__, _EXPECTED)
-        if any(isinstance(part, pytorch().jit.ScriptModule) for part in module.modules()):
-            raise InputError("x0", "a module with TorchScript", "the module before torch.jit.script or trace")
+            raise InputError("loss", got=type(function).__name__, expected=_EXPECTED_LOSS)
+        if any(isinstance(part, import_torch().jit.ScriptModule) for part in module.modules()):
+            raise InputError(
+                "x0", got="a module with TorchScript", expected="the module before torch.jit.script or trace"
+            )
         self.function = function
         self.module = module
-        with LOCK:  # another thread may have borrowed it
+        with TORCH_CALL_LOCK:  # another thread may have borrowed it
             self._inspect(module)
 
     def _inspect(self, module: Module) -> None:
@@ -61,11 +72,11 @@ class ModuleLoss:
         `x` gets the trainable parameters by name, and `statistics` the running statistics of normalization layers, or
         None if there are none. Both have at least 32 bits.
         """
-        self.parameters = dict(sorted(parameters_of(module, "x0").items()))
+        self.parameters = dict(sorted(trainable_parameters(module, "x0").items()))
         self._original_data = {name: p.detach() for name, p in self.parameters.items()}
-        self.x = {name: _widen(data) for name, data in self._original_data.items()}
-        self.unused = arrays.zeros_like(self.x)  # the gradient of what the loss does not use
-        self.is_large = sum(p.numel() for p in module.parameters()) >= _LARGE_MODEL
+        self.x = {name: _promote_to_float32(data) for name, data in self._original_data.items()}
+        self.unused_gradients = arrays.zeros_like(self.x)  # the gradient of what the loss does not use
+        self.is_large = sum(p.numel() for p in module.parameters()) >= _LARGE_MODEL_PARAMETERS
         self._first_parameter = next(p for p in module.parameters() if p.is_floating_point())
         self._devices = {p.device for p in module.parameters() if not p.is_cpu}
 
@@ -73,49 +84,54 @@ class ModuleLoss:
         self._statistic_names = find_statistics(module)
         owner_names = {name.rpartition(".")[0] for name in self._statistic_names}
         self._normalizers = {part for name, part in module.named_modules() if name in owner_names}
-        self.buffers = Buffers(module, self._statistic_names)
+        self.buffers = CarriedBuffers(module, self._statistic_names)
 
-        self._client = ""  # the name of the client whose data the loss gets, for error messages
+        self._client_name = ""  # the name of the client whose data the loss gets, for error messages
 
         # Only the submodules that the user has left in training mode are ever switched to another mode.
         self._training_modules = [part for part in module.modules() if part.training]
-        batch_norm = pytorch().nn.modules.batchnorm._BatchNorm  # pyright: ignore[reportPrivateUsage]
+        batch_norm = import_torch().nn.modules.batchnorm._BatchNorm  # pyright: ignore[reportPrivateUsage]
         self._has_batch_normalization = any(isinstance(part, batch_norm) for part in module.modules())
         self._mode = "training"
         self.statistics: PyTree = self._read_statistics() or None
 
     @contextlib.contextmanager
-    def borrow(self, client: str = "") -> Generator[None]:
+    def borrow_module(self, client: str = "") -> Generator[None]:
         """Inside, the module may have other weights. Afterwards it and the random generators are as they were.
 
-        It has the carried `buffers`. `client` is as for `on_client`.
+        It has the carried `buffers`. `client` is as for `attribute_errors_to`.
         """
-        with LOCK, module_kept(self.module), random_state_kept(0, self._devices), self.on_client(client):
-            self.buffers.write(self.module)
+        with (
+            TORCH_CALL_LOCK,
+            preserving_module(self.module),
+            preserving_random_state(0, self._devices),
+            self.attribute_errors_to(client),
+        ):
+            self.buffers.write_to_module(self.module)
             try:
                 yield
             finally:
                 self._set_mode("training")
 
     @contextlib.contextmanager
-    def on_client(self, client: str) -> Generator[None]:
+    def attribute_errors_to(self, client: str) -> Generator[None]:
         """Let the errors of the loss in this block name the client whose data it gets."""
-        outer = self._client
-        self._client = client or outer
+        outer = self._client_name
+        self._client_name = client or outer
         try:
             yield
         finally:
-            self._client = outer
+            self._client_name = outer
 
     def seed_all(self, seed: int) -> None:
-        """Seed the global generators, inside `borrow`."""
+        """Seed the global generators, inside `borrow_module`."""
         self._seed(seed)
         random.seed(seed)
         np.random.seed(seed)  # noqa: NPY002  (a loss may draw from it)
 
-    def place(self, batch: PyTree) -> PyTree:
+    def to_device(self, batch: PyTree) -> PyTree:
         """Convert a batch to tensors on the module's device: floats to its dtype, and int32 to PyTorch's int64."""
-        torch = pytorch()
+        torch = import_torch()
         device = self._first_parameter.device
 
         def convert(_: str, array: PyTree) -> Tensor:
@@ -126,43 +142,43 @@ class ModuleLoss:
                 return tensor.to(device, self._first_parameter.dtype)
             return tensor.to(device, torch.int64 if tensor.dtype == torch.int32 else tensor.dtype)
 
-        if hasattr(batch, "to") and not arrays_in(batch):  # an object that hides its tensors, but can move them
+        if hasattr(batch, "to") and not arrays_by_path(batch):  # an object that hides its tensors, but can move them
             return batch.to(device)
         return map_arrays(convert, batch)
 
     def losses(self, x: Weights, batch: PyTree, mode: str, seed: int | None = None) -> Tensor:
-        """Call the user's loss at the weights x on a batch from `place`. Return a vector: the rows' losses, or their
+        """Call the user's loss at the weights x on a batch from `to_device`. Return a vector: the rows' losses, or their
         mean.
 
         The module's parameters are bound to x, and stay so afterward. `mode` is `"training"`; `"records"`, without
         dropout but normalizing by the batch's statistics; or `"testing"`. The same `seed` gives the same dropout. Any
         failure of the loss, except for a lack of memory, becomes an `InputError`.
         """
-        self._bind(x)
+        self._bind_weights(x)
         self._set_mode(mode)
         if seed is not None:
             self._seed(seed)
 
-        client_clause = f" on a batch of {self._client}" if self._client else ""
+        client_clause = f" on a batch of {self._client_name}" if self._client_name else ""
         try:
-            losses = self._call(batch)
-        except pytorch().OutOfMemoryError:
+            losses = self._call_user_loss(batch)
+        except import_torch().OutOfMemoryError:
             raise
         except Exception as error:
-            expected = _EXPECTED
+            expected = _EXPECTED_LOSS
             is_list_of_batches = isinstance(batch, list) and all(isinstance(part, Mapping | Sequence) for part in batch)
             if is_list_of_batches:
                 expected += "; pass a list of batches as DataLoader(batches, batch_size=None)"
             raise InputError(
-                "loss", f"a function that fails{client_clause} with {in_one_line(error)}", expected
+                "loss", got=f"a function that fails{client_clause} with {summarize_error(error)}", expected=expected
             ) from error
 
         if not is_tensor(losses) or losses.squeeze().ndim > 1 or not losses.is_floating_point():
             got = f"{losses.dtype} of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
-            raise InputError("loss", f"a function that returns {got}{client_clause}", _EXPECTED)
-        return _widen(losses).reshape(-1)
+            raise InputError("loss", got=f"a function that returns {got}{client_clause}", expected=_EXPECTED_LOSS)
+        return _promote_to_float32(losses).reshape(-1)
 
-    def _call(self, batch: PyTree) -> Tensor:
+    def _call_user_loss(self, batch: PyTree) -> Tensor:
         """Call the user's loss on a copy of the batch, since it may write to it.
 
         Batch normalization refuses a single row. It gets that row twice, as in a batch drawn with replacement.
@@ -174,32 +190,36 @@ class ModuleLoss:
                 raise
 
         def repeat(_: str, array: PyTree) -> PyTree:
-            return pytorch().cat([array, array]) if is_tensor(array) and array.shape[:1] == (1,) else array
+            return import_torch().cat([array, array]) if is_tensor(array) and array.shape[:1] == (1,) else array
 
         losses = self.function(self.module, map_arrays(repeat, batch))
         return losses[:1] if is_tensor(losses) and losses.shape[:1] == (2,) else losses
 
     def value(self, x: Weights, batch: PyTree, mode: str, seed: int | None = None) -> float:
         """Compute the mean loss of a batch, without a gradient."""
-        with pytorch().no_grad():
+        with import_torch().no_grad():
             value = float(self.losses(x, batch, mode, seed).mean())
-        self._bind(self._original_data)  # so that x can be freed
+        self._bind_weights(self._original_data)  # so that x can be freed
         return value
 
     def gradient(
         self, x: Weights, batch: PyTree, mode: str, seed: int | None, only: Sequence[str] = ()
     ) -> tuple[Tensor, Weights]:
         """Compute the mean loss and its gradient. With `only`, that of all other parameters is left at zero."""
-        with pytorch().enable_grad():
+        with import_torch().enable_grad():
             value = self.losses(x, batch, mode, seed).mean()
         if value.requires_grad:
             value.backward(inputs=[self.parameters[name] for name in only] or None)
-        gradient = {name: _widen(p.grad.to_dense()) for name, p in self.parameters.items() if p.grad is not None}
+        gradient = {
+            name: _promote_to_float32(p.grad.to_dense()) for name, p in self.parameters.items() if p.grad is not None
+        }
         for p in self.parameters.values():
             p.grad = None
         if not gradient:
-            raise InputError("loss", "one without a gradient", "one that is computed from the module that it gets")
-        return value.detach(), self.unused | gradient
+            raise InputError(
+                "loss", got="one without a gradient", expected="one that is computed from the module that it gets"
+            )
+        return value.detach(), self.unused_gradients | gradient
 
     def labeled_value(self, x: Weights, batch: PyTree, mode: str, seed: int) -> float | None:
         """Compute the mean loss, or return None for a batch without labels."""
@@ -216,7 +236,7 @@ class ModuleLoss:
         total = 0.0
         rows = 0
         for batch in batches:
-            value = self.labeled_value(x, self.place(batch), mode, 0)
+            value = self.labeled_value(x, self.to_device(batch), mode, 0)
             if value is not None:
                 total += count_rows(batch) * value
                 rows += count_rows(batch)
@@ -229,8 +249,8 @@ class ModuleLoss:
         for batch in batches:
             rows += count_rows(batch)
             for part in self._normalizers:
-                part.momentum = count_rows(batch) / rows  # this gives the mean by rows; `borrow` restores it
-            self.value(x, self.place(batch), "records", 0)
+                part.momentum = count_rows(batch) / rows  # this gives the mean by rows; `borrow_module` restores it
+            self.value(x, self.to_device(batch), "records", 0)
         return self._read_statistics()
 
     def export(self, x: Weights, statistics: PyTree = None) -> Module:
@@ -238,8 +258,8 @@ class ModuleLoss:
 
         Its frozen parameters share their memory with those of the user's module.
         """
-        torch = pytorch()
-        with LOCK:
+        torch = import_torch()
+        with TORCH_CALL_LOCK:
             # Map each frozen parameter's `id` to the object that takes its place in the copy.
             shared_parameters = {}
             for parameter in self.module.parameters():
@@ -255,8 +275,8 @@ class ModuleLoss:
         tensors = dict(module.named_parameters()) | dict(module.named_buffers())
         new_values = x | dict(zip(self._statistic_names, statistics or (), strict=False))
         for name, value in new_values.items():
-            tensors[name].detach().copy_(arrays.convert(value, tensors[name]))
-        self.buffers.write(module)
+            tensors[name].detach().copy_(arrays.convert_like(value, tensors[name]))
+        self.buffers.write_to_module(module)
         return module
 
     def fork(self) -> ModuleLoss:
@@ -265,16 +285,16 @@ class ModuleLoss:
         forked.buffers = copy.copy(self.buffers)
         return forked
 
-    def hash_frozen(self) -> str:
+    def hash_frozen_weights(self) -> str:
         """Compute a short hash of some entries of each frozen parameter."""
         frozen = [p.reshape(-1) for p in self.module.parameters() if not p.requires_grad and p.is_floating_point()]
         return fingerprint([as_array(p[:: len(p) // _HASHED_ENTRIES + 1]) for p in frozen])[:8]
 
-    def _bind(self, x: Weights) -> None:
+    def _bind_weights(self, x: Weights) -> None:
         """Let the module's parameters use the memory of these weights, or a copy in their own dtype."""
         for name, p in self.parameters.items():
             p.data = x[name] if x[name].dtype == p.dtype else x[name].to(p.dtype)
-        pytorch().clear_autocast_cache()
+        import_torch().clear_autocast_cache()
 
     def _set_mode(self, mode: str) -> None:
         """Switch the parts that the user has left in training mode. For records only normalization stays in it."""
@@ -285,7 +305,7 @@ class ModuleLoss:
 
     def _seed(self, seed: int) -> None:
         """Seed PyTorch's generators on the CPU and on the module's devices."""
-        torch = pytorch()
+        torch = import_torch()
         torch.default_generator.manual_seed(seed)
         for device in self._devices:
             torch.get_device_module(device).set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
@@ -298,6 +318,6 @@ class ModuleLoss:
             self.module.get_buffer(name).copy_(as_tensor(array))
 
 
-def _widen(tensor: Tensor) -> Tensor:
+def _promote_to_float32(tensor: Tensor) -> Tensor:
     """Convert a tensor of fewer than 32 bits to float32."""
     return tensor.float() if tensor.itemsize < 4 else tensor

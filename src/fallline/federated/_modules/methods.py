@@ -10,7 +10,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.arrays._keys import folded_key, split_keys
+from ...core.arrays._keys import fold_into_key, split_keys
 from ...core.errors import InputError
 from ...core.models.tensors import is_torch_module
 from ...core.results.calls import Calls
@@ -26,58 +26,60 @@ from ..ferret import Ferret
 from ..fot import FOT
 from ..local import FedAvg, FedNova, FedProx, Scaffold
 from .client import IdleClient, ModuleClients
-from .data import Batches, Rows
+from .data import ArrayData, LoaderData
 from .loss import ModuleLoss, Weights
 
 # Not their subclasses, which may compute in JAX.
-_METHODS = (FedAdversarial, FedAvg, FedLoGe, FedNova, FedProx, FedSpeed, Ferret, FOT, Scaffold)
+_TENSOR_METHODS = (FedAdversarial, FedAvg, FedLoGe, FedNova, FedProx, FedSpeed, Ferret, FOT, Scaffold)
 
 
-def base_of(method: object) -> FedAvg:
+def get_base_method(method: object) -> FedAvg:
     """Return the method that takes the local steps: the base of a curriculum, or else the method itself."""
     return cast(FedAvg, method.base if type(method) is FedCurricula else method)
 
 
 def runs_in_pytorch(x0: PyTree, method: object) -> bool:
     """Whether this is a module with a method whose rule takes tensors. Others call PyTorch from JAX."""
-    return is_torch_module(x0) and type(base_of(method)) in _METHODS
+    return is_torch_module(x0) and type(get_base_method(method)) in _TENSOR_METHODS
 
 
-def check_data(method: Federation, data: Rows | Batches) -> None:
+def check_data(method: Federation, data: ArrayData | LoaderData) -> None:
     """Refuse a loader for a method that chooses rows."""
-    if isinstance(data, Batches) and isinstance(method, FedCurricula) and method.order != "vanilla":
-        raise InputError(data.name, "a loader", 'arrays, whose rows a curriculum can sort; or order="vanilla"')
+    if isinstance(data, LoaderData) and isinstance(method, FedCurricula) and method.order != "vanilla":
+        raise InputError(
+            data.name, got="a loader", expected='arrays, whose rows a curriculum can sort; or order="vanilla"'
+        )
 
 
-def needed_layers(method: Federation, loss: ModuleLoss, data: Rows | Batches) -> list[Layer]:
+def find_needed_layers(method: Federation, loss: ModuleLoss, data: ArrayData | LoaderData) -> list[Layer]:
     """Find the layers of the module, if the method needs them."""
     if not method.needs_layers:
         return []
     from .layers import find_layers  # it loads the package `networks`
 
-    with loss.borrow(data.name):
+    with loss.borrow_module(data.name):
         return find_layers(loss, data.sample(1)[0])
 
 
-def prepare(method: Federation, problem: ModuleClients, rounds: int) -> Federation:
+def prepare_method(method: Federation, problem: ModuleClients, rounds: int) -> Federation:
     """Prepare the method for these clients and check it. Its scalars become Python's numbers, which tensors accept."""
     x = problem.loss.x
     if isinstance(method, FedCurricula) and isinstance(method.expert, dict) and x.keys() <= method.expert.keys():
         trainable_part = {name: method.expert[name] for name in x}  # the expert also has the frozen parameters
         method = dataclasses.replace(method, expert=arrays.cast_like(trainable_part, x))
 
-    _, _, prepared = method.deployed().prepared(cast(Sharded, problem), x, rounds)
+    _, _, prepared = method.for_deployment().prepare_run(cast(Sharded, problem), x, rounds)
     prepared.check(cast(Sharded, problem), x)
     return jax.tree.map(lambda a: a.item() if isinstance(a, np.ndarray | jax.Array) and a.ndim == 0 else a, prepared)
 
 
-def first_memory(method: Federation, problem: ModuleClients, x: Weights, number: int, key: Array) -> PyTree:
+def init_client_memory(method: Federation, problem: ModuleClients, x: Weights, number: int, key: Array) -> PyTree:
     """Create a client's initial memory, with the key that `Federation.first_memory` would give it."""
-    client_key = folded_key(split_keys(key, 2)[1], number)
-    return method.client_memory(cast(Client, IdleClient(problem)), x, client_key)
+    client_key = fold_into_key(split_keys(key, 2)[1], number)
+    return method.init_client_memory(cast(Client, IdleClient(problem)), x, client_key)
 
 
-def first_state(method: Federation, problem: ModuleClients, key: Array, memories: PyTree) -> FederationState:
+def init_federation_state(method: Federation, problem: ModuleClients, key: Array, memories: PyTree) -> FederationState:
     """Create the state before the first round, as `Federation.init` does, but with a list of the clients' `memories`.
 
     All counters start at 0, as NumPy scalars. The server's memory is drawn with the first half of the key, as the
@@ -91,7 +93,7 @@ def first_state(method: Federation, problem: ModuleClients, key: Array, memories
         "rounds": np.int32(0),
         "bytes_up": np.float64(0),
         "bytes_down": np.float64(0),
-        "server": method.server_memory(cast(Sharded, problem), problem.loss.x, split_keys(key, 2)[0]),
+        "server": method.init_server_memory(cast(Sharded, problem), problem.loss.x, split_keys(key, 2)[0]),
         "clients": memories,
         "missed": np.zeros(client_count, np.int32),
         "unanswered": np.zeros(client_count, bool),

@@ -9,21 +9,21 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.arrays._keys import folded_key
+from ...core.arrays._keys import fold_into_key
 from ...core.results.calls import Calls
 from ...distributed.client import Client
 from ...distributed.federation import FederationState, Reply, Request
 from ...distributed.sharded import Sharded
-from .._tally import HostNetwork, Tally
-from .buffers import Changes, has_nan
+from .._tally import HostNetwork, ReplyAccumulator
+from .buffers import BufferChanges, has_nan
 from .client import IdleClient, ModuleClient, ModuleClients
-from .data import Batches, Rows
+from .data import ArrayData, LoaderData
 
 
 def run_task(request: Request, client: ModuleClient, memory: PyTree) -> Reply:
     """Run a request on a client, and return its reply, which need not be finite. This sets its `changed_buffers`."""
-    key = folded_key(request.key, client.number)
-    with client.loss.borrow(client.data.name), np.errstate(all="ignore"):
+    key = fold_into_key(request.key, client.number)
+    with client.loss.borrow_module(client.data.name), np.errstate(all="ignore"):
         reply = request.task(cast(Client, client), memory, request.message, key)
         client.changed_buffers = client.loss.buffers.read_changes(client.loss.module)
     return reply
@@ -32,7 +32,7 @@ def run_task(request: Request, client: ModuleClient, memory: PyTree) -> Reply:
 class ModuleNetwork(HostNetwork):
     """The clients with these `data`. Only those who are asked read theirs."""
 
-    def __init__(self, data: Sequence[Rows | Batches], problem: Sharded, state: FederationState, key: Array):
+    def __init__(self, data: Sequence[ArrayData | LoaderData], problem: Sharded, state: FederationState, key: Array):
         super().__init__(problem, state, key)
         self.data = data
 
@@ -45,9 +45,9 @@ class ModuleNetwork(HostNetwork):
         """
         problem = cast(ModuleClients, self.problem)
         memories = list(self.state.clients)
-        tally = Tally(self, request, chosen)
-        changed_buffers: dict[int, Changes] = {}
-        for number in tally.asked:
+        tally = ReplyAccumulator(self, request, chosen)
+        changed_buffers: dict[int, BufferChanges] = {}
+        for number in tally.asked_clients:
             client = ModuleClient(problem, self.data[number], number, int(self.round))
             reply = run_task(request, client, memories[number])
             tally.calls += reply.calls
@@ -59,5 +59,5 @@ class ModuleNetwork(HostNetwork):
         problem.loss.buffers.average(list(changed_buffers.values()), problem.weights[list(changed_buffers)].tolist())
 
         # If nobody has replied, a client without data supplies the shapes of a message.
-        total = tally.total(like=lambda: run_task(request, IdleClient(problem), memories[0]).message)
-        return request.sent(total), tally.values, tally.calls, memories
+        total = tally.total(make_template=lambda: run_task(request, IdleClient(problem), memories[0]).message)
+        return request.compress_message(total), tally.client_losses, tally.calls, memories

@@ -13,28 +13,28 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.checkpoints._identity import other_run_error
+from ...core.checkpoints._identity import checkpoint_mismatch_error
 from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import InputError, check_choice, check_count
-from ...core.models.tensors import arrays_in, as_array, is_tensor, pytorch
-from ...core.results.calls import COST, Calls
-from ...core.results.status import OWN_TEST, Ending, Status
-from ...core.running._host_loop import iterate
-from ...core.running._job import map_points
+from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor
+from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
+from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ...core.running._host_loop import run_host_loop
+from ...core.running._job import using_point_transform
 from ...core.running._metric_log import MetricLog
 from ...core.running.options import LoopOptions
-from ...core.running.setup import check_rules
-from ...core.running.stopping import Seen
+from ...core.running.setup import parse_stopping_rules
+from ...core.running.stopping import RunObservation
 from ...distributed.federation import FederationState
-from .._torch_loss import LOCK
-from .data import Batches, Exhausted, Rows
+from .._torch_loss import TORCH_CALL_LOCK
+from .data import ArrayData, LoaderData, LoaderExhausted
 from .loss import Weights
-from .methods import base_of
+from .methods import get_base_method
 from .simulation import Simulation
 from .step_trial import choose_step_size
 
-EVERY = 10  # rounds between two records, by default
-_RECORDED = ("rounds", "bytes_up", "bytes_down", "batch_value")  # the scalars of the state
+DEFAULT_RECORD_INTERVAL = 10  # rounds between two records, by default
+_RECORDED_SCALARS = ("rounds", "bytes_up", "bytes_down", "batch_value")  # the scalars of the state
 _LOSS_ROUNDING = 1e-2  # relative difference of a loss that rounding may cause, in 16 bits
 
 
@@ -49,11 +49,11 @@ class Carry(NamedTuple):
     first_batch: np.uint32  # its checksum, since a loader may shuffle in its own way; 0 without numbers
     memories: PyTree  # of the stopping rules
     buffers: list[np.ndarray]  # see `Buffers.as_list`
-    met: int = OWN_TEST  # the index of the stopping rule that is met; this default stands for none
+    met: int = SOLVER_TEST_INDEX  # the index of the stopping rule that is met; this default stands for none
     has_diverged: bool = False
 
 
-class Rounds:
+class RoundLoop:
     """Runs a simulation. Afterwards it has the last `carry`, the `status`, the `history` and `warnings`."""
 
     def __init__(
@@ -66,58 +66,60 @@ class Rounds:
         """
         self._metrics = metrics
         self._simulation = simulation
-        self._measure_name = "value" if is_evaluated else "model_norm"
+        self._metric_name = "value" if is_evaluated else "model_norm"
         self._checkpoint = options.get("checkpoint")
-        self._loaders = [data for data in simulation.training if isinstance(data, Batches)]
+        self._loaders = [data for data in simulation.training_data if isinstance(data, LoaderData)]
         stop = options.get("stop", "auto")
-        self._rules = check_rules(stop, None, (self._measure_name,), None, "Clients")  # there is no default rule
+        self._rules = parse_stopping_rules(
+            stop, None, (self._metric_name,), None, "Clients"
+        )  # there is no default rule
         self._start_time = time.perf_counter()
 
         every = options.get("every")
-        self._every = EVERY if every is None else every
-        check_count("every", self._every, 1)
+        self._record_interval = DEFAULT_RECORD_INTERVAL if every is None else every
+        check_count("every", self._record_interval, 1)
 
         record = options.get("record")
-        self._record = (self._measure_name,) if record is None else record
-        if not isinstance(self._record, list | tuple):
-            raise InputError("record", repr(record), "a tuple of names, such as ('value', 'bytes_up')")
-        for name in self._record:
-            check_choice("record", name, (self._measure_name, *_RECORDED))
+        self._recorded_names = (self._metric_name,) if record is None else record
+        if not isinstance(self._recorded_names, list | tuple):
+            raise InputError("record", got=repr(record), expected="a tuple of names, such as ('value', 'bytes_up')")
+        for name in self._recorded_names:
+            check_choice("record", name, (self._metric_name, *_RECORDED_SCALARS))
         self._run(rounds)
 
     def _run(self, rounds: int) -> None:
-        """Run the host loop, and set the attributes `first`, `carry`, `history`, `status` and `warnings`.
+        """Run the host loop, and set the attributes `initial_carry`, `carry`, `history`, `status` and `warnings`.
 
-        A carry is the loop's whole state: `first` is that before the first round, and `carry` the last one.
+        A carry is the loop's whole state: `initial_carry` is that before the first round, and `carry` the last one.
         """
         simulation = self._simulation
         identity = self._describe_run()
-        self.first = self._begin()
+        self.initial_carry = self._make_initial_carry()
 
-        # Callbacks and metrics get complete modules. `met` is the index of a stopping rule that is met, or `OWN_TEST`.
-        with map_points(lambda x: x, simulation.export, self._metrics):
-            loop = iterate(
+        # Callbacks and metrics get complete modules. `met` is the index of a stopping rule that is met, or `SOLVER_TEST_INDEX`.
+        with using_point_transform(lambda x: x, simulation.export, self._metrics):
+            loop = run_host_loop(
                 simulation.method.name,
-                self.first,
+                self.initial_carry,
                 self._advance,
                 rounds,
                 count=lambda carry: int(carry.state.rounds),
-                is_done=lambda carry: carry.met != OWN_TEST,
-                measures=self._read_measures,
-                point=self._read_point,
+                is_done=lambda carry: carry.met != SOLVER_TEST_INDEX,
+                compute_metrics=self._read_metrics,
+                get_point=self._read_point,
                 identity=identity,
             )
 
         # Bring the module's buffers and the loaders to the final state, which may come straight from a checkpoint.
         self.carry = loop.state
-        self._adopt(self.carry)
+        self._restore_from_carry(self.carry)
 
         history = loop.history
-        self.history = {name: history[name][:: self._every] for name in (*self._record, "step")}
+        self.history = {name: history[name][:: self._record_interval] for name in (*self._recorded_names, "step")}
         if self._metrics is not None:
             self.history |= self._metrics.columns(self.history["step"])
 
-        self.status = self._make_status(loop.stopped or Ending.STEP_LIMIT, loop.step)
+        self.status = self._make_status(loop.stop_reason or Ending.STEP_LIMIT, loop.step)
 
         # The loop ends early without a reason of its own only if a loader has run out.
         self.warnings: tuple[str, ...] = ()
@@ -135,18 +137,21 @@ class Rounds:
         if self._loaders:
             clients = tuple(loader.batches_per_pass for loader in self._loaders)
         else:
-            clients = len(simulation.training), [data.rows for data in simulation.training if isinstance(data, Rows)]
-        with LOCK:
+            clients = (
+                len(simulation.training_data),
+                [data.rows for data in simulation.training_data if isinstance(data, ArrayData)],
+            )
+        with TORCH_CALL_LOCK:
             initial_module = dict(simulation.loss.module.state_dict())
         return {
             "rounds": None,
-            "loss": None,  # `_adopt` compares the loss's value on a first batch instead
+            "loss": None,  # `_restore_from_carry` compares the loss's value on a first batch instead
             "clients": clients,
-            "held_out": [data.rows for data in simulation.testing if isinstance(data, Rows)],
+            "held_out": [data.rows for data in simulation.test_data if isinstance(data, ArrayData)],
             "key": simulation.key,
             "stop": tuple(rule.describe() for rule in self._rules),
-            "every": self._every,
-            "record": tuple(self._record),
+            "every": self._record_interval,
+            "record": tuple(self._recorded_names),
             "method, which knows the number of rounds,": simulation.method,
             "x0": initial_module,
         }
@@ -154,7 +159,7 @@ class Rounds:
     def _make_status(self, ending: Ending, steps: int) -> Status:
         """Build the status from the loop's own `ending`, unless the run has diverged or met a stopping rule.
 
-        `carry.met` is the index of the rule that was met, or `OWN_TEST` if there is none.
+        `carry.met` is the index of the rule that was met, or `SOLVER_TEST_INDEX` if there is none.
         """
         carry = self.carry
         cause = ""
@@ -162,7 +167,7 @@ class Rounds:
             ending = Ending.DIVERGED
             cause = "the replies of the clients, or the losses of most of them, are not finite"
             steps += 1  # the round that failed
-        elif carry.met != OWN_TEST:
+        elif carry.met != SOLVER_TEST_INDEX:
             ending = Ending.CONVERGED if self._rules[carry.met].converges else Ending.BUDGET
         rule_descriptions = tuple(rule.describe() for rule in self._rules)
         return Status(
@@ -174,7 +179,7 @@ class Rounds:
             cause,
         )
 
-    def _begin(self) -> Carry:
+    def _make_initial_carry(self) -> Carry:
         """Build the loop's state before the first round, with the initial measurement of the loss or the model's norm.
 
         With a checkpoint it has the loss on one batch and that batch's checksum, by which a resumed run notices that
@@ -184,14 +189,14 @@ class Rounds:
         first_loss = 0.0
         first_batch_checksum = np.uint32(0)
         if self._checkpoint is not None:
-            data = simulation.training[simulation.panel[0]]
-            with simulation.loss.borrow(data.name):
+            data = simulation.training_data[simulation.monitored_clients[0]]
+            with simulation.loss.borrow_module(data.name):
                 batches = data.sample(1)
                 first_loss = simulation.loss.mean_value(simulation.loss.x, batches, "records")
             first_batch_checksum = _hash_batches(batches)
 
         carry = Carry(
-            state=simulation.begin(),
+            state=simulation.initial_state(),
             measure=0.0,
             step_size=0.0,
             positions=self._encode_positions(),
@@ -200,7 +205,7 @@ class Rounds:
             memories=[rule.init() for rule in self._rules],
             buffers=simulation.loss.buffers.as_list(),
         )
-        return self._measure(carry)
+        return self._compute_metric(carry)
 
     def _advance(self, carry: Carry, number: int) -> Carry:
         """Run the round with this number, counted from 1, and return the loop's new state.
@@ -209,54 +214,54 @@ class Rounds:
         loop.
         """
         simulation = self._simulation
-        self._adopt(carry)
+        self._restore_from_carry(carry)
 
         # If the user has left the step size open, short trials on a few clients choose it before the first round.
         needs_step_size = simulation.method.measured and not carry.step_size
         if needs_step_size:
-            trial_data = [simulation.training[client] for client in simulation.panel]
-            step_size, calls = choose_step_size(simulation.loss, base_of(simulation.method), trial_data)
+            trial_data = [simulation.training_data[client] for client in simulation.monitored_clients]
+            step_size, calls = choose_step_size(simulation.loss, get_base_method(simulation.method), trial_data)
             carry = _add_calls(carry._replace(step_size=step_size), calls)
 
         try:
-            state = simulation.play("round", carry.state, carry.step_size)
-        except Exhausted:  # a loader has ended, which is an error only if no round could be run
+            state = simulation.run_phase("round", carry.state, carry.step_size)
+        except LoaderExhausted:  # a loader has ended, which is an error only if no round could be run
             if number == 1:
                 raise
             return carry
 
         buffers = simulation.loss.buffers.as_list()
         new_carry = carry._replace(state=state, positions=self._encode_positions(), buffers=buffers)
-        is_recorded = number % self._every == 0
+        is_recorded = number % self._record_interval == 0
         if is_recorded:
-            new_carry = self._measure(new_carry)
+            new_carry = self._compute_metric(new_carry)
         if not arrays.is_finite((state.x, state.batch_value, new_carry.measure)):
             return carry._replace(has_diverged=True)
-        return self._check_rules(new_carry, is_measured=is_recorded)
+        return self._check_stopping_rules(new_carry, is_measured=is_recorded)
 
-    def _adopt(self, carry: Carry) -> None:
+    def _restore_from_carry(self, carry: Carry) -> None:
         """Set the module's buffers and the loaders' positions to those in the loop state `carry`.
 
-        The carry may come from a checkpoint. Then its loss on the first batch must match this run's (`self.first`), or
+        The carry may come from a checkpoint. Then its loss on the first batch must match this run's (`self.initial_carry`), or
         an error says that the loss function has changed.
         """
-        self._simulation.loss.buffers.set_list(carry.buffers)
+        self._simulation.loss.buffers.load_list(carry.buffers)
         if self._checkpoint is None:
             return
 
         # A loader may shuffle in its own way, so the first losses can be compared only if the checksums of the first
         # batches agree. A checksum of 0 says nothing.
-        has_same_batch = carry.first_batch != 0 and carry.first_batch == self.first.first_batch
-        has_same_loss = np.isclose(carry.first_loss, self.first.first_loss, rtol=_LOSS_ROUNDING, equal_nan=True)
+        has_same_batch = carry.first_batch != 0 and carry.first_batch == self.initial_carry.first_batch
+        has_same_loss = np.isclose(carry.first_loss, self.initial_carry.first_loss, rtol=_LOSS_ROUNDING, equal_nan=True)
         if (has_same_batch or not self._loaders) and not has_same_loss:
-            raise other_run_error(Checkpoint.of(self._checkpoint).folder, "loss")
+            raise checkpoint_mismatch_error(Checkpoint.of(self._checkpoint).folder, "loss")
 
         for loader, position in zip(self._loaders, json.loads(carry.positions.tobytes()), strict=True):
             loader.position = position
 
     def _read_point(self, carry: Carry) -> Weights:
         """Return the weights of a carry, and let its buffers go into the module that is made of them."""
-        self._simulation.loss.buffers.set_list(carry.buffers)
+        self._simulation.loss.buffers.load_list(carry.buffers)
         return carry.state.x
 
     def _encode_positions(self) -> np.ndarray:
@@ -264,42 +269,50 @@ class Rounds:
         positions = [] if self._checkpoint is None else [data.position for data in self._loaders]
         return np.frombuffer(json.dumps(positions).encode(), np.uint8)
 
-    def _measure(self, carry: Carry) -> Carry:
+    def _compute_metric(self, carry: Carry) -> Carry:
         """Compute what the run records: the training loss, or the norm of the model if it is not evaluated."""
-        if self._measure_name == "model_norm":
+        if self._metric_name == "model_norm":
             return carry._replace(measure=arrays.norm(carry.state.x))
-        return _add_calls(carry._replace(measure=self._simulation.value(lambda _: carry.state.x)), Calls(value=1))
+        return _add_calls(
+            carry._replace(measure=self._simulation.estimate_training_loss(lambda _: carry.state.x)), Calls(value=1)
+        )
 
-    def _read_measures(self, carry: Carry) -> dict[str, float]:
-        scalars = {name: float(getattr(carry.state, name)) for name in self._record if name != self._measure_name}
-        return {self._measure_name: carry.measure, **scalars}
+    def _read_metrics(self, carry: Carry) -> dict[str, float]:
+        scalars = {
+            name: float(getattr(carry.state, name)) for name in self._recorded_names if name != self._metric_name
+        }
+        return {self._metric_name: carry.measure, **scalars}
 
-    def _check_rules(self, carry: Carry, *, is_measured: bool) -> Carry:
+    def _check_stopping_rules(self, carry: Carry, *, is_measured: bool) -> Carry:
         """Evaluate the stopping rules, and return the carry with their new memories and the first rule that is met.
 
-        `met` is that rule's index, or `OWN_TEST` for none. Rules that need the loss or the model's norm are skipped
+        `met` is that rule's index, or `SOLVER_TEST_INDEX` for none. Rules that need the loss or the model's norm are skipped
         unless it `is_measured` in this round.
         """
         if not self._rules:
             return carry
 
         # Budgets count oracle calls in units of a pass over all data.
-        clients = self._simulation.training
+        clients = self._simulation.training_data
         batches_per_pass = math.fsum(data.batches_per_pass or 1 for data in clients)
-        prices = {**COST, "local_gradient": 1 / batches_per_pass, "local_value": COST["value"] / len(clients)}
+        prices = {
+            **DEFAULT_ORACLE_COSTS,
+            "local_gradient": 1 / batches_per_pass,
+            "local_value": DEFAULT_ORACLE_COSTS["value"] / len(clients),
+        }
         seconds: PyTree = time.perf_counter() - self._start_time
 
-        # `Seen` is what a rule gets to see: the measures, the oracle calls with their prices, and the time.
-        progress = Seen(
-            {self._measure_name: carry.measure}, None, carry.state.calls, carry.state.calls, prices, seconds
+        # `RunObservation` is what a rule gets to see: the measures, the oracle calls with their prices, and the time.
+        progress = RunObservation(
+            {self._metric_name: carry.measure}, None, carry.state.calls, carry.state.calls, prices, seconds
         )
 
-        first_met = OWN_TEST
+        first_met = SOLVER_TEST_INDEX
         memories = list(carry.memories)
         for index, rule in enumerate(self._rules):
-            if is_measured or self._measure_name not in rule.needs:
+            if is_measured or self._metric_name not in rule.needs:
                 is_met, memories[index] = rule(progress, memories[index])
-                if is_met and first_met == OWN_TEST:
+                if is_met and first_met == SOLVER_TEST_INDEX:
                     first_met = index
         return carry._replace(met=first_met, memories=memories)
 
@@ -307,8 +320,8 @@ class Rounds:
 def _hash_batches(batches: list[PyTree]) -> np.uint32:
     """Compute a checksum of the numbers in some batches. Sparse tensors and objects are skipped."""
     checksum = 0
-    for array in arrays_in(batches).values():
-        if is_tensor(array) and array.layout == pytorch().strided:
+    for array in arrays_by_path(batches).values():
+        if is_tensor(array) and array.layout == import_torch().strided:
             checksum = zlib.crc32(as_array(array).tobytes(), checksum)
         elif not is_tensor(array) and array.dtype != object:
             checksum = zlib.crc32(array.tobytes(), checksum)

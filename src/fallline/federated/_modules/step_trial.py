@@ -15,8 +15,8 @@ from jaxtyping import PyTree
 
 from ...core.results.calls import Calls
 from ..local import FedAvg
-from .data import Batches, Rows
-from .local_steps import Descent
+from .data import ArrayData, LoaderData
+from .local_steps import LocalDescent
 from .loss import ModuleLoss, Weights
 
 _TEST_BATCHES = 2  # of each client, on which a trial is judged
@@ -33,13 +33,13 @@ _MAX_RISE = 0.01  # a stable trial may raise the loss by this fraction, which is
 _MIN_ADVANTAGE = 0.03  # a shorter step must gain this fraction more, since it falls behind in a longer run
 
 
-class _Trials:
+class _StepSizeTrials:
     """Rounds on the first batches of some clients, for step sizes that are the method's times a power of 2."""
 
-    def __init__(self, loss: ModuleLoss, method: FedAvg, clients: Sequence[Rows | Batches]):
+    def __init__(self, loss: ModuleLoss, method: FedAvg, clients: Sequence[ArrayData | LoaderData]):
         """Set aside batches of a few clients for the trials' steps and for their test, and measure the initial losses.
 
-        `training` has a list of batches for each client, and `testing` pools the last few batches of all of them. A
+        `training_batches` has a list of batches for each client, and `test_batches` pools the last few batches of all of them. A
         trial has blown up if the loss of a batch exceeds `max_loss`.
         """
         # A trial takes up to 8 gradients of a large model, and 120 of a small one.
@@ -48,56 +48,56 @@ class _Trials:
         self.rounds = 1 if loss.is_large else 3
         self.loss = loss
         self.method = method
-        self.usual_step_size = cast(float, method.step_size)  # a default is never a schedule
+        self.default_step_size = cast(float, method.step_size)  # a default is never a schedule
         self.steps = min(method.local_steps, max_steps)
         self.calls = Calls()
 
         # A client with too few batches uses the same ones for the steps and for the test.
         samples = [data.sample(self.rounds * self.steps + _TEST_BATCHES) for data in clients[:client_count]]
-        self.training = [batches[:-_TEST_BATCHES] or batches for batches in samples]
-        self.testing = [batch for batches in samples for batch in batches[-_TEST_BATCHES:]]
+        self.training_batches = [batches[:-_TEST_BATCHES] or batches for batches in samples]
+        self.test_batches = [batch for batches in samples for batch in batches[-_TEST_BATCHES:]]
         self.initial_loss = self._test_loss(loss.x)
 
         # For positive losses, the limit is `_BLOW_UP_FACTOR` times the largest initial one.
         batch_losses = self._drop_unlabeled_batches(clients) or [math.nan]
         self.max_loss = max(batch_losses) + (_BLOW_UP_FACTOR - 1) * max(map(abs, batch_losses))
 
-    def _drop_unlabeled_batches(self, clients: Sequence[Rows | Batches]) -> list[float]:
-        """Remove the batches without labels from `self.training`, and the clients who have no others.
+    def _drop_unlabeled_batches(self, clients: Sequence[ArrayData | LoaderData]) -> list[float]:
+        """Remove the batches without labels from `self.training_batches`, and the clients who have no others.
 
         Return the initial losses of the remaining batches. `labeled_value` is None for a batch without labels.
         """
         loss = self.loss
         batch_losses = []
         labeled_by_client = []
-        for data, batches in zip(clients, self.training, strict=False):
+        for data, batches in zip(clients, self.training_batches, strict=False):
             labeled = []
             for batch in batches:
-                with loss.on_client(data.name):
-                    value = loss.labeled_value(loss.x, loss.place(batch), "training", 0)
+                with loss.attribute_errors_to(data.name):
+                    value = loss.labeled_value(loss.x, loss.to_device(batch), "training", 0)
                 if value is not None:
                     labeled.append(batch)
                     batch_losses.append(value)
             if labeled:
                 labeled_by_client.append(labeled)
-        self.training = labeled_by_client
+        self.training_batches = labeled_by_client
         return batch_losses
 
-    def test_on_all(self) -> None:
+    def test_on_all_batches(self) -> None:
         """Judge further trials on the batches of their steps too."""
-        self.testing += [batch for batches in self.training for batch in batches]
+        self.test_batches += [batch for batches in self.training_batches for batch in batches]
         self.initial_loss = self._test_loss(self.loss.x)
 
-    def gain(self, power: int) -> float:
+    def measure_decrease(self, power: int) -> float:
         """Run a few rounds of federated averaging with the usual step size times 2^power, from the initial weights.
 
         Return the decrease of the test loss, or −∞ if the trial blows up.
         """
-        step_size = self.usual_step_size * 2.0**power
+        step_size = self.default_step_size * 2.0**power
         x = self.loss.x
         for round_ in range(self.rounds):
             mean_model = None
-            for client_count, batches in enumerate(self.training, start=1):
+            for client_count, batches in enumerate(self.training_batches, start=1):
                 local_model = self._descend(x, batches, round_ * self.steps, step_size)
                 if local_model is None:
                     return -math.inf
@@ -109,9 +109,9 @@ class _Trials:
 
     def _descend(self, x: Weights, batches: list[PyTree], first: int, step_size: float) -> Weights | None:
         """Take one client's local steps, from its batch `first` on. Return None if the loss blows up."""
-        descent = Descent(x, self.method.optimizer, step_size, ())
+        descent = LocalDescent(x, self.method.optimizer, step_size, ())
         for k in range(first, first + self.steps):
-            batch = self.loss.place(batches[k % len(batches)])
+            batch = self.loss.to_device(batches[k % len(batches)])
             value = descent.step(lambda batch=batch, k=k: self.loss.gradient(descent.y, batch, "training", k))
             self.calls += Calls(local_gradient=1)
             if not value <= self.max_loss:
@@ -119,8 +119,8 @@ class _Trials:
         return descent.y
 
     def _test_loss(self, x: Weights) -> float:
-        self.calls += Calls(local_value=len(self.training))
-        return self.loss.mean_value(x, self.testing, "records")
+        self.calls += Calls(local_value=len(self.training_batches))
+        return self.loss.mean_value(x, self.test_batches, "records")
 
 
 def _update_mean(mean: Weights, model: Weights, count: int) -> Weights:
@@ -128,26 +128,28 @@ def _update_mean(mean: Weights, model: Weights, count: int) -> Weights:
     return jax.tree.map(lambda old, new: old.lerp_(new, 1 / count), mean, model)
 
 
-def choose_step_size(loss: ModuleLoss, method: FedAvg, clients: Sequence[Rows | Batches]) -> tuple[float, Calls]:
+def choose_step_size(
+    loss: ModuleLoss, method: FedAvg, clients: Sequence[ArrayData | LoaderData]
+) -> tuple[float, Calls]:
     """Return the best step size of the trials, or half of it at the edge of stability, and their calls."""
-    with loss.borrow():
-        trials = _Trials(loss, method, clients)
-        power, gain = _search(trials)
+    with loss.borrow_module():
+        trials = _StepSizeTrials(loss, method, clients)
+        power, gain = _search_step_exponent(trials)
         # By chance, so few batches may rise along the gradient of the others. Then the shortest step looks best.
         if not gain > 0:
-            trials.test_on_all()
-            power, gain = _search(trials)
-    return trials.usual_step_size * 2.0**power, trials.calls
+            trials.test_on_all_batches()
+            power, gain = _search_step_exponent(trials)
+    return trials.default_step_size * 2.0**power, trials.calls
 
 
-def _search(trials: _Trials) -> tuple[int, float]:
+def _search_step_exponent(trials: _StepSizeTrials) -> tuple[int, float]:
     """Search for the power of 2 by which to multiply the usual step size. Return it, and the gain of the best trial.
 
     A trial's gain is its decrease of the test loss. If no trial is stable, the result is (0, −∞).
     """
     if not math.isfinite(trials.initial_loss):
         return 0, -math.inf
-    gain = functools.cache(trials.gain)
+    gain = functools.cache(trials.measure_decrease)
 
     # Divide the step size by 4 until a trial is stable.
     min_gain = -_MAX_RISE * abs(trials.initial_loss)

@@ -12,22 +12,22 @@ import numpy as np
 
 from ..formula import Formula
 from ..formula_functions import Tree, names_in
-from .features import Features
+from .features import ResidualFeatures
 
-__all__ = ["Draws"]
+__all__ = ["ParameterSampler"]
 
 # Guesses of a unit, as powers of the units of an input and of the targets; the usual ones repeat.
 _UNIT_GUESSES = ((0, 0),) * 3 + ((1, 0), (-1, 0)) * 3 + ((2, 0), (-2, 0), (0, 1), (0, 1), (1, -1), (-1, -1), (-1, 1))
 _MAX_PLAIN_CONSTANT = 100  # factors up to this, such as 2π, have no unit
-_WILD_DECADES = [3, 8, 36]  # to each side of 1, for a unit that is hidden in a constant; Planck's is 6.6e-34
-_SAMPLED_VALUES = 10_000  # of a long column, which suffice to show its range
+_ANY_MAGNITUDE_DECADES = [3, 8, 36]  # to each side of 1, for a unit that is hidden in a constant; Planck's is 6.6e-34
+_MAX_SAMPLED_VALUES = 10_000  # of a long column, which suffice to show its range
 
 _POSITIVE_PROBABILITY = 0.7  # most parameters are meant to be positive
 _FRACTION_PROBABILITY = 0.4  # that a parameter without a unit is a number a little below 1, as many exponents are
 _PERIOD_PROBABILITY = 0.3  # that a parameter of unknown unit is a period rather than a frequency
 
 
-class Draws:
+class ParameterSampler:
     """Random values for the parameters `names` within their bounds.
 
     A parameter whose entry in `initial_values` is not NaN has that value in all draws. `columns` are the inputs, by the
@@ -69,20 +69,23 @@ class Draws:
         """The smallest and the largest value of the first input."""
         return float(self._data_values[0][0]), float(self._data_values[0][-1])
 
-    def draw(self, parameters: Sequence[int], count: int, wild_fraction: float = 0.0) -> np.ndarray:
-        """Draw `count` rows of values for the parameters with these indices. `wild_fraction` may have any magnitude."""
-        columns = [self._draw_in_units(self._draw_units(parameter, count), wild_fraction) for parameter in parameters]
-        return self._enforce_bounds(parameters, np.array(columns).reshape(len(parameters), count).T)
+    def draw(self, parameter_indices: Sequence[int], count: int, any_magnitude_fraction: float = 0.0) -> np.ndarray:
+        """Draw `count` rows of values for the parameters with these indices. `any_magnitude_fraction` may have any magnitude."""
+        columns = [
+            self._draw_in_units(self._draw_units(parameter, count), any_magnitude_fraction)
+            for parameter in parameter_indices
+        ]
+        return self._enforce_bounds(parameter_indices, np.array(columns).reshape(len(parameter_indices), count).T)
 
     def _draw_units(self, parameter: int, count: int) -> np.ndarray:
         possible_units = self._units[parameter]
         return possible_units[self.random.integers(len(possible_units), size=count)]
 
-    def _draw_in_units(self, units: np.ndarray, wild_fraction: float) -> np.ndarray:
+    def _draw_in_units(self, units: np.ndarray, any_magnitude_fraction: float) -> np.ndarray:
         """Draw one random value for each row of `units`, with a magnitude that suits that unit and the data.
 
         A unit is a row of powers of the data's columns (the inputs, and then the targets), followed by a constant
-        factor. The fraction `wild_fraction` of the values is also scaled by a random power of ten, for a unit that is
+        factor. The fraction `any_magnitude_fraction` of the values is also scaled by a random power of ten, for a unit that is
         hidden in a constant of the model.
         """
         random = self.random
@@ -106,41 +109,41 @@ class Draws:
         for column, data_values in enumerate(self._data_values):
             values = np.where(is_data_value & (powers[:, column] == 1), random.choice(data_values, count), values)
 
-        decades = random.uniform(-1, 1, count) * random.choice(_WILD_DECADES, count)
-        is_wild = random.random(count) < wild_fraction
+        decades = random.uniform(-1, 1, count) * random.choice(_ANY_MAGNITUDE_DECADES, count)
+        is_wild = random.random(count) < any_magnitude_fraction
         return values * factors * 10 ** (decades * is_wild)
 
     def draw_at_features(
-        self, parameters: Sequence[int], count: int, features: Features
+        self, parameter_indices: Sequence[int], count: int, features: ResidualFeatures
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Draw `count` rows of values for the `parameters` of one term, which put it at a feature of the residuals.
+        """Draw `count` rows of values for the `parameter_indices` of one term, which put it at a feature of the residuals.
 
         The features are peaks, with positions and widths, followed by waves, with angular frequencies; `strengths` has
         an entry for each. In each row, one parameter takes the position or the frequency of a random feature, and the
         others become widths, decay times or phases. Return the rows, and the index of each row's feature.
         """
         if not len(features.strengths):
-            return self.draw(parameters, count), np.zeros(count, int)
+            return self.draw(parameter_indices, count), np.zeros(count, int)
         random = self.random
 
         # Strong features are preferred, but each has a chance.
         weights = np.sqrt(features.strengths / features.strengths.max()) + 0.1
         feature_indices = random.choice(len(weights), count, p=weights / weights.sum())
-        is_peak = feature_indices < len(features.positions)
+        is_peak = feature_indices < len(features.peak_positions)
 
         # A wave counts as being as wide as the whole range of the input.
         extent = self.input_range[1] - self.input_range[0]
-        widths = np.append(features.widths, np.full(len(features.frequencies), extent))[feature_indices]
+        widths = np.append(features.peak_widths, np.full(len(features.frequencies), extent))[feature_indices]
 
         # The position or frequency is jittered by a fraction of its resolution.
-        centers = np.append(features.positions, features.frequencies)[feature_indices]
+        centers = np.append(features.peak_positions, features.frequencies)[feature_indices]
         centers += random.normal(size=count) * np.where(is_peak, 0.15 * widths, 0.3 / extent)
 
         # Draw a unit for each value, then the values from the widths, and overwrite one in each row with the center.
-        units = np.stack([self._draw_units(parameter, count) for parameter in parameters], axis=1)
+        units = np.stack([self._draw_units(parameter, count) for parameter in parameter_indices], axis=1)
         values = self._draw_shape_parameters(units, widths, is_peak)
         self._assign_centers(values, units, centers, is_peak)
-        return self._enforce_bounds(parameters, values), feature_indices
+        return self._enforce_bounds(parameter_indices, values), feature_indices
 
     def _draw_shape_parameters(self, units: np.ndarray, widths: np.ndarray, is_peak: np.ndarray) -> np.ndarray:
         """Draw a row of values for a term's parameters from the width of each draw's feature, a peak or else a wave.
@@ -162,7 +165,9 @@ class Draws:
         from_feature = np.where(x_powers == 0, pure_numbers, lengths**x_powers) * factors
 
         # The feature says nothing about a parameter whose unit involves another column, so that is drawn as usual.
-        unguided = np.array([self._draw_in_units(units[:, k], wild_fraction=0.0) for k in range(units.shape[1])]).T
+        unguided = np.array(
+            [self._draw_in_units(units[:, k], any_magnitude_fraction=0.0) for k in range(units.shape[1])]
+        ).T
         return np.where(_is_power_of_x(units), from_feature, unguided)
 
     def _assign_centers(self, values: np.ndarray, units: np.ndarray, centers: np.ndarray, is_peak: np.ndarray) -> None:
@@ -197,9 +202,9 @@ class Draws:
         rows = np.flatnonzero(is_suitable.any(axis=1))
         values[rows, chosen[rows]] = center_values[rows] * units[rows, chosen[rows], -1]
 
-    def _enforce_bounds(self, parameters: Sequence[int], values: np.ndarray) -> np.ndarray:
+    def _enforce_bounds(self, parameter_indices: Sequence[int], values: np.ndarray) -> np.ndarray:
         """Mirror values that pass a single bound, and redraw them between two. Initial values override all."""
-        indices = list(parameters)
+        indices = list(parameter_indices)
         lower = self.lower[indices]
         upper = self.upper[indices]
         mirrored = np.where(values < lower, 2 * lower - values, np.where(values > upper, 2 * upper - values, values))
@@ -217,7 +222,7 @@ def _is_power_of_x(units: np.ndarray) -> np.ndarray:
 
 def _sample_distinct_values(array: np.ndarray) -> np.ndarray:
     """Return the sorted distinct values in an even sample of an array; for complex numbers, their magnitudes."""
-    sample = np.ravel(array)[:: max(1, np.size(array) // _SAMPLED_VALUES)]
+    sample = np.ravel(array)[:: max(1, np.size(array) // _MAX_SAMPLED_VALUES)]
     return np.unique(np.abs(sample) if np.iscomplexobj(sample) else sample.astype(float))
 
 
@@ -236,9 +241,9 @@ def _estimate_magnitude_range(values: np.ndarray) -> tuple[float, float]:
     return shortest, max(10 * extent, offset)
 
 
-def _guess_units(input_count: int) -> np.ndarray:
+def _guess_units(num_inputs: int) -> np.ndarray:
     """List the usual units of a parameter as rows, for a model without a formula."""
-    *inputs, targets, dimensionless = np.eye(input_count + 2)
+    *inputs, targets, dimensionless = np.eye(num_inputs + 2)
     guesses = [
         input_power * input_unit + target_power * targets + dimensionless
         for input_unit in inputs
@@ -278,7 +283,7 @@ def _analyze_dimensions(tree: Tree, columns: list[str]) -> dict[str, np.ndarray]
 
     # Each result lists the powers of the columns, then of the constants, and last of the formula's value.
     named_tree = name_constants(tree)
-    powers_by_name = Formula("", named_tree, names_in(named_tree)).units([*columns, *constants])
+    powers_by_name = Formula("", named_tree, names_in(named_tree)).derive_units([*columns, *constants])
     magnitudes = np.array(list(constants.values()))
 
     units = {}

@@ -8,7 +8,7 @@ import numpy as np
 
 from .._residual_checks import compute_periodogram, sum_over_windows
 
-__all__ = ["Features", "despike", "find_features"]
+__all__ = ["ResidualFeatures", "find_features", "remove_spikes"]
 
 # Only the strongest features are kept; weaker ones show once these have been fitted.
 _MAX_PEAKS = 6
@@ -20,27 +20,27 @@ _SAME_PEAK_RATIO = 2.5  # responses at one place whose widths differ by less com
 _MAX_OVERSAMPLED_POINTS = 100_000  # for longer data, a finer grid of frequencies would take too long
 
 
-class Features(NamedTuple):
-    """The `positions` and `widths` (as standard deviations) of peaks, and the angular `frequencies` of waves.
+class ResidualFeatures(NamedTuple):
+    """The `peak_positions` and `peak_widths` (as standard deviations) of peaks, and the angular `frequencies` of waves.
 
     `strengths` are the sums of squares that each peak, and then each frequency, explains.
     """
 
-    positions: np.ndarray
-    widths: np.ndarray
+    peak_positions: np.ndarray
+    peak_widths: np.ndarray
     frequencies: np.ndarray
     strengths: np.ndarray
 
     def weigh_points(self, x: np.ndarray) -> np.ndarray:
         """Return a density over the data points in which each peak, within three widths, has the mass 1."""
         density = np.zeros(len(x))
-        for position, width in zip(self.positions, self.widths, strict=True):
+        for position, width in zip(self.peak_positions, self.peak_widths, strict=True):
             is_near = np.abs(x - position) <= 3 * width
             density += is_near / max(np.count_nonzero(is_near), 1)
         return density
 
 
-def despike(residuals: np.ndarray, x: np.ndarray | None) -> np.ndarray:
+def remove_spikes(residuals: np.ndarray, x: np.ndarray | None) -> np.ndarray:
     """Replace each residual by the median of five neighbors along x, which removes outliers of one or two points."""
     if x is None or len(x) < 10:
         return residuals
@@ -51,52 +51,54 @@ def despike(residuals: np.ndarray, x: np.ndarray | None) -> np.ndarray:
     return parts.ravel()
 
 
-def find_features(residuals: np.ndarray, x: np.ndarray | None) -> Features:
+def find_features(residuals: np.ndarray, x: np.ndarray | None) -> ResidualFeatures:
     """Find the strongest peaks and frequencies of residuals along `x`. Imaginary parts may follow the real ones."""
     if x is None or len(x) < 5 or not np.isfinite(residuals).all() or not np.ptp(x):
-        return Features(*np.zeros((4, 0)))
+        return ResidualFeatures(*np.zeros((4, 0)))
     order = np.argsort(x, kind="stable")
     parts = residuals.reshape(-1, len(x))[:, order]
     x = x[order]
 
     positions, widths, peak_strengths = _find_peaks(parts, x)
     frequencies, wave_strengths = _find_frequencies(parts, x)
-    return Features(positions, widths, frequencies, strengths=np.concatenate([peak_strengths, wave_strengths]))
+    return ResidualFeatures(positions, widths, frequencies, strengths=np.concatenate([peak_strengths, wave_strengths]))
 
 
-def _find_frequencies(parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _find_frequencies(residual_parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the angular frequencies of the highest maxima of the periodogram, and the sums of squares they explain."""
     oversampling = 8 if len(x) < _MAX_OVERSAMPLED_POINTS else 2
-    power, frequency_step = compute_periodogram(parts - parts.mean(axis=1, keepdims=True), x, oversampling)
+    power, frequency_step = compute_periodogram(
+        residual_parts - residual_parts.mean(axis=1, keepdims=True), x, oversampling
+    )
     power = power.sum(axis=0)
     maxima = 1 + np.flatnonzero((power[1:-1] > power[:-2]) & (power[1:-1] >= power[2:]))
     highest = maxima[np.argsort(-power[maxima])[:_MAX_FREQUENCIES]]
     return frequency_step * highest, 2 * power[highest] / len(x)
 
 
-class _Response(NamedTuple):
+class _PeakResponse(NamedTuple):
     """The sum of squares that a peak of `width` points explains around the point `center`."""
 
     strength: float
     center: int
     width: int
 
-    def is_same_peak(self, other: _Response) -> bool:
+    def is_same_peak(self, other: _PeakResponse) -> bool:
         """Compare position and width. A peak inside a much wider one is another, as each half of a doublet is."""
         is_near = abs(self.center - other.center) <= max(self.width, other.width) / 2
         return is_near and other.width / _SAME_PEAK_RATIO < self.width < _SAME_PEAK_RATIO * other.width
 
 
-def _find_peaks(parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def _find_peaks(residual_parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Find the strongest distinct peaks of residuals, and return their positions, standard deviations and strengths.
 
-    `x` is the sorted input. `parts` has the residuals as one row, or as two for real and imaginary parts. A peak's
+    `x` is the sorted input. `residual_parts` has the residuals as one row, or as two for real and imaginary parts. A peak's
     strength is the sum of squares that it explains.
     """
     # A response is (strength, center, width), measured in points. Go through them from the strongest down, and skip
     # those that are an earlier peak seen at a similar width.
-    peaks: list[_Response] = []
-    for response in sorted(_scan_for_peaks(parts), reverse=True):
+    peaks: list[_PeakResponse] = []
+    for response in sorted(_scan_for_peaks(residual_parts), reverse=True):
         is_new = not any(response.is_same_peak(peak) for peak in peaks)
         if is_new and response.strength > 0 and len(peaks) < _MAX_PEAKS:
             peaks.append(response)
@@ -111,31 +113,34 @@ def _find_peaks(parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarra
     return x[centers.astype(int)], standard_deviations, strengths
 
 
-def _scan_for_peaks(parts: np.ndarray) -> list[_Response]:
+def _scan_for_peaks(residual_parts: np.ndarray) -> list[_PeakResponse]:
     """Apply a peak filter of many widths to the residuals, and return the strongest responses at each width.
 
-    `parts` has the residuals in the order of the input, as one row, or as two for real and imaginary parts. The filter
+    `residual_parts` has the residuals in the order of the input, as one row, or as two for real and imaginary parts. The filter
     is a window between two flanks of the opposite sign, so that it ignores a constant background. A response's strength
     is the sum of squares that the filter explains at its center.
     """
-    count = parts.shape[1]
+    count = residual_parts.shape[1]
 
     # The widths grow geometrically up to half of the data. `| 1` makes them odd, so that each window has a center.
     exponents = np.arange(np.log(count / 2) / np.log(_WIDTH_RATIO))
     odd_widths = np.unique(np.round(_WIDTH_RATIO**exponents).astype(int) | 1)
 
-    responses = list[_Response]()
+    responses = list[_PeakResponse]()
     for width in odd_widths.tolist():
         # The sum over the window is compared with the mean over three times its width. Both are cut off at the ends.
         inner_counts = sum_over_windows(np.ones(count), width)
         outer_counts = sum_over_windows(np.ones(count), 3 * width)
-        contrast = sum_over_windows(parts, width) - sum_over_windows(parts, 3 * width) * inner_counts / outer_counts
+        contrast = (
+            sum_over_windows(residual_parts, width)
+            - sum_over_windows(residual_parts, 3 * width) * inner_counts / outer_counts
+        )
         squared_filter_norm = np.maximum(inner_counts * (1 - inner_counts / outer_counts), 1e-9)
         strengths = np.sum(contrast**2, axis=0) / squared_filter_norm
 
         # Take the strongest response, clear its neighborhood, and repeat.
         for _ in range(_MAX_PEAKS):
             center = int(np.argmax(strengths))
-            responses.append(_Response(float(strengths[center]), center, width))
+            responses.append(_PeakResponse(float(strengths[center]), center, width))
             strengths[max(center - width, 0) : center + width + 1] = 0
     return responses

@@ -11,35 +11,35 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..._engine.trust_region.batched import Normal, trust_region_in_batch
+from ..._engine.trust_region.batched import NormalEquations, trust_region_in_batch
 from ...core.objectives.losses import LOSSES, loss_derivatives
-from .curves import Curves
+from .curves import ResidualEvaluator
 
-__all__ = ["Projected", "Projection", "solve_bounded_least_squares"]
+__all__ = ["ProjectedFits", "VariableProjection", "solve_bounded_least_squares"]
 
 _LINEAR_STEP = 1e80  # so large that the targets do not swallow the change by a column as small as exp(−k·year)
 _DIFFERENCE_STEP = 2e-8  # relative; about the square root of the machine precision
-_REWEIGHTINGS = 3  # enough to rank candidates; the default solver finishes the best
+_NUM_REWEIGHTINGS = 3  # enough to rank candidates; the default solver finishes the best
 _PARAMETERS_PER_CALL = 5  # whose differences are taken together
 _MAX_DESIGN_SIZE = 1_000_000  # numbers in the design matrices that are in memory at once
 
 
-class Projected(NamedTuple):
+class ProjectedFits(NamedTuple):
     """Rows of parameters with their best linear parameters filled in, and the fit at each."""
 
     points: np.ndarray
     residuals: np.ndarray
-    values: np.ndarray  # of the objective; infinite where anything is not finite
+    objective_values: np.ndarray  # of the objective; infinite where anything is not finite
     design: np.ndarray  # the derivatives by the linear parameters as rows, zero for those at a bound
     root_weights: np.ndarray  # the square roots of the weights under a robust loss
 
 
 @dataclasses.dataclass(frozen=True)
-class Projection:
+class VariableProjection:
     """A fit as a function of its nonlinear parameters."""
 
-    curves: Curves
-    linear: list[int]  # the indices of the parameters that are solved for
+    evaluator: ResidualEvaluator
+    linear_indices: list[int]  # the indices of the parameters that are solved for
     lower: np.ndarray
     upper: np.ndarray
     loss: str
@@ -47,52 +47,54 @@ class Projection:
     root_weights: np.ndarray  # the square roots of the first weights under a robust loss
     input_range: tuple[float, float]
 
-    def with_linear(self, linear: list[int]) -> Projection:
+    def with_linear_indices(self, linear_indices: list[int]) -> VariableProjection:
         """Return a copy in which only these parameters are solved for."""
-        return dataclasses.replace(self, linear=linear)
+        return dataclasses.replace(self, linear_indices=linear_indices)
 
-    def subsample(self, importance: np.ndarray, random: np.random.Generator) -> tuple[Projection, np.ndarray]:
-        """Restrict a long data set to a sample, and return the indices of its residuals too. See `Curves.subsample`."""
-        curves, indices = self.curves.subsample(importance, random)
-        return dataclasses.replace(self, curves=curves, root_weights=self.root_weights[indices]), indices
+    def subsample(self, importance: np.ndarray, random: np.random.Generator) -> tuple[VariableProjection, np.ndarray]:
+        """Restrict a long data set to a sample, and return the indices of its residuals too. See `ResidualEvaluator.subsample`."""
+        curves, indices = self.evaluator.subsample(importance, random)
+        return dataclasses.replace(self, evaluator=curves, root_weights=self.root_weights[indices]), indices
 
     def linearize(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Write the residuals at each point as offset + c·design, for the linear parameters c. Return both arrays.
 
         The design has the shape (points, linear parameters, residuals).
         """
-        count = len(self.linear)
+        count = len(self.linear_indices)
         grid = np.repeat(points[:, None], count + 1, axis=1)
-        grid[:, :, self.linear] = _LINEAR_STEP * np.eye(count + 1, count, -1)  # all zero, then one at a time
-        residuals = self.curves.evaluate_grid(grid)
+        grid[:, :, self.linear_indices] = _LINEAR_STEP * np.eye(count + 1, count, -1)  # all zero, then one at a time
+        residuals = self.evaluator.evaluate_grid(grid)
         return residuals[:, 0], (residuals[:, 1:] - residuals[:, :1]) / _LINEAR_STEP
 
-    def __call__(self, points: np.ndarray) -> Projected:
+    def __call__(self, points: np.ndarray) -> ProjectedFits:
         """Solve for the best linear parameters in each row of `points`, given its nonlinear ones, and evaluate the fit.
 
         The result has the completed rows, their residuals and objective values, the design matrices, and the square
-        roots of the weights of a robust loss. The best row is also reported to the search's `watch`, which may end the
+        roots of the weights of a robust loss. The best row is also reported to the search's `monitor`, which may end the
         search after a time limit or Ctrl-C.
         """
         # For each row, the residuals are offset + c · design in the linear parameters c.
         offset, design = self.linearize(points)
         if self.loss == "linear":
-            solution = solve_bounded_least_squares(design, offset, self.lower[self.linear], self.upper[self.linear])
+            solution = solve_bounded_least_squares(
+                design, offset, self.lower[self.linear_indices], self.upper[self.linear_indices]
+            )
             values = np.einsum("ij,ij->i", solution.residuals, solution.residuals) / 2
             root_weights = self.root_weights[None]
         else:
             solution, values, root_weights = self._solve_robustly(offset, design)
 
         points = points.copy()
-        points[:, self.linear] = solution.coefficients
+        points[:, self.linear_indices] = solution.coefficients
 
         # The sum is finite only if the value and all parameters are.
         values[~np.isfinite(values + points.sum(axis=1))] = np.inf
-        self.curves.watch.record(points, values)
+        self.evaluator.monitor.record(points, values)
 
         # A linear parameter at a bound cannot adjust, so its row of the design is set to zero.
         free_design = design * solution.is_free[..., None]
-        return Projected(points, solution.residuals, values, free_design, root_weights)
+        return ProjectedFits(points, solution.residuals, values, free_design, root_weights)
 
     def _solve_robustly(self, offset: np.ndarray, design: np.ndarray) -> tuple[LinearSolution, np.ndarray, np.ndarray]:
         """Minimize the robust loss of offset + c · design over c, by iteratively reweighted least squares.
@@ -101,11 +103,11 @@ class Projection:
         residuals). Return the solution with its unweighted residuals, the objective values, and the square roots of the
         last weights.
         """
-        lower = self.lower[self.linear]
-        upper = self.upper[self.linear]
+        lower = self.lower[self.linear_indices]
+        upper = self.upper[self.linear_indices]
 
         # On a sample of the data, each residual already includes such a weight, which must stay outside of the loss ρ.
-        sample_weights = self.curves.weights
+        sample_weights = self.evaluator.weights
 
         def reweight(root_weights: np.ndarray) -> tuple[LinearSolution, np.ndarray, np.ndarray]:
             """Solve one weighted problem. Return its solution, z = (residual / scale)², and the new weights √ρ′(z)."""
@@ -116,41 +118,41 @@ class Projection:
             return solution._replace(residuals=residuals), scaled_squares, new_root_weights
 
         solution, scaled_squares, root_weights = reweight(self.root_weights[None])
-        if self.linear:  # without linear parameters, further rounds would change nothing
-            for _ in range(_REWEIGHTINGS - 1):
+        if self.linear_indices:  # without linear parameters, further rounds would change nothing
+            for _ in range(_NUM_REWEIGHTINGS - 1):
                 solution, scaled_squares, root_weights = reweight(root_weights)
 
         values = np.sum(LOSSES[self.loss](scaled_squares, np) * sample_weights**2, axis=1) * self.loss_scale**2 / 2
         return solution, values, root_weights
 
-    def solve_linear(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def solve_linear_parameters(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return many points with their best linear parameters, and their objective values, in bounded memory."""
-        design_size = len(points) * (len(self.linear) + 1) * len(self.root_weights)
+        design_size = len(points) * (len(self.linear_indices) + 1) * len(self.root_weights)
         block_count = min(design_size // _MAX_DESIGN_SIZE + 1, max(len(points), 1))
         solved_points = []
         values = []
         for block in np.array_split(points, block_count):
             projected = self(block)
             solved_points.append(projected.points)
-            values.append(projected.values)
+            values.append(projected.objective_values)
         return np.concatenate(solved_points), np.concatenate(values)
 
-    def differentiate(self, projected: Projected, parameters: list[int]) -> np.ndarray:
-        """Differentiate the residuals at each of `projected.points` by the `parameters` with these indices.
+    def differentiate(self, projected: ProjectedFits, parameter_indices: list[int]) -> np.ndarray:
+        """Differentiate the residuals at each of `projected.points` by the `parameter_indices` with these indices.
 
         The derivatives are forward differences, with the linear parameters held. They have the shape (points,
         parameters, residuals).
         """
-        steps = self._choose_difference_steps(projected.points[:, parameters], self.upper[parameters])
-        derivatives = np.empty((len(projected.points), len(parameters), projected.residuals.shape[1]))
+        steps = self._choose_difference_steps(projected.points[:, parameter_indices], self.upper[parameter_indices])
+        derivatives = np.empty((len(projected.points), len(parameter_indices), projected.residuals.shape[1]))
 
         # A vectorized model takes a few parameters at a time, so that the terms of the others are computed once.
-        group_count = max(len(parameters) // _PARAMETERS_PER_CALL, 1) if self.curves.is_vectorized else 1
-        for group in np.array_split(np.arange(len(parameters)), group_count):
+        group_count = max(len(parameter_indices) // _PARAMETERS_PER_CALL, 1) if self.evaluator.is_vectorized else 1
+        for group in np.array_split(np.arange(len(parameter_indices)), group_count):
             # The first column of the grid is the point itself, and each further one moves one parameter.
             grid = np.repeat(projected.points[:, None], len(group) + 1, axis=1)
-            grid[:, 1 + np.arange(len(group)), np.array(parameters, int)[group]] += steps[:, group]
-            residuals = self.curves.evaluate_grid(grid)
+            grid[:, 1 + np.arange(len(group)), np.array(parameter_indices, int)[group]] += steps[:, group]
+            residuals = self.evaluator.evaluate_grid(grid)
             derivatives[:, group] = (residuals[:, 1:] - residuals[:, :1]) / steps[:, group, None]
         return derivatives
 
@@ -168,21 +170,21 @@ class Projection:
         return (values + steps) - values
 
     def refine(
-        self, points: np.ndarray, parameters: list[int], steps: int, tolerance: float
+        self, points: np.ndarray, parameter_indices: list[int], steps: int, tolerance: float
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Minimize over the nonlinear `parameters` from each row of `points`, by Gauss–Newton with variable projection.
+        """Minimize over the nonlinear `parameter_indices` from each row of `points`, by Gauss–Newton with variable projection.
 
         All runs advance together, for at most `steps` iterations or until the relative gain is below `tolerance`.
         Return the final points, with their best linear parameters, and their objective values.
         """
         points = points.copy()
 
-        def compute_normal_equations(runs: np.ndarray, x: np.ndarray) -> Normal:
+        def compute_normal_equations(runs: np.ndarray, x: np.ndarray) -> NormalEquations:
             """Return the value, JᵀJ and Jᵀr of the `runs` with these indices, at the nonlinear parameters `x`."""
             trial_points = points[runs]
-            trial_points[:, parameters] = x
+            trial_points[:, parameter_indices] = x
             projected = self(trial_points)
-            jacobian = self.differentiate(projected, parameters)
+            jacobian = self.differentiate(projected, parameter_indices)
             design = projected.design
             residuals = projected.residuals
 
@@ -194,16 +196,18 @@ class Projection:
 
             # The linear parameters absorb the part of each derivative that lies in the span of the design.
             jacobian = _project_out(jacobian, design)
-            return Normal(projected.values, jacobian @ jacobian.mT, (jacobian @ residuals[..., None])[..., 0])
-
-        if parameters and len(points):
-            lower = self.lower[parameters]
-            upper = self.upper[parameters]
-            x, _ = trust_region_in_batch(
-                compute_normal_equations, points[:, parameters], lower, upper, steps, tolerance
+            return NormalEquations(
+                projected.objective_values, jacobian @ jacobian.mT, (jacobian @ residuals[..., None])[..., 0]
             )
-            points[:, parameters] = x
-        return self.solve_linear(points)
+
+        if parameter_indices and len(points):
+            lower = self.lower[parameter_indices]
+            upper = self.upper[parameter_indices]
+            x, _ = trust_region_in_batch(
+                compute_normal_equations, points[:, parameter_indices], lower, upper, steps, tolerance
+            )
+            points[:, parameter_indices] = x
+        return self.solve_linear_parameters(points)
 
 
 def _normalize_rows(design: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

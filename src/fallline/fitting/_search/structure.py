@@ -7,47 +7,47 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...core.running._job import must_stop
-from .curves import Curves
-from .projection import Projection
+from ...core.running._job import is_stop_requested
+from .curves import ResidualEvaluator
+from .projection import VariableProjection
 
 __all__ = ["Term", "find_linear_parameters", "find_terms"]
 
 _TRIALS_AFTER_STOP = 4  # more than one, since the model may fail at some
-_ROUNDING = 1e-11  # relative changes of the residuals below this may be rounding errors
+_ROUNDING_TOLERANCE = 1e-11  # relative changes of the residuals below this may be rounding errors
 
 
 class Term(NamedTuple):
     """The indices of the nonlinear parameters of one term, such as a peak, and of its amplitudes."""
 
-    nonlinear: list[int]
-    linear: list[int]
+    nonlinear_indices: list[int]
+    amplitude_indices: list[int]
 
 
 def find_linear_parameters(
-    curves: Curves, trials: np.ndarray, free: list[int], random: np.random.Generator
+    evaluator: ResidualEvaluator, trial_points: np.ndarray, free_indices: list[int], random: np.random.Generator
 ) -> list[int]:
     """Find numerically a set of parameters in which the model is jointly linear, and return their indices.
 
-    Each of the `free` parameters is added in turn if the second difference of the residuals still vanishes along a
-    random direction in all parameters of the set. `curves` computes a row of residuals for each row of parameters, and
-    the test must hold at all rows of `trials` at which it is informative.
+    Each of the `free_indices` parameters is added in turn if the second difference of the residuals still vanishes along a
+    random direction in all parameters of the set. `evaluator` computes a row of residuals for each row of parameters, and
+    the test must hold at all rows of `trial_points` at which it is informative.
     """
     linear: list[int] = []
-    at_trials = curves(trials)
-    for parameter in free:
-        if must_stop():  # after a time limit or Ctrl-C, a few trials give a rough answer soon
-            trials = trials[:_TRIALS_AFTER_STOP]
+    at_trials = evaluator(trial_points)
+    for parameter in free_indices:
+        if is_stop_requested():  # after a time limit or Ctrl-C, a few trials give a rough answer soon
+            trial_points = trial_points[:_TRIALS_AFTER_STOP]
             at_trials = at_trials[:_TRIALS_AFTER_STOP]
 
         tested = [*linear, parameter]
-        step = trials[:, tested] * random.uniform(0.3, 1.9, (len(trials), len(tested)))
-        forward = trials.copy()
-        backward = trials.copy()
+        step = trial_points[:, tested] * random.uniform(0.3, 1.9, (len(trial_points), len(tested)))
+        forward = trial_points.copy()
+        backward = trial_points.copy()
         forward[:, tested] += step
         backward[:, tested] -= step
-        at_forward = curves(forward)
-        at_backward = curves(backward)
+        at_forward = evaluator(forward)
+        at_backward = evaluator(backward)
 
         first_difference = np.max(np.abs(at_forward - at_backward), axis=1)
         second_difference = np.max(np.abs(at_forward + at_backward - 2 * at_trials), axis=1)
@@ -61,60 +61,65 @@ def find_linear_parameters(
     return linear
 
 
-def find_terms(projection: Projection, trials: np.ndarray, nonlinear: list[int]) -> list[Term]:
-    """Discover the terms of a model that is a sum, by changing each `nonlinear` parameter at some trial points.
+def find_terms(projection: VariableProjection, trial_points: np.ndarray, nonlinear_indices: list[int]) -> list[Term]:
+    """Discover the terms of a model that is a sum, by changing each `nonlinear_indices` parameter at some trial points.
 
     The residuals are offset + amplitudes · design, where the amplitudes are the linear parameters. Amplitudes whose
     rows of the design depend on the same nonlinear parameters form one term. The offset is split into further terms,
     which have no amplitudes. Terms may share parameters, as peaks of a common width do.
     """
     # Find which rows of the design, and whether the offset, change with each parameter at any trial.
-    offset, design = projection.linearize(trials)
-    amplitude_depends_on = np.zeros((len(projection.linear), trials.shape[1]), bool)
+    offset, design = projection.linearize(trial_points)
+    amplitude_depends_on = np.zeros((len(projection.linear_indices), trial_points.shape[1]), bool)
     changed_offsets: dict[int, np.ndarray] = {}
-    for parameter in nonlinear:
-        new_offset, new_design = projection.linearize(_change_parameters(trials, [parameter]))
-        amplitude_depends_on[:, parameter] = _differ(new_design, design).any(axis=0)
-        if _differ(new_offset, offset).any():
+    for parameter in nonlinear_indices:
+        new_offset, new_design = projection.linearize(_change_parameters(trial_points, [parameter]))
+        amplitude_depends_on[:, parameter] = _differ_beyond_rounding(new_design, design).any(axis=0)
+        if _differ_beyond_rounding(new_offset, offset).any():
             changed_offsets[parameter] = new_offset
 
     # Group the amplitudes. One that depends on no nonlinear parameter, such as a constant background, needs no search.
     amplitudes_by_parameters: dict[tuple[int, ...], list[int]] = {}
-    for amplitude, mask in zip(projection.linear, amplitude_depends_on, strict=True):
+    for amplitude, mask in zip(projection.linear_indices, amplitude_depends_on, strict=True):
         if mask.any():
             parameters = tuple(np.flatnonzero(mask).tolist())
             amplitudes_by_parameters.setdefault(parameters, []).append(amplitude)
 
     terms = [Term(list(parameters), amplitudes) for parameters, amplitudes in amplitudes_by_parameters.items()]
-    terms += [Term(group, linear=[]) for group in _group_by_interaction(projection, trials, offset, changed_offsets)]
+    terms += [
+        Term(group, amplitude_indices=[])
+        for group in _group_by_interaction(projection, trial_points, offset, changed_offsets)
+    ]
 
     # Parameters that had no visible effect must still be searched for.
-    unassigned = [parameter for parameter in nonlinear if not any(parameter in term.nonlinear for term in terms)]
+    unassigned = [
+        parameter for parameter in nonlinear_indices if not any(parameter in term.nonlinear_indices for term in terms)
+    ]
     if unassigned:
-        terms.append(Term(unassigned, linear=[]))
+        terms.append(Term(unassigned, amplitude_indices=[]))
     return terms
 
 
 def _group_by_interaction(
-    projection: Projection, trials: np.ndarray, offset: np.ndarray, changed_offsets: dict[int, np.ndarray]
+    projection: VariableProjection, trial_points: np.ndarray, offset: np.ndarray, changed_offsets: dict[int, np.ndarray]
 ) -> list[list[int]]:
     """Split the parameters of a model's offset into groups that enter it additively, and return their indices.
 
-    `offset` has the residuals at the `trials` with all linear parameters set to 0. `changed_offsets` has the same after
+    `offset` has the residuals at the `trial_points` with all linear parameters set to 0. `changed_offsets` has the same after
     a change of one parameter, for each parameter on which it depends. Two parameters belong to one group if a chain of
     nonzero mixed second differences links them.
     """
-    without_amplitudes = trials.copy()
-    without_amplitudes[:, projection.linear] = 0
+    without_amplitudes = trial_points.copy()
+    without_amplitudes[:, projection.linear_indices] = 0
 
     def interact(i: int, j: int) -> bool:
         """Tell whether changing both parameters differs from the sum of the two single changes, beyond rounding."""
-        both_changed = projection.curves(_change_parameters(without_amplitudes, [i, j]))
+        both_changed = projection.evaluator(_change_parameters(without_amplitudes, [i, j]))
         mixed_difference = both_changed + offset - changed_offsets[i] - changed_offsets[j]
         magnitudes = np.abs(both_changed) + np.abs(offset) + np.abs(changed_offsets[i]) + np.abs(changed_offsets[j])
 
-        # `_differ` is a relative test, so this compares the mixed difference with the size of its four terms.
-        return bool(_differ(mixed_difference + magnitudes, magnitudes).any())
+        # `_differ_beyond_rounding` is a relative test, so this compares the mixed difference with the size of its four terms.
+        return bool(_differ_beyond_rounding(mixed_difference + magnitudes, magnitudes).any())
 
     # Each parameter joins all earlier groups with which it interacts into one.
     groups: list[list[int]] = []
@@ -125,13 +130,13 @@ def _group_by_interaction(
     return groups
 
 
-def _change_parameters(trials: np.ndarray, parameters: list[int]) -> np.ndarray:
+def _change_parameters(trial_points: np.ndarray, parameters: list[int]) -> np.ndarray:
     """Give these parameters in each trial the values that they have in the trial before."""
-    changed = trials.copy()
-    changed[:, parameters] = np.roll(trials[:, parameters], 1, axis=0)
+    changed = trial_points.copy()
+    changed[:, parameters] = np.roll(trial_points[:, parameters], 1, axis=0)
     return changed
 
 
-def _differ(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+def _differ_beyond_rounding(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     """Mark the vectors along the last axis that differ by more than rounding errors. Those with NaN do not."""
-    return np.max(np.abs(a - b), axis=-1) > _ROUNDING * np.max(np.abs(a) + np.abs(b), axis=-1) + 1e-60
+    return np.max(np.abs(a - b), axis=-1) > _ROUNDING_TOLERANCE * np.max(np.abs(a) + np.abs(b), axis=-1) + 1e-60

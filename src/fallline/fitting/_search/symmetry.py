@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 import numpy as np
 
-from .._limited_calls import trial_call
+from .._limited_calls import try_limited_call
 
 __all__ = ["normalize_signs"]
 
-_NEIGHBORS = 3  # to each side of a parameter, among which those of the same term are looked for
+_NUM_NEIGHBORS = 3  # to each side of a parameter, among which those of the same term are looked for
 _SAME_CURVE_TOLERANCE = 1e-12  # relative; a symmetry is exact but for rounding
 _LINEARITY_TOLERANCE = 1e-7  # relative to the change of the curve, which may be much smaller than the curve
 
@@ -35,8 +35,8 @@ def normalize_signs(
     if not np.any(point * desired_signs < 0):
         return point
 
-    # `trial_call` returns None if the model fails or takes too long.
-    curve_values = trial_call(curve, point)
+    # `try_limited_call` returns None if the model fails or takes too long.
+    curve_values = try_limited_call(curve, point)
     if curve_values is None:
         return point
 
@@ -49,13 +49,13 @@ def normalize_signs(
     def gives_curve(trial: np.ndarray, expected: np.ndarray, tolerance: float) -> bool:
         """Tell whether the parameters `trial` are within the bounds, and give the expected values."""
         is_feasible = np.all((lower <= trial) & (trial <= upper))
-        trial_values = trial_call(curve, trial) if is_feasible else None
+        trial_values = try_limited_call(curve, trial) if is_feasible else None
         return trial_values is not None and bool(np.max(np.abs(trial_values - expected)) <= tolerance)
 
     @functools.cache
     def is_linear(i: int) -> bool:
         """Test whether the curve is linear in parameter i: at 3/4 of it, it must be halfway to that at 1/2."""
-        at_half = trial_call(curve, scale([i], 0.5))
+        at_half = try_limited_call(curve, scale([i], 0.5))
         if at_half is None:
             return False
         change = at_half - curve_values
@@ -69,7 +69,7 @@ def normalize_signs(
         # nonlinear parameter whose sign is right already must not flip.
         others = [j for j in range(len(point)) if j != i and point[j] != 0]
         partners = [j for j in others if j > i or point[j] * desired_signs[j] <= 0 or is_linear(j)]
-        nearby_pairs = itertools.combinations([j for j in partners if abs(j - i) <= _NEIGHBORS], 2)
+        nearby_pairs = itertools.combinations([j for j in partners if abs(j - i) <= _NUM_NEIGHBORS], 2)
         for companions in ((), *((j,) for j in partners), *nearby_pairs):
             flipped = scale([i, *companions], -1)
             if gives_curve(flipped, curve_values, _SAME_CURVE_TOLERANCE * np.max(np.abs(curve_values))):

@@ -13,59 +13,59 @@ from typing import NamedTuple
 import numpy as np
 
 
-class Curve(NamedTuple):
-    """For each level of one dimension, from the dense model on: the `harm`, and the fraction of the time `saved`."""
+class TradeoffCurve(NamedTuple):
+    """For each level of one dimension, from the dense model on: the `output_error`, and the fraction of the time `time_saved`."""
 
-    harm: np.ndarray
-    saved: np.ndarray
+    output_error: np.ndarray
+    time_saved: np.ndarray
 
 
-class Forecast(NamedTuple):
-    """The curves of the `widths` and of the `stacks`, whose level is the number of deleted blocks.
+class TradeoffModel(NamedTuple):
+    """The curves of the `width_curves` and of the `stack_curves`, whose level is the number of deleted blocks.
 
     `overlap[w, s]` is the fraction of the layers of width w that lies in one block of stack s.
     """
 
-    widths: Sequence[Curve]
-    stacks: Sequence[Curve]
+    width_curves: Sequence[TradeoffCurve]
+    stack_curves: Sequence[TradeoffCurve]
     overlap: np.ndarray
 
-    def predict(self, levels: Sequence[np.ndarray | int]) -> tuple[np.ndarray, np.ndarray]:
+    def predict_error_and_time(self, levels: Sequence[np.ndarray | int]) -> tuple[np.ndarray, np.ndarray]:
         """Predict the harm of an architecture, and its running time as a fraction of the dense model's.
 
         The harm is the error of the model's outputs. `levels` has an index into the curve of each width, and then the
         number of blocks deleted from each stack. Arrays of levels broadcast against each other.
         """
-        width_levels = levels[: len(self.widths)]
-        deleted_counts = levels[len(self.widths) :]
+        width_levels = levels[: len(self.width_curves)]
+        deleted_counts = levels[len(self.width_curves) :]
         harm = np.zeros(())
         time = np.ones(())
-        for curve, level in zip(self.stacks, deleted_counts, strict=True):
-            harm = harm + curve.harm[level]
-            time = time - curve.saved[level]
+        for curve, level in zip(self.stack_curves, deleted_counts, strict=True):
+            harm = harm + curve.output_error[level]
+            time = time - curve.time_saved[level]
 
         # Narrowing a layer neither harms nor saves time once its block is deleted. `overlaps` has, for each stack, the
         # fraction of this width's layers that lies in one of its blocks.
-        for curve, level, overlaps in zip(self.widths, width_levels, self.overlap, strict=True):
+        for curve, level, overlaps in zip(self.width_curves, width_levels, self.overlap, strict=True):
             surviving_fraction = 1 - sum(
                 overlap * blocks for overlap, blocks in zip(overlaps, deleted_counts, strict=True)
             )
-            harm = harm + surviving_fraction * curve.harm[level]
-            time = time - surviving_fraction * curve.saved[level]
+            harm = harm + surviving_fraction * curve.output_error[level]
+            time = time - surviving_fraction * curve.time_saved[level]
         return harm, time
 
 
-def allocate(forecast: Forecast, time_limit: float) -> tuple[list[int], float]:
+def choose_pruning_levels(tradeoff_model: TradeoffModel, max_time_fraction: float) -> tuple[list[int], float]:
     """Choose how far to shrink each width and stack, for the least predicted harm within a fraction of the dense time.
 
     Return a level for each, which is an index into its curve, and the harm. The method is block coordinate descent from
     the smallest model. If even that is too slow, its levels are returned with infinite harm.
     """
     # A dimension is one width or one stack. Its level 0 is the dense model, and its last level is the smallest.
-    level_counts = [len(curve.harm) for curve in (*forecast.widths, *forecast.stacks)]
+    level_counts = [len(curve.output_error) for curve in (*tradeoff_model.width_curves, *tradeoff_model.stack_curves)]
     levels = [count - 1 for count in level_counts]
-    harm, time = map(float, forecast.predict(levels))
-    if time > time_limit:
+    harm, time = map(float, tradeoff_model.predict_error_and_time(levels))
+    if time > max_time_fraction:
         return levels, np.inf
 
     # At the time limit one dimension can grow only if another shrinks, so all levels of a pair are tried together.
@@ -78,8 +78,8 @@ def allocate(forecast: Forecast, time_limit: float) -> tuple[list[int], float]:
             grids = np.meshgrid(*(np.arange(level_counts[dimension]) for dimension in pair))
             grid_of = dict(zip(pair, grids, strict=True))
             trial_levels = [grid_of.get(dimension, level) for dimension, level in enumerate(levels)]
-            harms, times = forecast.predict(trial_levels)
-            feasible_harms = np.where(times <= time_limit, harms, np.inf)
+            harms, times = tradeoff_model.predict_error_and_time(trial_levels)
+            feasible_harms = np.where(times <= max_time_fraction, harms, np.inf)
 
             if feasible_harms.min() < harm:
                 harm = float(feasible_harms.min())

@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import numpy as np
 
-from ...core.errors import InputError, warn
-from ...core.models.tensors import arrays_in, is_array, is_tensor, map_arrays
+from ...core.errors import InputError, warn_user
+from ...core.models.tensors import arrays_by_path, is_array, is_tensor, map_arrays
 from .network import Batch, Tensor
 
 _MAX_BATCHES = 1024  # far more than a calibration needs; a stream may have no end
 _HELD_OUT_EVERY = 16  # the error of the outputs needs much less data than the Gram matrices
-_MAX_EXAMPLES = 32  # in the batches that are cut from one array; bounds the activations of a forward pass
-_EXPECTED = "batches of inputs: a list or loader of tensors, tuples or mappings"
+_MAX_EXAMPLES_PER_BATCH = 32  # in the batches that are cut from one array; bounds the activations of a forward pass
+_EXPECTED_DATA = "batches of inputs: a list or loader of tensors, tuples or mappings"
 
 
 def collect_batches(data: Iterable[Batch] | Batch) -> tuple[list[Batch], range, range]:
@@ -32,21 +32,23 @@ def collect_batches(data: Iterable[Batch] | Batch) -> tuple[list[Batch], range, 
         data = [data]
     is_iterable = isinstance(data, Iterable) or hasattr(data, "__getitem__")
     if isinstance(data, str | bytes) or not is_iterable:
-        raise InputError("data", type(data).__name__, _EXPECTED)
+        raise InputError("data", got=type(data).__name__, expected=_EXPECTED_DATA)
 
     # A stream may have no end. Reading one batch beyond the limit tells whether any are left unused.
-    batches = [map_arrays(_copy_checked, batch) for batch in itertools.islice(data, _MAX_BATCHES + 1)]
+    batches = [map_arrays(_copy_refusing_nan, batch) for batch in itertools.islice(data, _MAX_BATCHES + 1)]
     if len(batches) > _MAX_BATCHES:
-        warn(f"only the first {_MAX_BATCHES:,} batches of `data` are used")
+        warn_user(f"only the first {_MAX_BATCHES:,} batches of `data` are used")
         batches.pop()
     if not batches:
-        raise InputError("data", "no batch", _EXPECTED)
+        raise InputError("data", got="no batch", expected=_EXPECTED_DATA)
     for batch in batches:
-        has_rows = any(array.ndim and len(array) for array in arrays_in(batch).values())
+        has_rows = any(array.ndim and len(array) for array in arrays_by_path(batch).values())
         if not has_rows:
-            raise InputError("data", f"a batch of type {type(batch).__name__} without rows of an array", _EXPECTED)
+            raise InputError(
+                "data", got=f"a batch of type {type(batch).__name__} without rows of an array", expected=_EXPECTED_DATA
+            )
     if len(batches) == 1:
-        batches = _cut(batches[0])
+        batches = _split_single_batch(batches[0])
 
     # Hold out the last batch and every `_HELD_OUT_EVERY`-th before it, and move these to the end of the list.
     held_out = batches[::-_HELD_OUT_EVERY]
@@ -57,7 +59,7 @@ def collect_batches(data: Iterable[Batch] | Batch) -> tuple[list[Batch], range, 
 
 def count_examples(batch: Batch) -> int:
     """Return the length of a batch's first array that has an axis."""
-    return next(len(array) for array in arrays_in(batch).values() if array.ndim)
+    return next(len(array) for array in arrays_by_path(batch).values() if array.ndim)
 
 
 def take_examples(batch: Batch, start: int, stop: int) -> Batch:
@@ -71,23 +73,25 @@ def _is_inputs_and_labels(data: Batch) -> bool:
     return isinstance(data, tuple | list) and all(map(is_array, data)) and len({array.ndim for array in data}) > 1
 
 
-def _copy_checked(path: str, array: Tensor) -> Tensor:
+def _copy_refusing_nan(path: str, array: Tensor) -> Tensor:
     """Copy an array, since a loader may reuse its buffer. NaN is refused; infinities pass, as masks have them."""
     if (array != array).any():
-        raise InputError("data", f"NaN in a batch{path}", "finite inputs")
+        raise InputError("data", got=f"NaN in a batch{path}", expected="finite inputs")
     return array.detach().clone() if is_tensor(array) else np.array(array)
 
 
-def _cut(batch: Batch) -> list[Batch]:
+def _split_single_batch(batch: Batch) -> list[Batch]:
     """Cut the only batch into enough smaller ones that one can be held out."""
     count = count_examples(batch)
     if count < 2:
-        raise InputError("data", "one example", "at least two, since some are held out")
-    size = min(math.ceil(count / _HELD_OUT_EVERY), _MAX_EXAMPLES)
+        raise InputError("data", got="one example", expected="at least two, since some are held out")
+    size = min(math.ceil(count / _HELD_OUT_EVERY), _MAX_EXAMPLES_PER_BATCH)
     return [take_examples(batch, start, start + size) for start in range(0, count, size)]
 
 
-def bind_batch(function: Callable, batch: Batch, *, needs_labels: bool = False) -> tuple[tuple, dict[str, Tensor]]:
+def batch_to_call_arguments(
+    function: Callable, batch: Batch, *, needs_labels: bool = False
+) -> tuple[tuple, dict[str, Tensor]]:
     """Return the positional and keyword arguments with which a model's `function` is called on a batch.
 
     A batch is a mapping of keyword arguments, a tuple or list of inputs, or a single input. Labels are dropped, unless
@@ -111,27 +115,27 @@ def bind_batch(function: Callable, batch: Batch, *, needs_labels: bool = False) 
     if not isinstance(batch, tuple | list):
         return (batch,), {}
     if isinstance(batch[0], Mapping) and len(required_names) < 2:  # a pair of keyword arguments and labels
-        return bind_batch(function, batch[0], needs_labels=needs_labels)
+        return batch_to_call_arguments(function, batch[0], needs_labels=needs_labels)
 
     # The first entries of a tuple fill the required arguments, and the others may be a mask or labels.
     input_count = max(len(required_names), 1)
     label_name = "labels" if "labels" in parameters else "decoder_input_ids"
     optional_names = [p.name for p in positional[input_count:]]
-    keywords = _name_extras(batch[0], batch[input_count:], optional_names, label_name if needs_labels else None)
+    keywords = _extras_to_keywords(batch[0], batch[input_count:], optional_names, label_name if needs_labels else None)
     return tuple(batch[:input_count]), keywords
 
 
-def _name_extras(
-    inputs: Tensor, extras: Sequence[Tensor], optional: Sequence[str], label_name: str | None
+def _extras_to_keywords(
+    inputs: Tensor, extras: Sequence[Tensor], optional_parameter_names: Sequence[str], label_name: str | None
 ) -> dict[str, Tensor]:
     """Return keyword arguments for a padding mask and the decoder's tokens, if they are among the `extras` of a batch.
 
     `extras` are the entries of a batch's tuple after the required arguments, and `inputs` is its first entry.
-    `optional` has the names of the model's remaining parameters. The tokens are passed as `label_name`, or are dropped
+    `optional_parameter_names` has the names of the model's remaining parameters. The tokens are passed as `label_name`, or are dropped
     if that is None.
     """
-    mask_names = [name for name in optional if name.endswith(("attention_mask", "padding_mask"))]
-    mask_names += [name for name in optional if name == "mask"]
+    mask_names = [name for name in optional_parameter_names if name.endswith(("attention_mask", "padding_mask"))]
+    mask_names += [name for name in optional_parameter_names if name == "mask"]
 
     # The mask is the first matrix of zeros and ones with the shape (examples, tokens) of the inputs. The first other
     # matrix is taken for the decoder's tokens.

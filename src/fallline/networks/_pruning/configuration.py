@@ -13,100 +13,104 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from ...core._warning_filters import recorded_warnings
-from ...core.models.tensors import is_torch_module, pytorch
-from ...core.models.torch_state import random_state_kept
+from ...core.models.tensors import import_torch, is_torch_module
+from ...core.models.torch_state import preserving_random_state
 from .network import Model
 from .unit_groups import UnitGroup
 
-NOT_LOADABLE = (
+NOT_LOADABLE_WARNING = (
     "the model's configuration cannot describe its new widths, so `from_pretrained` will not load it: "
     "save the whole module with `torch.save`"
 )
 
-Path: TypeAlias = tuple[str | int, ...]  # the names that lead to an entry, and possibly a position in its list
-Entries: TypeAlias = Mapping[Path, Any]  # a configuration holds values of any type
-Axis: TypeAlias = tuple[str, int, int]  # the name of a parameter, one of its axes, and the length of that axis
+ConfigPath: TypeAlias = tuple[str | int, ...]  # the names that lead to an entry, and possibly a position in its list
+ConfigEntries: TypeAlias = Mapping[ConfigPath, Any]  # a configuration holds values of any type
+ParameterAxis: TypeAlias = tuple[str, int, int]  # the name of a parameter, one of its axes, and the length of that axis
 
 
-class Setting(NamedTuple):
-    """New `entries` for the configuration of the submodule with the prefix `owner`, and the groups that they size."""
+class ConfigChange(NamedTuple):
+    """New `entries` for the configuration of the submodule with the prefix `submodule_prefix`, and the groups that they size."""
 
-    owner: str
-    entries: Entries
+    submodule_prefix: str
+    entries: ConfigEntries
     groups: frozenset[UnitGroup] = frozenset()
 
 
-def find_settings(model: Model, counts: Mapping[UnitGroup, int]) -> list[Setting]:
-    """Find the changes of a Transformers configuration that narrow groups of hidden units to the given `counts`.
+def find_config_changes(model: Model, unit_counts: Mapping[UnitGroup, int]) -> list[ConfigChange]:
+    """Find the changes of a Transformers configuration that narrow groups of hidden units to the given `unit_counts`.
 
-    Each entry that may hold a width is changed in turn, and the `Probe` reports which axes of the parameters change
-    their length. Return a `Setting` for each change that narrows some of the groups and resizes nothing else.
+    Each entry that may hold a width is changed in turn, and the `ConfigShapeProbe` reports which axes of the parameters change
+    their length. Return a `ConfigChange` for each change that narrows some of the groups and resizes nothing else.
     """
     settings = []
 
     # Each Transformers model inside `model` has its own configuration, and a prefix of its parameters' names.
-    for prefix, submodel in find_configured(model):
-        unmatched_groups = {group for group in counts if group.producers[0].weight.startswith(prefix)}
-        old_and_new_widths = sorted({(group.count, counts[group]) for group in unmatched_groups})
-        probe = Probe(prefix, submodel)
+    for prefix, submodel in find_transformers_models(model):
+        unmatched_groups = {group for group in unit_counts if group.producers[0].weight.startswith(prefix)}
+        old_and_new_widths = sorted({(group.num_units, unit_counts[group]) for group in unmatched_groups})
+        probe = ConfigShapeProbe(prefix, submodel)
 
         # A candidate fits if the axes that it resizes are exactly those of some of the remaining groups.
-        for entries in _list_candidates(submodel.config, old_and_new_widths):
+        for entries in _list_width_entry_candidates(submodel.config, old_and_new_widths):
             if not unmatched_groups:
                 break
-            resized_axes = probe.find_changes(entries)
-            expected_axes_of = {group: probe.predict_changes(group, counts[group]) for group in unmatched_groups}
+            resized_axes = probe.find_resized_axes(entries)
+            expected_axes_of = {
+                group: probe.predict_resized_axes(group, unit_counts[group]) for group in unmatched_groups
+            }
             resized_groups = frozenset(group for group in unmatched_groups if expected_axes_of[group] <= resized_axes)
             explained_axes = set().union(*(expected_axes_of[group] for group in resized_groups))
             if resized_groups and resized_axes == explained_axes:
-                settings.append(Setting(prefix, entries, resized_groups))
+                settings.append(ConfigChange(prefix, entries, resized_groups))
                 unmatched_groups -= resized_groups
     return settings
 
 
-def find_undescribed(model: Model, groups: Sequence[UnitGroup], settings: Sequence[Setting]) -> list[UnitGroup]:
+def find_groups_missing_from_config(
+    model: Model, groups: Sequence[UnitGroup], config_changes: Sequence[ConfigChange]
+) -> list[UnitGroup]:
     """Return the groups inside a Transformers model whose widths no setting gives."""
-    owners = tuple(owner for owner, _ in find_configured(model))
-    described = {group for setting in settings for group in setting.groups}
+    owners = tuple(owner for owner, _ in find_transformers_models(model))
+    described = {group for setting in config_changes for group in setting.groups}
     return [group for group in groups if group not in described and group.producers[0].weight.startswith(owners)]
 
 
-def apply_settings(model: Model, settings: Iterable[Setting]) -> None:
+def apply_config_changes(model: Model, config_changes: Iterable[ConfigChange]) -> None:
     """Write the settings into the model's configuration."""
-    for setting in settings:
-        _assign(model.get_submodule(setting.owner.rstrip(".")).config, setting.entries)
+    for setting in config_changes:
+        _set_config_entries(model.get_submodule(setting.submodule_prefix.rstrip(".")).config, setting.entries)
 
 
-def find_configured(model: Model, prefix: str = "") -> Iterator[tuple[str, Model]]:
+def find_transformers_models(model: Model, prefix: str = "") -> Iterator[tuple[str, Model]]:
     """Yield the outermost Transformers models in a module, each after the prefix of its parameters' names."""
     if not is_torch_module(model):
         return
-    if is_pretrained_model(model):
+    if is_transformers_model(model):
         yield prefix, model
     else:
         for name, child in model.named_children():
-            yield from find_configured(child, f"{prefix}{name}.")
+            yield from find_transformers_models(child, f"{prefix}{name}.")
 
 
-def is_pretrained_model(module: Model) -> bool:
+def is_transformers_model(module: Model) -> bool:
     """Whether a module is a model of Transformers, which is built from its configuration."""
     return any(kind.__name__ == "PreTrainedModel" for kind in type(module).__mro__)
 
 
-def list_entries(config: object) -> dict[Path, Any]:
+def list_config_entries(config: object) -> dict[ConfigPath, Any]:
     """Return the public entries of a configuration and of those nested in it."""
     entries = {}
     for name, value in vars(config).items():
         if name.startswith("_"):
             continue
         if hasattr(value, "to_dict"):
-            entries |= {(name, *path): inner for path, inner in list_entries(value).items()}
+            entries |= {(name, *path): inner for path, inner in list_config_entries(value).items()}
         else:
             entries[name,] = value
     return entries
 
 
-def build_skeleton(model: Model, entries: Entries) -> Model | None:
+def build_meta_model(model: Model, entries: ConfigEntries) -> Model | None:
     """Build the model without weights, as `from_pretrained` would with these entries in its configuration.
 
     The parameters are on PyTorch's meta device, so they have shapes but take no memory. `model` is not changed. Return
@@ -116,12 +120,12 @@ def build_skeleton(model: Model, entries: Entries) -> Model | None:
     verbosity = logging.get_verbosity()
     logging.set_verbosity_error()
     try:
-        with recorded_warnings(), random_state_kept():
+        with recorded_warnings(), preserving_random_state():
             # The round trip through a dictionary imitates saving and loading.
             config = copy.deepcopy(model.config)
-            _assign(config, entries)
+            _set_config_entries(config, entries)
             reloaded = type(config).from_dict(config.to_dict())
-            with pytorch().device("meta"):
+            with import_torch().device("meta"):
                 return type(model)(reloaded)
     except Exception:  # a configuration checks its entries, with errors of its own
         return None
@@ -129,32 +133,36 @@ def build_skeleton(model: Model, entries: Entries) -> Model | None:
         logging.set_verbosity(verbosity)
 
 
-class Probe:
+class ConfigShapeProbe:
     """Tells how entries of its configuration change the parameters of a `model`, whose names begin with `owner`."""
 
-    def __init__(self, owner: str, model: Model):
-        self._owner = owner
+    def __init__(self, submodule_prefix: str, model: Model):
+        self._submodule_prefix = submodule_prefix
         self._model = model
-        self._names = {owner + name for name, _ in model.named_parameters()}
+        self._parameter_names = {submodule_prefix + name for name, _ in model.named_parameters()}
         self._dense_axes = self._list_axes({})
 
-    def find_changes(self, entries: Entries) -> set[Axis]:
+    def find_resized_axes(self, entries: ConfigEntries) -> set[ParameterAxis]:
         """Return the axes that get another length by these entries; none if the entries are invalid."""
-        return {axis for axis in self._list_axes(entries) - self._dense_axes if axis[0] in self._names}
+        return {axis for axis in self._list_axes(entries) - self._dense_axes if axis[0] in self._parameter_names}
 
-    def predict_changes(self, group: UnitGroup, count: int) -> set[Axis]:
-        """Return the axes of a group's parameters with the lengths that they have for `count` units."""
-        members = [member for member in group.members if member.array in self._names]
-        return {(member.array, member.axis, member.positions[:count].size) for member in members}
+    def predict_resized_axes(self, group: UnitGroup, num_units: int) -> set[ParameterAxis]:
+        """Return the axes of a group's parameters with the lengths that they have for `num_units` units."""
+        members = [member for member in group.members if member.array in self._parameter_names]
+        return {(member.array, member.axis, member.positions[:num_units].size) for member in members}
 
-    def _list_axes(self, entries: Entries) -> set[Axis]:
+    def _list_axes(self, entries: ConfigEntries) -> set[ParameterAxis]:
         """List all axes of the parameters of a model that is built with these entries; none if they are invalid."""
-        skeleton = build_skeleton(self._model, entries)
+        skeleton = build_meta_model(self._model, entries)
         parameters = () if skeleton is None else skeleton.named_parameters()
-        return {(self._owner + name, axis, length) for name, p in parameters for axis, length in enumerate(p.shape)}
+        return {
+            (self._submodule_prefix + name, axis, length)
+            for name, p in parameters
+            for axis, length in enumerate(p.shape)
+        }
 
 
-def _list_candidates(config: object, widths: Sequence[tuple[int, int]]) -> list[Entries]:
+def _list_width_entry_candidates(config: object, widths: Sequence[tuple[int, int]]) -> list[ConfigEntries]:
     """List the changes of one configuration entry that may narrow a layer, each as {path of the entry: new value}.
 
     `widths` has pairs of an old and a new width. Entries that equal an old width are listed first. After them come the
@@ -162,7 +170,7 @@ def _list_candidates(config: object, widths: Sequence[tuple[int, int]]) -> list[
     """
     likely = []
     unlikely = []
-    for path, value in list_entries(config).items():
+    for path, value in list_config_entries(config).items():
         for old_width, new_width in widths:
             if type(value) is int and value == old_width:
                 likely.append({path: new_width})
@@ -175,7 +183,7 @@ def _list_candidates(config: object, widths: Sequence[tuple[int, int]]) -> list[
     return likely + unlikely
 
 
-def _assign(config: object, entries: Entries) -> None:
+def _set_config_entries(config: object, entries: ConfigEntries) -> None:
     """Set entries of a configuration. A list in which an item changes is replaced, since others may share it."""
     for path, value in entries.items():
         *parents, name = (step for step in path if isinstance(step, str))

@@ -10,16 +10,16 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core import models
-from .jax_network import name_leaves
+from .jax_network import get_leaves_by_path
 from .network import Model, Tensor
 from .result import Size
 
 
-def name_parameters(model: Model) -> dict[str, Tensor]:
+def get_float_parameters(model: Model) -> dict[str, Tensor]:
     """Return the floating parameters by name, as tensors or NumPy arrays. Tied ones appear once."""
     if models.is_torch_module(model):
         return {name: p.detach() for name, p in model.named_parameters() if p.is_floating_point()}
-    return {name: np.asarray(leaf) for name, leaf in name_leaves(models.split(model)[0]).items()}
+    return {name: np.asarray(leaf) for name, leaf in get_leaves_by_path(models.split(model)[0]).items()}
 
 
 def count_nonzero(array: Tensor) -> int:
@@ -29,7 +29,7 @@ def count_nonzero(array: Tensor) -> int:
 
 def measure_size(model: Model) -> Size:
     """Count the parameters of a model, the nonzero ones, and their bytes."""
-    arrays = name_parameters(model).values()
+    arrays = get_float_parameters(model).values()
     return Size(
         parameters=sum(math.prod(array.shape) for array in arrays),
         nonzero=sum(map(count_nonzero, arrays)),
@@ -40,7 +40,7 @@ def measure_size(model: Model) -> Size:
 def build_mask(model: Model, pruned_names: Collection[str]) -> PyTree:
     """Return a mask of a model's parameters that is False at the zeros of the named arrays."""
     masks = {}
-    for name, array in name_parameters(model).items():
+    for name, array in get_float_parameters(model).items():
         masks[name] = models.without_tensors(array != 0) if name in pruned_names else np.ones(array.shape, bool)
     if models.is_torch_module(model):
         return masks

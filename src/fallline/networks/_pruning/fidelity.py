@@ -9,52 +9,54 @@ from typing import NamedTuple
 import numpy as np
 
 from ...core.models import without_tensors
-from ...core.models.tensors import pytorch
+from ...core.models.tensors import import_torch
 from ...core.results.result import Quality
-from .network import Output, Role, Tensor
+from .network import ModelOutput, OutputRole, Tensor
 
-_BASELINE = "constant outputs"
-_MAX_CHANGE = math.sqrt(0.5)  # beyond it, the pruned model explains less than half of the variance of the outputs
+_BASELINE_NAME = "constant outputs"
+_MAX_RELATIVE_OUTPUT_CHANGE = math.sqrt(
+    0.5
+)  # beyond it, the pruned model explains less than half of the variance of the outputs
 _MAX_RELATIVE_LOSS = 0.4  # of the loss of constant outputs; for two balanced classes, one prediction in five changes
 _MAX_DIVERGENCE = math.log(3)  # nats a token, at which the perplexity has about tripled
 _MIN_EXAMPLES = 8  # that differ from the constant answer; with fewer, chance decides a comparison with it
 
 
-class Verdict(NamedTuple):
-    """The `quality` of a pruned model in its users' terms, and the relative `change` of its outputs.
+class FidelityVerdict(NamedTuple):
+    """The `quality` of a pruned model in its users' terms, and the relative `relative_output_change` of its outputs.
 
-    `objection` is the figure by which the model looks ruined, or None. It is the change where `quality` cannot decide.
+    `failing_metric` is the figure by which the model looks ruined, or None. It is the change where `quality` cannot decide.
     """
 
     quality: Quality
-    change: float
-    objection: Quality | None
+    relative_output_change: float
+    failing_metric: Quality | None
 
 
 class ShapeMismatch(Exception):
     """The pruned model's output has another shape than the dense model's."""
 
 
-def judge(pairs: Iterable[tuple[Output, Output]]) -> Verdict:
+def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> FidelityVerdict:
     """Compare the outputs of the dense and the pruned model, which come in a pair for each held-out batch.
 
     The verdict has the quality in the users' terms (agreement of classes, divergence of next tokens or cosine of
     embeddings), the relative change of the outputs, and an objection: the figure by which the model looks ruined, or
     None. For plain values, the relative change is also the quality.
     """
-    change_tally = _Change()
+    change_tally = _OutputChangeMetric()
     quality_tally = None
-    for dense, pruned in pairs:
+    for dense, pruned in output_pairs:
         if dense.rows.shape != pruned.rows.shape:
             raise ShapeMismatch
         change_tally.add(dense, pruned)
-        if dense.role in _TALLIES:
-            # `_TALLIES` has the class that accumulates the quality for each kind of output but plain values.
-            quality_tally = quality_tally or _TALLIES[dense.role]()
+        if dense.role in _METRIC_BY_OUTPUT_ROLE:
+            # `_METRIC_BY_OUTPUT_ROLE` has the class that accumulates the quality for each kind of output but plain values.
+            quality_tally = quality_tally or _METRIC_BY_OUTPUT_ROLE[dense.role]()
             quality_tally.add(dense, pruned)
 
     relative_change = change_tally.compute()
-    change_as_quality = describe_change(relative_change)
+    change_as_quality = describe_output_change(relative_change)
     quality = change_as_quality
     is_faithful = None
     if quality_tally is not None:
@@ -63,18 +65,18 @@ def judge(pairs: Iterable[tuple[Output, Output]]) -> Verdict:
     # `is_faithful` is None without a tally or with too few examples. The relative change decides then, and also if it
     # is NaN, which always gives an objection.
     if is_faithful is None or math.isnan(relative_change):
-        objection = None if relative_change < _MAX_CHANGE else change_as_quality
+        objection = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_as_quality
     else:
         objection = None if is_faithful else quality
-    return Verdict(quality, relative_change, objection)
+    return FidelityVerdict(quality, relative_change, objection)
 
 
-def describe_change(change: float) -> Quality:
+def describe_output_change(change: float) -> Quality:
     """Return the relative change of the outputs beside that of constant outputs."""
-    return Quality("change of the held-out outputs", change, 1.0, _BASELINE)
+    return Quality("change of the held-out outputs", change, 1.0, _BASELINE_NAME)
 
 
-class _Change:
+class _OutputChangeMetric:
     """The root mean square change of the outputs, relative to the standard deviation of the dense model's."""
 
     def __init__(self) -> None:
@@ -82,7 +84,7 @@ class _Change:
         self._scatter_within_batches = 0.0
         self._means: dict[int, list[tuple[int, Tensor]]] = {}  # by the width, which may be a sequence's length
 
-    def add(self, dense: Output, pruned: Output) -> None:
+    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
         """Count one batch."""
         if len(dense.rows):
             mean = dense.rows.mean(0)
@@ -102,86 +104,90 @@ class _Change:
         return math.sqrt(self._squared_error / scatter)
 
 
-class _Agreement:
+class _ClassAgreementMetric:
     """The fraction of the examples for which both models predict the same class."""
 
     def __init__(self) -> None:
         self._predictions: list[np.ndarray] = []
-        self._disagreements = 0
+        self._num_disagreements = 0
 
-    def add(self, dense: Output, pruned: Output) -> None:
+    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
         """Count one batch."""
         predictions = dense.rows.argmax(1)
         self._predictions.append(without_tensors(predictions))
-        self._disagreements += int((pruned.rows.argmax(1) != predictions).sum())
+        self._num_disagreements += int((pruned.rows.argmax(1) != predictions).sum())
 
     def conclude(self) -> tuple[Quality, bool | None]:
         """Return the figure and whether it is good enough, or None where nearly all examples have one class."""
         class_sizes = np.bincount(np.concatenate(self._predictions))
         examples = int(class_sizes.sum())
         minority = examples - int(class_sizes.max())
-        agreement = 1 - self._disagreements / examples
+        agreement = 1 - self._num_disagreements / examples
         name = "agreement of the held-out predictions"
-        quality = Quality(name, agreement, 1 - minority / examples, _BASELINE, higher_is_better=True)
+        quality = Quality(name, agreement, 1 - minority / examples, _BASELINE_NAME, higher_is_better=True)
         if minority < _MIN_EXAMPLES:
             return quality, None
-        return quality, self._disagreements <= _MAX_RELATIVE_LOSS * minority
+        return quality, self._num_disagreements <= _MAX_RELATIVE_LOSS * minority
 
 
-class _Divergence:
+class _TokenDivergenceMetric:
     """The mean Kullback–Leibler divergence of the pruned model's next token from the dense model's, in nats."""
 
     def __init__(self) -> None:
-        self._tokens = 0
-        self._divergence = 0.0
-        self._entropy = 0.0
+        self._num_tokens = 0
+        self._divergence_sum = 0.0
+        self._entropy_sum = 0.0
         self._probability_sums: Tensor = 0.0
 
-    def add(self, dense: Output, pruned: Output) -> None:
+    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
         """Count one batch."""
         log_probabilities = dense.rows.log_softmax(1)
         probabilities = log_probabilities.exp()
-        self._tokens += len(probabilities)
-        self._divergence += float((probabilities * (log_probabilities - pruned.rows.log_softmax(1))).sum())
-        self._entropy -= float((probabilities * log_probabilities).sum())
+        self._num_tokens += len(probabilities)
+        self._divergence_sum += float((probabilities * (log_probabilities - pruned.rows.log_softmax(1))).sum())
+        self._entropy_sum -= float((probabilities * log_probabilities).sum())
         self._probability_sums = self._probability_sums + probabilities.sum(0)
 
     def conclude(self) -> tuple[Quality, bool | None]:
         """Return the figure and whether it is good enough, or None for too few tokens."""
         # The best constant prediction is the mean distribution. Its divergence is the excess of its entropy.
-        marginal = self._probability_sums / self._tokens
-        baseline = -float(marginal.xlogy(marginal).sum()) - self._entropy / self._tokens
-        divergence = self._divergence / self._tokens
-        quality = Quality("divergence of the held-out next tokens", divergence, baseline, _BASELINE)
-        if self._tokens < _MIN_EXAMPLES:
+        marginal = self._probability_sums / self._num_tokens
+        baseline = -float(marginal.xlogy(marginal).sum()) - self._entropy_sum / self._num_tokens
+        divergence = self._divergence_sum / self._num_tokens
+        quality = Quality("divergence of the held-out next tokens", divergence, baseline, _BASELINE_NAME)
+        if self._num_tokens < _MIN_EXAMPLES:
             return quality, None
         return quality, divergence <= min(_MAX_DIVERGENCE, _MAX_RELATIVE_LOSS * baseline)
 
 
-class _Cosine:
+class _EmbeddingCosineMetric:
     """The mean cosine between the two models' embeddings of an example."""
 
     def __init__(self) -> None:
-        self._examples = 0
-        self._cosines = 0.0
+        self._num_examples = 0
+        self._cosine_sum = 0.0
         self._direction_sum: Tensor = 0.0
 
-    def add(self, dense: Output, pruned: Output) -> None:
+    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
         """Count one batch."""
-        normalize = pytorch().nn.functional.normalize
+        normalize = import_torch().nn.functional.normalize
         directions = normalize(dense.embeddings)
-        self._examples += len(directions)
-        self._cosines += float((directions * normalize(pruned.embeddings)).sum())
+        self._num_examples += len(directions)
+        self._cosine_sum += float((directions * normalize(pruned.embeddings)).sum())
         self._direction_sum = self._direction_sum + directions.sum(0)
 
     def conclude(self) -> tuple[Quality, bool | None]:
         """Return the figure and whether it is good enough, or None for too few examples."""
-        cosine = self._cosines / self._examples
-        baseline = float(self._direction_sum.norm()) / self._examples  # the mean cosine with the mean direction
-        quality = Quality("cosine of the held-out embeddings", cosine, baseline, _BASELINE, higher_is_better=True)
-        if self._examples < _MIN_EXAMPLES:
+        cosine = self._cosine_sum / self._num_examples
+        baseline = float(self._direction_sum.norm()) / self._num_examples  # the mean cosine with the mean direction
+        quality = Quality("cosine of the held-out embeddings", cosine, baseline, _BASELINE_NAME, higher_is_better=True)
+        if self._num_examples < _MIN_EXAMPLES:
             return quality, None
         return quality, 1 - cosine <= _MAX_RELATIVE_LOSS * (1 - baseline)
 
 
-_TALLIES = {Role.CLASSES: _Agreement, Role.TOKENS: _Divergence, Role.EMBEDDINGS: _Cosine}
+_METRIC_BY_OUTPUT_ROLE = {
+    OutputRole.CLASSES: _ClassAgreementMetric,
+    OutputRole.TOKENS: _TokenDivergenceMetric,
+    OutputRole.EMBEDDINGS: _EmbeddingCosineMetric,
+}

@@ -17,37 +17,37 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import inputs
-from ...core.errors import InputError, in_one_line
+from ...core.errors import InputError, summarize_error
 from ...core.models import without_tensors
 from ...core.tracing.marks import Operation, follow_marks
 from ...parts.dense import as_network
-from .batches import bind_batch
-from .network import Arrays, Batch, Graph, Layer, Model, Output, Tensor, widen
+from .batches import batch_to_call_arguments
+from .network import ArraysByName, Batch, Graph, Layer, Model, ModelOutput, Tensor, promote_to_float32
 
-_CASTS = ("convert_element_type", "copy", "copy_p")
-_RESHAPES = (*_CASTS, "transpose", "reshape", "squeeze", "broadcast_in_dim")
+_CAST_OPS = ("convert_element_type", "copy", "copy_p")
+_RESHAPE_OPS = (*_CAST_OPS, "transpose", "reshape", "squeeze", "broadcast_in_dim")
 
 
-class _Constant(NamedTuple):
+class _WeightMark(NamedTuple):
     """The mark of a value that is made of the model's arrays alone.
 
-    `is_plain`: it is one array in another shape or type; `axes`: the origin of its axes, if it was at most transposed.
+    `is_single_array`: it is one array in another shape or type; `axes`: the origin of its axes, if it was at most transposed.
     """
 
-    arrays: tuple[str, ...]
-    is_plain: bool = False
+    array_names: tuple[str, ...]
+    is_single_array: bool = False
     axes: tuple[int, ...] | None = None
 
 
-_Mark: TypeAlias = int | _Constant | None  # data are marked with the numbers of their nodes
-_Observer: TypeAlias = Callable[[Layer, Callable[[], Array]], None]  # gets a layer, and a function for its inputs
+_Mark: TypeAlias = int | _WeightMark | None  # data are marked with the numbers of their nodes
+_LayerObserver: TypeAlias = Callable[[Layer, Callable[[], Array]], None]  # gets a layer, and a function for its inputs
 
 
-class _Reached(Exception):
+class _LayerReached(Exception):
     """Ends a forward pass at the layer that is wanted."""
 
 
-def name_leaves(tree: PyTree) -> dict[str, Tensor]:
+def get_leaves_by_path(tree: PyTree) -> dict[str, Tensor]:
     """Return the leaves of a pytree by their paths."""
     return {
         jax.tree_util.keystr(path, simple=True, separator=".").removesuffix(".value"): leaf
@@ -61,37 +61,41 @@ class JaxNetwork:
     def __init__(self, model: Model, batches: Sequence[Batch]):
         """Separate the model's floating arrays from the rest, and record its graph on the first batch."""
         if not callable(model) and not isinstance(model, list | tuple):
-            raise InputError("model", type(model).__name__, "a model that can be called, since `data` is given")
+            raise InputError(
+                "model", got=type(model).__name__, expected="a model that can be called, since `data` is given"
+            )
         self.xp: ModuleType = np
 
-        # `parameters` names the trainable arrays. `arrays` has all floating ones, as NumPy arrays for the solver.
-        self.parameters = list(name_leaves(inputs.split(model, name="model")[0]))
+        # `parameter_names` names the trainable arrays. `arrays` has all floating ones, as NumPy arrays for the solver.
+        self.parameter_names = list(get_leaves_by_path(inputs.split_parameters(model, name="model")[0]))
         float_arrays, self._rest = eqx.partition(model, eqx.is_inexact_array)
-        self._structure = jax.tree.structure(float_arrays)
-        self._leaves = name_leaves(float_arrays)
+        self._treedef = jax.tree.structure(float_arrays)
+        self._leaves = get_leaves_by_path(float_arrays)
         self.arrays: dict[str, Tensor] = {name: np.asarray(leaf) for name, leaf in self._leaves.items()}
-        self.epsilon = max(float(jnp.finfo(jnp.result_type(a)).eps) for a in self.arrays.values())
-        self._batches = [bind_batch(as_network(model), without_tensors(batch)) for batch in batches]
-        self._programs = {}  # jaxprs, by the shapes and types of their arguments
+        self.machine_epsilon = max(float(jnp.finfo(jnp.result_type(a)).eps) for a in self.arrays.values())
+        self._batches = [batch_to_call_arguments(as_network(model), without_tensors(batch)) for batch in batches]
+        self._jaxpr_cache = {}  # jaxprs, by the shapes and types of their arguments
 
         # Equinox's layers take one example and need `vmap`, while Flax's take a batch. A model may do otherwise, so the
-        # other way is tried if the first fails. `_follow({}, 0)` runs the dense model on batch 0, and returns its graph
+        # other way is tried if the first fails. `_run_and_record_graph({}, 0)` runs the dense model on batch 0, and returns its graph
         # and its outputs.
-        self._is_mapped = not inputs.is_nnx_module(model)
+        self._is_vmapped = not inputs.is_nnx_module(model)
         try:
-            self.graph = self._follow({}, 0)[0]
+            self.graph = self._run_and_record_graph({}, 0)[0]
         except InputError as first_error:
-            self._is_mapped = not self._is_mapped
+            self._is_vmapped = not self._is_vmapped
             try:
-                self.graph = self._follow({}, 0)[0]
+                self.graph = self._run_and_record_graph({}, 0)[0]
             except InputError:
                 raise first_error from None
 
-    def read_inputs(self, changed: Arrays | None, batch: int, layer: Layer, settled: int) -> Iterator[Tensor]:
+    def read_layer_inputs(
+        self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
+    ) -> Iterator[Tensor]:
         """Run the model on the batch with this number, and return the inputs of `layer` at each of its uses.
 
-        Each has the shape (groups, rows, inputs). The arrays in `changed` replace the model's own; None means the dense
-        model. `settled` belongs to the `Network` protocol and is ignored here, since nothing is cached.
+        Each has the shape (groups, rows, inputs). The arrays in `changed_arrays` replace the model's own; None means the dense
+        model. `first_changeable_node` belongs to the `Network` protocol and is ignored here, since nothing is cached.
         """
         layer_inputs = []
 
@@ -99,76 +103,78 @@ class JaxNetwork:
             """Keep the inputs of the requested layer, and end the pass if it has no further use."""
             if current_layer == layer:
                 layer_inputs.append(np.asarray(read_current_inputs()))
-                if len(self.graph.uses[layer]) == 1:
-                    raise _Reached
+                if len(self.graph.nodes_by_layer[layer]) == 1:
+                    raise _LayerReached
 
-        # `_follow` calls `observe` before each layer of the forward pass.
-        with contextlib.suppress(_Reached):
-            self._follow(changed or {}, batch, observe)
+        # `_run_and_record_graph` calls `observe` before each layer of the forward pass.
+        with contextlib.suppress(_LayerReached):
+            self._run_and_record_graph(changed_arrays or {}, batch, observe)
         return iter(layer_inputs)
 
-    def make_reader(self, changed: Arrays) -> Callable[[int], Output]:
-        """Return a function from the number of a batch to the output of the model with the `changed` arrays."""
+    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
+        """Return a function from the number of a batch to the output of the model with the `changed_arrays` arrays."""
 
-        def read_output(batch: int) -> Output:
-            _, results = self._follow(changed, batch)
-            output = widen(np, np.array(results[0]))
-            return Output(output.reshape(-1, output.shape[-1] if output.ndim > 1 else 1))
+        def read_output(batch: int) -> ModelOutput:
+            _, results = self._run_and_record_graph(changed_arrays, batch)
+            output = promote_to_float32(np, np.array(results[0]))
+            return ModelOutput(output.reshape(-1, output.shape[-1] if output.ndim > 1 else 1))
 
         return read_output
 
-    def build(self, changed: Arrays) -> Model:
-        leaves = [jnp.asarray(changed.get(name, leaf)) for name, leaf in self._leaves.items()]
-        return eqx.combine(jax.tree.unflatten(self._structure, leaves), self._rest)
+    def build_model(self, changed_arrays: ArraysByName) -> Model:
+        leaves = [jnp.asarray(changed_arrays.get(name, leaf)) for name, leaf in self._leaves.items()]
+        return eqx.combine(jax.tree.unflatten(self._treedef, leaves), self._rest)
 
     def close(self) -> None:
-        self._programs.clear()
+        self._jaxpr_cache.clear()
 
-    def _trace(self, leaves: list[Tensor], batch: Batch) -> object:
+    def _trace_to_jaxpr(self, leaves: list[Tensor], batch: Batch) -> object:
         """Return the jaxpr of the model in inference mode, as a function of its floating arrays and those of a batch.
 
         `leaves` are the model's floating arrays, in the order of `_leaves`. `batch` is a pair of positional and keyword
-        arguments. The jaxpr is cached in `_programs` by the shapes, types and static arguments.
+        arguments. The jaxpr is cached in `_jaxpr_cache` by the shapes, types and static arguments.
         """
         data, static_arguments = eqx.partition(batch, eqx.is_array)
 
         def forward(leaves: list[Array], data: Batch) -> PyTree:
             """Call the model with these floating arrays on the arrays of a batch."""
-            model = as_network(self.build(dict(zip(self._leaves, leaves, strict=True))))
+            model = as_network(self.build_model(dict(zip(self._leaves, leaves, strict=True))))
             if not inputs.is_nnx_module(model):
                 model = eqx.nn.inference_mode(model)
             args, kwargs = eqx.combine(data, static_arguments)
             return model(*args, **kwargs)
 
         cache_key = (repr(static_arguments), *((a.shape, a.dtype) for a in jax.tree.leaves((leaves, data))))
-        if cache_key not in self._programs:
+        if cache_key not in self._jaxpr_cache:
             # A model that takes a single example is mapped over the batch.
-            function = jax.vmap(forward, (None, 0)) if self._is_mapped else forward
+            function = jax.vmap(forward, (None, 0)) if self._is_vmapped else forward
             try:
-                self._programs[cache_key] = jax.make_jaxpr(function)(leaves, data)
+                self._jaxpr_cache[cache_key] = jax.make_jaxpr(function)(leaves, data)
             except Exception as error:
-                got = f"a batch for which the model fails with {in_one_line(error)}"
-                raise InputError("data", got, "the model's inputs, with a leading axis of examples") from error
-        return self._programs[cache_key]
+                got = f"a batch for which the model fails with {summarize_error(error)}"
+                raise InputError("data", got, expected="the model's inputs, with a leading axis of examples") from error
+        return self._jaxpr_cache[cache_key]
 
-    def _follow(self, changed: Arrays, batch: int, observe: _Observer | None = None) -> tuple[Graph, list[Array]]:
-        """Run the model with the `changed` arrays on the batch with this number. Return its graph and its results."""
-        recorder = _Recorder(self.arrays, observe)
-        leaves = [jnp.asarray(changed.get(name, leaf)) for name, leaf in self._leaves.items()]
+    def _run_and_record_graph(
+        self, changed_arrays: ArraysByName, batch: int, observe: _LayerObserver | None = None
+    ) -> tuple[Graph, list[Array]]:
+        """Run the model with the `changed_arrays` arrays on the batch with this number. Return its graph and its results."""
+        recorder = _GraphRecorder(self.arrays, observe)
+        leaves = [jnp.asarray(changed_arrays.get(name, leaf)) for name, leaf in self._leaves.items()]
         data = [jnp.asarray(a) for a in jax.tree.leaves(self._batches[batch]) if eqx.is_array(a)]
 
         # Each operand carries a mark through the program: a model's array its name, and data their node in the graph.
-        marks: list[_Mark] = [_Constant((name,), True, tuple(range(a.ndim))) for name, a in self.arrays.items()]
-        marks += [recorder.graph.add("input") for _ in data]
-        program = self._trace(leaves, self._batches[batch])
+        marks: list[_Mark] = [_WeightMark((name,), True, tuple(range(a.ndim))) for name, a in self.arrays.items()]
+        marks += [recorder.graph.add_node("input") for _ in data]
+        program = self._trace_to_jaxpr(leaves, self._batches[batch])
         results, result_marks = follow_marks(program, leaves + data, marks, recorder.mark_result)
         return recorder.finish(result_marks), results
 
 
-class _Recorder:
+class _GraphRecorder:
     """Builds the graph of a jaxpr while that runs. `arrays` are the model's, and `observe` is shown each layer."""
 
-    def __init__(self, arrays: Arrays, observe: _Observer | None):
+    def __init__(self, arrays: ArraysByName, observe: _LayerObserver | None):
         self.graph = Graph()
         self._arrays = arrays
         self._observe = observe
@@ -179,37 +185,37 @@ class _Recorder:
         """Add an operation of the jaxpr to the graph if it depends on the data, and return (None, mark of its result).
 
         This is the callback of `follow_marks`, which carries a mark along with each value. A value that depends on the
-        data is marked with the number of its node, and one made of the model's arrays alone with a `_Constant`. The
+        data is marked with the number of its node, and one made of the model's arrays alone with a `_WeightMark`. The
         None tells `follow_marks` to compute the result itself.
         """
         input_nodes = [mark for mark in marks if isinstance(mark, int)]
-        constants = [mark for mark in marks if isinstance(mark, _Constant)]
-        array_names = tuple(name for constant in constants for name in constant.arrays)
+        constants = [mark for mark in marks if isinstance(mark, _WeightMark)]
+        array_names = tuple(name for constant in constants for name in constant.array_names)
 
         # An operation on the model's arrays alone gets no node, except for a lookup, by which embeddings are found.
         if not input_nodes and operation.name != "gather":
-            if operation.name in _RESHAPES:
+            if operation.name in _RESHAPE_OPS:
                 return None, _reshape_mark(operation, constants[0])
-            return None, _Constant(array_names)
+            return None, _WeightMark(array_names)
 
         # A product of data with weights is a layer.
-        product = _find_product(operation, operands, marks)
+        product = _recognize_layer(operation, operands, marks)
         if product is not None:
             layer, read_inputs = product
             if self._observe is not None:
                 self._observe(layer, read_inputs)
-            node_number = self.graph.add(operation.name, input_nodes, layer=layer)
+            node_number = self.graph.add_node(operation.name, input_nodes, layer=layer)
             self._layer_outputs[node_number] = layer
             return None, node_number
 
         # Any other operation is a plain node. A layer's output is tracked through reshapes, since an array that is
         # added to it and has an entry for each of its units is the layer's bias.
-        node_number = self.graph.add(operation.name, input_nodes, array_names)
+        node_number = self.graph.add_node(operation.name, input_nodes, array_names)
         producer = self._layer_outputs.get(input_nodes[0]) if input_nodes else None
-        if producer and operation.name in _RESHAPES:
+        if producer and operation.name in _RESHAPE_OPS:
             self._layer_outputs[node_number] = producer
-        elif producer and operation.name == "add" and constants and constants[0].is_plain:
-            unit_count = math.prod(self._arrays[producer.weight].shape[axis] for axis in producer.outputs)
+        elif producer and operation.name == "add" and constants and constants[0].is_single_array:
+            unit_count = math.prod(self._arrays[producer.weight].shape[axis] for axis in producer.output_axes)
             if self._arrays[array_names[0]].size == unit_count:
                 self._biases[producer] = array_names[0]
         return None, node_number
@@ -219,34 +225,34 @@ class _Recorder:
         graph = Graph()
         for node in self.graph.nodes:
             layer = node.layer and dataclasses.replace(node.layer, bias=self._biases.get(node.layer))
-            graph.add(node.operation, node.inputs, node.arrays, layer)
-        graph.outputs = [mark for mark in result_marks if isinstance(mark, int)]
+            graph.add_node(node.operation, node.inputs, node.array_names, layer)
+        graph.output_nodes = [mark for mark in result_marks if isinstance(mark, int)]
         return graph
 
 
-def _reshape_mark(operation: Operation, constant: _Constant) -> _Constant:
+def _reshape_mark(operation: Operation, constant: _WeightMark) -> _WeightMark:
     """Return the mark of a constant after a cast, a transposition or another change of its shape."""
     if operation.name == "transpose" and constant.axes is not None:
         return constant._replace(axes=tuple(constant.axes[axis] for axis in operation.params["permutation"]))
-    return constant if operation.name in _CASTS else constant._replace(axes=None)
+    return constant if operation.name in _CAST_OPS else constant._replace(axes=None)
 
 
-def _find_product(
+def _recognize_layer(
     operation: Operation, operands: Sequence[Array], marks: Sequence[_Mark]
 ) -> tuple[Layer, Callable[[], Array]] | None:
     """If an operation multiplies or convolves data with one of the model's arrays, describe it as a layer.
 
     Return the layer and a function that gives its inputs in the shape (groups, rows, inputs), or None for any other
-    operation. `marks` has a `_Constant` for each operand that is made of the model's arrays alone.
+    operation. `marks` has a `_WeightMark` for each operand that is made of the model's arrays alone.
     """
     if operation.name not in ("dot_general", "conv_general_dilated"):
         return None
 
     # One of the two operands must be a stored array with at least two axes. Its mark has `axes`, which maps its axes to
     # the stored array's, only if it was at most cast and transposed.
-    weight_position = int(isinstance(marks[1], _Constant))
+    weight_position = int(isinstance(marks[1], _WeightMark))
     weight_mark = marks[weight_position]
-    if not isinstance(weight_mark, _Constant) or weight_mark.axes is None or len(weight_mark.axes) < 2:
+    if not isinstance(weight_mark, _WeightMark) or weight_mark.axes is None or len(weight_mark.axes) < 2:
         return None
 
     weight_shape = operands[weight_position].shape
@@ -257,35 +263,35 @@ def _find_product(
         if batched[0]:  # a stack of matrices
             return None
         input_axes = tuple(contracted[weight_position])
-        read_inputs = functools.partial(_read_rows, data, contracted[1 - weight_position])
+        read_inputs = functools.partial(_reshape_to_input_rows, data, contracted[1 - weight_position])
     else:
         if weight_position == 0:  # the data are the kernel
             return None
 
         # `rhs_spec` lists the kernel's axes as (output channels, input channels, *window).
         input_axes = (*dimensions.rhs_spec[2:], dimensions.rhs_spec[1])
-        read_inputs = functools.partial(_read_patches, operation, data, [weight_shape[axis] for axis in input_axes])
+        read_inputs = functools.partial(_extract_patches, operation, data, [weight_shape[axis] for axis in input_axes])
 
     # The program may have transposed the weights, and a layer names the axes of the array as the model stores it.
     window = tuple(weight_shape[axis] for axis in input_axes[:-1])
     stored_input_axes = tuple(weight_mark.axes[axis] for axis in input_axes)
     layer = Layer(
-        weight=weight_mark.arrays[0],
-        outputs=tuple(axis for axis in weight_mark.axes if axis not in stored_input_axes),
-        inputs=stored_input_axes,
+        weight=weight_mark.array_names[0],
+        output_axes=tuple(axis for axis in weight_mark.axes if axis not in stored_input_axes),
+        input_axes=stored_input_axes,
         groups=operation.params.get("feature_group_count", 1),
         has_disjoint_patches=math.prod(window) > 1 and window == operation.params.get("window_strides"),
     )
     return layer, read_inputs
 
 
-def _read_rows(data: Array, contracted: Sequence[int]) -> Array:
-    """Return the operand of a dense layer in the shape (1, rows, inputs). Its inputs are the `contracted` axes."""
-    width = math.prod(data.shape[axis] for axis in contracted)
-    return jnp.moveaxis(data, contracted, range(-len(contracted), 0)).reshape(1, -1, width)
+def _reshape_to_input_rows(data: Array, contracted_axes: Sequence[int]) -> Array:
+    """Return the operand of a dense layer in the shape (1, rows, inputs). Its inputs are the `contracted_axes` axes."""
+    width = math.prod(data.shape[axis] for axis in contracted_axes)
+    return jnp.moveaxis(data, contracted_axes, range(-len(contracted_axes), 0)).reshape(1, -1, width)
 
 
-def _read_patches(convolution: Operation, data: Array, input_shape: Sequence[int]) -> Array:
+def _extract_patches(convolution: Operation, data: Array, input_shape: Sequence[int]) -> Array:
     """Return the patches of a convolution in the shape (groups, rows, inputs).
 
     `input_shape` has the size of the kernel's window, and then the input channels of one group.

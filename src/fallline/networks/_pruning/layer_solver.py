@@ -22,34 +22,36 @@ import numpy as np
 from ...core.models import without_tensors
 from .network import Tensor
 
-_GRADUAL_STEPS = 12  # of ADMM, in which the sparsity rises; twice as many lower the error of a GPT-2 layer by 5%
-_REFINEMENTS = 2  # of conjugate gradients on the final mask; twice as many lower the error by under 1%
-_PENALTY = 0.5  # ρ of ADMM, for a Gram matrix with unit diagonal; better on those layers than 0.25 or 1
-_RELAXATION = 1.6  # over-relaxation of ADMM, in the usual range of 1.5 to 1.8
+_NUM_ADMM_STEPS = 12  # of ADMM, in which the sparsity rises; twice as many lower the error of a GPT-2 layer by 5%
+_NUM_CG_STEPS = 2  # of conjugate gradients on the final mask; twice as many lower the error by under 1%
+_ADMM_PENALTY = 0.5  # ρ of ADMM, for a Gram matrix with unit diagonal; better on those layers than 0.25 or 1
+_OVER_RELAXATION = 1.6  # over-relaxation of ADMM, in the usual range of 1.5 to 1.8
 _MIN_DAMPING = 0.003  # bounds the condition number, so that float32 suffices
 _DAMPING = 0.3  # times inputs per row of data: few rows would be overfitted
 _VARIANCE_FLOOR = 0.01  # times the median variance: an input that is almost always 0 must not get a huge weight
-_ROUNDS = 24  # in which units are removed; duplicates that go in the same round cannot replace each other
-_QUANTILE_SAMPLE = 2**16  # scores that estimate a quantile to about 0.2%
-_PANEL = 384  # columns of the Gram matrix at a time: wide enough for BLAS, and only one triangle is computed
+_NUM_ELIMINATION_ROUNDS = (
+    24  # in which units are removed; duplicates that go in the same round cannot replace each other
+)
+_QUANTILE_SAMPLE_SIZE = 2**16  # scores that estimate a quantile to about 0.2%
+_PANEL_WIDTH = 384  # columns of the Gram matrix at a time: wide enough for BLAS, and only one triangle is computed
 
 # Ordinary rows stay below this multiple of the median norm. A Transformer's attention sinks reach several hundred.
-_MAX_ROW_NORM = 5.0
+_MAX_RELATIVE_ROW_NORM = 5.0
 
 
-class Sample(NamedTuple):
-    """Rows of a layer's `inputs` X in the pruned model, with a `reference` from the dense model.
+class CalibrationSample(NamedTuple):
+    """Rows of a layer's `inputs` X in the pruned model, with a `dense_reference` from the dense model.
 
-    The reference is X₀. If `stream` is given, which is the residual stream after the layer has added to it, the
+    The reference is X₀. If `residual_stream` is given, which is the residual stream after the layer has added to it, the
     reference is the dense model's stream, and the layer is to correct the whole difference.
     """
 
-    reference: Tensor
+    dense_reference: Tensor
     inputs: Tensor
-    stream: Tensor = None
+    residual_stream: Tensor = None
 
 
-class Moments(NamedTuple):
+class LayerMoments(NamedTuple):
     """Weighted means over the rows of inputs x, and of the errors e that the layer makes with its dense weights.
 
     `gram` is that of xxᵀ, and `drift` that of exᵀ. `mean` and `mean_error` were subtracted from x and e, or are 0.
@@ -62,33 +64,37 @@ class Moments(NamedTuple):
     rows: int
 
 
-def weigh_rows(xp: ModuleType, weights: Tensor, sample: Sample) -> Tensor:
+def compute_outlier_row_weights(xp: ModuleType, weights: Tensor, sample: CalibrationSample) -> Tensor:
     """Return a factor for each row of a sample, which scales outliers down to a multiple of the median norm.
 
     `weights` are the layer's, of shape (groups, outputs, inputs), and `xp` is `torch` or `numpy`. The sample has the
-    layer's `inputs` in the pruned model and a `reference` from the dense one: its inputs, or its residual stream if the
-    pruned model's `stream` is given. The factors have the shape (1, rows, 1).
+    layer's `inputs` in the pruned model and a `dense_reference` from the dense one: its inputs, or its residual stream if the
+    pruned model's `residual_stream` is given. The factors have the shape (1, rows, 1).
     """
     # An input counts by the norm of its outgoing weights, which estimates the output without computing it.
     squared_column_norms = (weights * weights).sum(1)[..., None]
     squared_norm_sets = [(sample.inputs * sample.inputs) @ squared_column_norms]
-    if sample.stream is None:
-        squared_norm_sets.append((sample.reference * sample.reference) @ squared_column_norms)
+    if sample.residual_stream is None:
+        squared_norm_sets.append((sample.dense_reference * sample.dense_reference) @ squared_column_norms)
     else:
-        squared_norm_sets += [(rows * rows).sum(-1)[..., None] for rows in (sample.reference, sample.stream)]
+        squared_norm_sets += [
+            (rows * rows).sum(-1)[..., None] for rows in (sample.dense_reference, sample.residual_stream)
+        ]
 
     # A row gets the smallest factor that any of these measures of its size demands.
     factors = np.ones(sample.inputs.shape[1])
     for squared_norms in squared_norm_sets:
         norms = np.sqrt(without_tensors(squared_norms.sum((0, 2))))
         if (norms > 0).any():
-            limit = _MAX_ROW_NORM * np.median(norms[norms > 0])
+            limit = _MAX_RELATIVE_ROW_NORM * np.median(norms[norms > 0])
             with np.errstate(invalid="ignore"):  # the caller reports rows that are not finite
                 factors = np.minimum(factors, limit / np.maximum(norms, limit))
     return xp.asarray(factors[None, :, None], dtype=weights.dtype, device=weights.device)
 
 
-def measure_moments(xp: ModuleType, weights: Tensor, samples: Iterable[Sample], *, center: bool) -> Moments:
+def measure_moments(
+    xp: ModuleType, weights: Tensor, samples: Iterable[CalibrationSample], *, center: bool
+) -> LayerMoments:
     """Accumulate the weighted moments of a layer's inputs x and errors e, for its least-squares refit.
 
     The error is what the layer's output with the dense `weights` W₀ lacks: W₀(x₀ − x) for the dense model's input x₀,
@@ -109,7 +115,7 @@ def measure_moments(xp: ModuleType, weights: Tensor, samples: Iterable[Sample], 
 
     for sample in samples:
         # Outlying rows are scaled down. A row's weight in the means is the square of its factor.
-        row_factors = weigh_rows(xp, weights, sample)
+        row_factors = compute_outlier_row_weights(xp, weights, sample)
 
         # Measuring the inputs from the first sample's mean avoids cancellation in the covariance.
         if center and not row_count:
@@ -121,22 +127,22 @@ def measure_moments(xp: ModuleType, weights: Tensor, samples: Iterable[Sample], 
         _add_lower_panels(gram, inputs)
 
         # The inputs are the dense model's, so there is no error.
-        if sample.reference is sample.inputs:
+        if sample.dense_reference is sample.inputs:
             continue
 
         # With many outputs it is cheaper to sum the errors of the inputs, and to apply W₀ once at the end.
-        if sample.stream is None and 2 * outputs >= width:
-            input_errors = (sample.reference - sample.inputs) * row_factors
+        if sample.residual_stream is None and 2 * outputs >= width:
+            input_errors = (sample.dense_reference - sample.inputs) * row_factors
             input_drift = input_errors.mT @ inputs if input_drift is None else input_drift + input_errors.mT @ inputs
             error_sum += row_factors.mT @ input_errors @ weights.mT
         else:
-            errors = _compute_errors(weights, sample) * row_factors
+            errors = _compute_output_errors(weights, sample) * row_factors
             drift += errors.mT @ inputs
             error_sum += row_factors.mT @ errors
 
-    # Only the lower blocks of the Gram matrix were accumulated. Mirror them, `_PANEL` columns at a time.
-    for start in range(_PANEL, width, _PANEL):
-        gram[:, :start, start : start + _PANEL] = gram[:, start : start + _PANEL, :start].mT
+    # Only the lower blocks of the Gram matrix were accumulated. Mirror them, `_PANEL_WIDTH` columns at a time.
+    for start in range(_PANEL_WIDTH, width, _PANEL_WIDTH):
+        gram[:, :start, start : start + _PANEL_WIDTH] = gram[:, start : start + _PANEL_WIDTH, :start].mT
     if input_drift is not None:
         drift += weights @ input_drift
 
@@ -146,35 +152,37 @@ def measure_moments(xp: ModuleType, weights: Tensor, samples: Iterable[Sample], 
     mean_error = error_sum * (center / total_weight)
     gram /= total_weight
     gram -= mean.mT * mean
-    return Moments(gram, drift / total_weight - mean_error.mT * mean, origin + mean, mean_error, row_count)
+    return LayerMoments(gram, drift / total_weight - mean_error.mT * mean, origin + mean, mean_error, row_count)
 
 
-def measure_error(xp: ModuleType, weights: Tensor, sample: Sample, fits: Iterable[tuple[Tensor, Tensor]]) -> np.ndarray:
+def measure_fit_errors(
+    xp: ModuleType, weights: Tensor, sample: CalibrationSample, fits: Iterable[tuple[Tensor, Tensor]]
+) -> np.ndarray:
     """Return the weighted squared error on a sample for each fit, a pair of new weights and a shift of the bias."""
-    factors = weigh_rows(xp, weights, sample)
-    errors = _compute_errors(weights, sample)
+    factors = compute_outlier_row_weights(xp, weights, sample)
+    errors = _compute_output_errors(weights, sample)
     residuals = (errors + sample.inputs @ (weights - fitted).mT - shift for fitted, shift in fits)
     return np.array([float(((residual * factors) ** 2).sum()) for residual in residuals])
 
 
-def _compute_errors(weights: Tensor, sample: Sample) -> Tensor:
+def _compute_output_errors(weights: Tensor, sample: CalibrationSample) -> Tensor:
     """Return what the outputs of the layer with its dense `weights` lack, for each row of a sample."""
-    if sample.stream is not None:
-        return sample.reference - sample.stream
-    return (sample.reference - sample.inputs) @ weights.mT
+    if sample.residual_stream is not None:
+        return sample.dense_reference - sample.residual_stream
+    return (sample.dense_reference - sample.inputs) @ weights.mT
 
 
 def _add_lower_panels(gram: Tensor, inputs: Tensor) -> None:
     """Add XᵀX to the blocks of a Gram matrix that lie on or below its diagonal."""
-    for start in range(0, inputs.shape[-1], _PANEL):
-        end = start + _PANEL
+    for start in range(0, inputs.shape[-1], _PANEL_WIDTH):
+        end = start + _PANEL_WIDTH
         gram[:, start:end, :end] += inputs[..., start:end].mT @ inputs[..., :end]
 
 
 class LayerProblem:
     """The quadratic ½ tr (W − W₀) H (W − W₀)ᵀ − ⟨drift, W⟩, scaled to a unit diagonal. H overwrites `moments.gram`."""
 
-    def __init__(self, xp: ModuleType, weights: Tensor, moments: Moments):
+    def __init__(self, xp: ModuleType, weights: Tensor, moments: LayerMoments):
         """Set up the least-squares problem of one layer, in coordinates in which its inputs have about unit variance.
 
         `weights` are the dense ones, of shape (groups, outputs, inputs). `moments.gram` is the mean of xxᵀ over the
@@ -184,42 +192,42 @@ class LayerProblem:
         self.xp = xp
 
         # The floor keeps an input that is almost always 0 from getting a huge weight.
-        self._diagonal = xp.arange(weights.shape[-1], device=weights.device)
-        variances = moments.gram[:, self._diagonal, self._diagonal][:, None]
+        self._diagonal_indices = xp.arange(weights.shape[-1], device=weights.device)
+        variances = moments.gram[:, self._diagonal_indices, self._diagonal_indices][:, None]
         positive_variances = without_tensors(variances[variances > 0])
         variance_floor = _VARIANCE_FLOOR * float(np.median(positive_variances)) if positive_variances.size else 1.0
-        self._scale = xp.sqrt(abs(variances) + variance_floor)
+        self._input_scales = xp.sqrt(abs(variances) + variance_floor)
 
-        # `_start` holds the dense weights in the scaled coordinates.
-        self._start = weights * self._scale
-        self._drift = moments.drift / self._scale
+        # `_scaled_dense_weights` holds the dense weights in the scaled coordinates.
+        self._scaled_dense_weights = weights * self._input_scales
+        self._drift = moments.drift / self._input_scales
         self._hessian = moments.gram
-        self._hessian /= self._scale
-        self._hessian /= self._scale.mT
+        self._hessian /= self._input_scales
+        self._hessian /= self._input_scales.mT
 
         # The fewer rows of data there are for each input, the more the weights are held near the dense ones.
         damping = _MIN_DAMPING + _DAMPING * weights.shape[-1] / max(moments.rows, 1)
-        self._hessian[:, self._diagonal, self._diagonal] += damping
+        self._hessian[:, self._diagonal_indices, self._diagonal_indices] += damping
 
     def prune_weights(self, sparsity: float, *, two_of_four: bool = False) -> Tensor:
         """Minimize the quadratic over weights with this `sparsity`, by ADMM in the form of Douglas–Rachford splitting.
 
         Each step projects the point v to a sparse Z, and moves v by a multiple of W − Z, where W = W₀ + (ρ(2Z − v − W₀)
-        + drift)(H + ρI)⁻¹ is the proximal point of the quadratic at the reflection 2Z − v. W₀ is `_start`, the scaled
-        dense weights, and ρ is `_PENALTY`. The projection removes more weights in each step, on a cubic schedule. With
+        + drift)(H + ρI)⁻¹ is the proximal point of the quadratic at the reflection 2Z − v. W₀ is `_scaled_dense_weights`, the scaled
+        dense weights, and ρ is `_ADMM_PENALTY`. The projection removes more weights in each step, on a cubic schedule. With
         `two_of_four`, it keeps two of every four consecutive weights.
 
         Return the sparse weights in the layer's own scale.
         """
-        scaled_inverse = self._invert(_PENALTY)
-        offset = self._drift / _PENALTY - self._start
-        scaled_inverse *= _PENALTY
-        point = self.xp.asarray(self._start, copy=True)
+        scaled_inverse = self._invert_shifted_hessian(_ADMM_PENALTY)
+        offset = self._drift / _ADMM_PENALTY - self._scaled_dense_weights
+        scaled_inverse *= _ADMM_PENALTY
+        point = self.xp.asarray(self._scaled_dense_weights, copy=True)
         mask = None
-        for step in range(1, _GRADUAL_STEPS + 1):
+        for step in range(1, _NUM_ADMM_STEPS + 1):
             # `point` is the sum of the sparse iterate and the scaled multiplier, which have disjoint supports.
-            current_sparsity = sparsity * (1 - (1 - step / _GRADUAL_STEPS) ** 3)
-            mask = self._choose_weights(abs(point), current_sparsity, two_of_four, is_last=step == _GRADUAL_STEPS)
+            current_sparsity = sparsity * (1 - (1 - step / _NUM_ADMM_STEPS) ** 3)
+            mask = self._choose_kept_mask(abs(point), current_sparsity, two_of_four, is_last=step == _NUM_ADMM_STEPS)
             sparse = point * mask
 
             # Form 2Z − v − W₀ + drift/ρ, and from it the move W − Z. Both are built in place, since new arrays of this
@@ -228,37 +236,39 @@ class LayerProblem:
             right_side += sparse
             right_side += offset
             move = right_side @ scaled_inverse
-            move += self._start
+            move += self._scaled_dense_weights
             move -= sparse
-            move *= _RELAXATION
+            move *= _OVER_RELAXATION
             point += move
             del sparse, right_side, move
         del scaled_inverse, offset
 
         # Polish the weights on the final mask by conjugate gradients, and undo the scaling.
-        return self._refine(point * mask, mask) / self._scale
+        return self._refine_by_cg(point * mask, mask) / self._input_scales
 
-    def choose_units(self, columns: np.ndarray, count: int) -> np.ndarray:
-        """Return the `count` units that `rank_units` keeps, in their original order."""
-        return np.sort(self.rank_units(columns, count)[:count])
+    def choose_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
+        """Return the `num_kept` units that `rank_units` keeps, in their original order."""
+        return np.sort(self.rank_units(columns, num_kept)[:num_kept])
 
-    def rank_units(self, columns: np.ndarray, count: int) -> np.ndarray:
+    def rank_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
         """Rank the layer's input units by backward elimination. Return all their numbers, the most needed first.
 
         Row j of `columns` has the input columns of unit j. Each round removes the units whose loss raises the error
-        least, and lets the other weights make up for them, until `count` units are left.
+        least, and lets the other weights make up for them, until `num_kept` units are left.
         """
         xp = self.xp
         ranking = np.arange(len(columns))
-        if count == len(columns):
+        if num_kept == len(columns):
             return ranking
 
         # Start from the dense minimizer W₀ + drift H⁻¹. The index 0 selects the layer's only group of channels.
-        inverse_hessian = self._invert()[0]
-        weights = self._start[0] + self._drift[0] @ inverse_hessian
+        inverse_hessian = self._invert_shifted_hessian()[0]
+        weights = self._scaled_dense_weights[0] + self._drift[0] @ inverse_hessian
 
         # The number of survivors falls geometrically. They are always the first `size` entries of the ranking.
-        survivor_counts = np.unique(np.geomspace(len(columns), count, _ROUNDS + 1).round().astype(int))[::-1]
+        survivor_counts = np.unique(
+            np.geomspace(len(columns), num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
+        )[::-1]
         for size, next_size in itertools.pairwise(survivor_counts):
             saliency = _compute_saliency(xp, weights, inverse_hessian, columns[ranking[:size]])
             ranking[:size] = ranking[np.argsort(-saliency, kind="stable")]
@@ -273,31 +283,31 @@ class LayerProblem:
 
     def measure_saliency(self, columns: np.ndarray) -> np.ndarray:
         """Return the error that removing each unit alone would cause. Row j of `columns` has the inputs of unit j."""
-        return _compute_saliency(self.xp, self._start[0], self._invert()[0], columns)
+        return _compute_saliency(self.xp, self._scaled_dense_weights[0], self._invert_shifted_hessian()[0], columns)
 
     def fit_columns(self, columns: np.ndarray) -> Tensor:
         """Return the weights that minimize the quadratic if only the inputs in `columns` are used; all others are 0.
 
         The normal equations on these columns S are H_SS W_Sᵀ = H_S W₀ᵀ + drift_Sᵀ. The layer must have one group.
         """
-        index = self.xp.asarray(columns.ravel(), device=self._start.device)
+        index = self.xp.asarray(columns.ravel(), device=self._scaled_dense_weights.device)
         rows = self._hessian[0][index]
-        right_side = rows @ self._start[0].mT + self._drift[0].mT[index]
-        weights = self.xp.zeros_like(self._start)
+        right_side = rows @ self._scaled_dense_weights[0].mT + self._drift[0].mT[index]
+        weights = self.xp.zeros_like(self._scaled_dense_weights)
         weights[0][:, index] = self.xp.linalg.solve(rows[:, index], right_side).mT
-        return weights / self._scale
+        return weights / self._input_scales
 
-    def _invert(self, shift: float = 0.0) -> Tensor:
+    def _invert_shifted_hessian(self, shift: float = 0.0) -> Tensor:
         """Return (H + shift I)⁻¹."""
         matrix = self.xp.asarray(self._hessian, copy=True)
-        matrix[:, self._diagonal, self._diagonal] += shift
+        matrix[:, self._diagonal_indices, self._diagonal_indices] += shift
         if self.xp is np:
             return np.linalg.inv(matrix)
         by_columns = matrix.mT  # the same matrix in LAPACK's order, so that it can work in place
         self.xp.linalg.cholesky(by_columns, out=by_columns)
         return self.xp.cholesky_inverse(by_columns, out=by_columns).mT
 
-    def _choose_weights(self, scores: Tensor, fraction: float, two_of_four: bool, *, is_last: bool) -> Tensor:
+    def _choose_kept_mask(self, scores: Tensor, fraction: float, two_of_four: bool, *, is_last: bool) -> Tensor:
         """Return a mask of the weights to keep: all but the `fraction` with the lowest scores.
 
         `scores` has the shape (groups, outputs, inputs). The fraction is exact if this `is_last` step of ADMM, and is
@@ -313,7 +323,7 @@ class LayerProblem:
         elif len(scores) > 1:
             # Scores of a grouped convolution are relative to their group's dense weights: a normalization may follow,
             # after which the scale of a group means nothing.
-            group_norms = xp.sqrt((self._start**2).sum((1, 2)))[:, None, None]
+            group_norms = xp.sqrt((self._scaled_dense_weights**2).sum((1, 2)))[:, None, None]
             scores = scores / (group_norms + xp.finfo(scores.dtype).tiny)
 
         flat_scores = scores.reshape(-1)
@@ -324,22 +334,22 @@ class LayerProblem:
             return xp.asarray(mask, device=scores.device).reshape(scores.shape)
 
         # Before the last step, a sample of the scores gives the threshold.
-        stride = len(flat_scores) // _QUANTILE_SAMPLE + 1
+        stride = len(flat_scores) // _QUANTILE_SAMPLE_SIZE + 1
         while math.gcd(stride, scores.shape[-1]) > 1:  # so that all columns are sampled
             stride += 1
         return scores >= float(np.quantile(without_tensors(flat_scores[::stride]), fraction, method="lower"))
 
-    def _refine(self, weights: Tensor, mask: Tensor) -> Tensor:
+    def _refine_by_cg(self, weights: Tensor, mask: Tensor) -> Tensor:
         """Return the weights after a few steps of conjugate gradients on the quadratic, restricted to `mask`.
 
         Each row of the weights, which belongs to one output, is an independent problem with its own step length. The
-        negative gradient is drift + (W₀ − W)H, with the scaled dense weights W₀ in `_start`.
+        negative gradient is drift + (W₀ − W)H, with the scaled dense weights W₀ in `_scaled_dense_weights`.
         """
         tiny = self.xp.finfo(weights.dtype).tiny
-        residual = (self._drift + (self._start - weights) @ self._hessian) * mask
+        residual = (self._drift + (self._scaled_dense_weights - weights) @ self._hessian) * mask
         direction = residual
         residual_norm_squared = (residual * residual).sum(-1)[..., None]
-        for _ in range(_REFINEMENTS):
+        for _ in range(_NUM_CG_STEPS):
             hessian_direction = (direction @ self._hessian) * mask
             step_length = residual_norm_squared / ((direction * hessian_direction).sum(-1)[..., None] + tiny)
             weights = weights + step_length * direction

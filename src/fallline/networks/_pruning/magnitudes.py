@@ -12,26 +12,26 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PRNGKeyArray, PyTree
 
 from ...core import models
-from ...core.compilation.compiling import SizedProgram
-from ...core.errors import InputError, first_names, is_traced, warn
-from ...core.running._host_loop import iterate
-from ...core.running.setup import check_key
-from ...parts._ignored import warn_ignored
+from ...core.compilation.compiling import AdaptiveEffortJit
+from ...core.errors import InputError, is_traced, join_first_names, warn_user
+from ...core.running._host_loop import run_host_loop
+from ...core.running.setup import as_random_key
+from ...parts._ignored import warn_of_ignored_options
 from ...parts.selection import largest_of_all
-from ..multiplications import uses_in_jax, uses_in_module
+from ..multiplications import count_jax_multiplications, count_torch_multiplications
 from .cost import measure_size
 from .network import Batch, Model, Tensor
 from .result import PrunedLayer, PrunedModel
 
-_BY_GRADIENT = ("snip", "grasp")
-_ACROSS_LAYERS = ("global", *_BY_GRADIENT)  # the other methods give each layer a fixed number of weights
+_GRADIENT_METHODS = ("snip", "grasp")
+_GLOBAL_RANKING_METHODS = ("global", *_GRADIENT_METHODS)  # the other methods give each layer a fixed number of weights
 
 
-class Prunable(NamedTuple):
-    """The `values` of an array to prune, and its position `leaf` among the leaves of the model's parameters."""
+class PrunableArray(NamedTuple):
+    """The `values` of an array to prune, and its position `leaf_index` among the leaves of the model's parameters."""
 
     values: Tensor
-    leaf: int
+    leaf_index: int
 
 
 class Scoring(NamedTuple):
@@ -51,26 +51,30 @@ def prune_by_scores(
     arrays by their path. If an example input `x` is given, the result also counts the multiplications that are left.
     """
     parameters, rebuild = models.split(model)
-    arrays = select_arrays(parameters, where)
+    arrays = select_prunable_arrays(parameters, where)
     if not arrays:
-        raise InputError("where" if where else "model", "no weights to prune", "arrays with two axes or more")
-    if minimum and scoring.method not in _ACROSS_LAYERS:
-        raise InputError("minimum", minimum, "0: this method gives each layer the same fraction")
-    kept_count = count_kept(arrays, sparsity, minimum)
-    warn_ignored(f"with {scoring.method!r}", loss=scoring.loss is not None and scoring.method not in _BY_GRADIENT)
+        raise InputError(
+            "where" if where else "model", got="no weights to prune", expected="arrays with two axes or more"
+        )
+    if minimum and scoring.method not in _GLOBAL_RANKING_METHODS:
+        raise InputError("minimum", got=minimum, expected="0: this method gives each layer the same fraction")
+    kept_count = count_kept_weights(arrays, sparsity, minimum)
+    warn_of_ignored_options(
+        f"with {scoring.method!r}", loss=scoring.loss is not None and scoring.method not in _GRADIENT_METHODS
+    )
 
     # The choice is a single step of the host loop, so that it takes the same options as every other call.
     empty_masks = [jax.device_put(np.zeros(0, bool))] * len(arrays)
-    masks = iterate(
+    masks = run_host_loop(
         "prune", empty_masks, lambda *_: _choose_masks(model, arrays, scoring, kept_count, minimum), 1
     ).state
-    mask = complete_mask(parameters, arrays, masks)
+    mask = build_full_mask(parameters, arrays, masks)
 
     # Apply the masks; for PyTorch in NumPy, which keeps 64 bits. `uses` tells how often each weight is multiplied for
     # the input `x`, in the structure of the parameters.
     if models.is_torch_module(model):
         pruned = rebuild({name: np.where(mask[name], array.values, 0) for name, array in arrays.items()})
-        uses_by_name = None if x is None else uses_in_module(model, x, arrays)
+        uses_by_name = None if x is None else count_torch_multiplications(model, x, arrays)
         uses = uses_by_name
         if uses_by_name:
             uses = {
@@ -78,25 +82,25 @@ def prune_by_scores(
             }
     else:
         pruned = rebuild(jax.tree.map(lambda values, is_kept: jnp.where(is_kept, values, 0), parameters, mask))
-        uses = None if x is None else uses_in_jax(rebuild, parameters, x)
+        uses = None if x is None else count_jax_multiplications(rebuild, parameters, x)
 
     warnings = _warn_of_embeddings(model, list(arrays)) if where is None and sparsity else ()
     layers = _count_weights(arrays, masks, uses)
     return PrunedModel(pruned, mask, layers, measure_size(model), measure_size(pruned), warnings=warnings)
 
 
-def select_arrays(parameters: PyTree, where: Callable[[str], bool] | None) -> dict[str, Prunable]:
+def select_prunable_arrays(parameters: PyTree, where: Callable[[str], bool] | None) -> dict[str, PrunableArray]:
     """Return the arrays to prune by their paths: those with two axes or more, but for biases, that `where` selects."""
     arrays = {}
     for position, (path, leaf) in enumerate(jax.tree_util.tree_leaves_with_path(parameters)):
         name = jax.tree_util.keystr(path, simple=True, separator=".").removesuffix(".value")
         is_weight = leaf.ndim > 1 and "bias" not in name.rsplit(".", 1)[-1]
         if is_weight and (where is None or where(name)):
-            arrays[name] = Prunable(leaf, position)
+            arrays[name] = PrunableArray(leaf, position)
     return arrays
 
 
-def count_kept(arrays: Mapping[str, Prunable], sparsity: float, minimum: int) -> int | Int[Array, ""]:
+def count_kept_weights(arrays: Mapping[str, PrunableArray], sparsity: float, minimum: int) -> int | Int[Array, ""]:
     """Return the number of weights that a sparsity leaves, which must allow each array its `minimum`."""
     sizes = [array.values.size for array in arrays.values()]
     total = sum(sizes)
@@ -107,29 +111,29 @@ def count_kept(arrays: Mapping[str, Prunable], sparsity: float, minimum: int) ->
     count = total - round(float(sparsity) * total)
     if count < required:
         expected = f"less: the layers need {required:,} weights, and {count:,} are to be left"
-        raise InputError("minimum", minimum, expected)
+        raise InputError("minimum", got=minimum, expected=expected)
     return count
 
 
-def complete_mask(parameters: PyTree, arrays: Mapping[str, Prunable], masks: Sequence[Array]) -> PyTree:
+def build_full_mask(parameters: PyTree, arrays: Mapping[str, PrunableArray], masks: Sequence[Array]) -> PyTree:
     """Return a mask of all parameters, with the `masks` for the pruned `arrays` and True everywhere else."""
     leaves, structure = jax.tree.flatten(parameters)
-    by_leaf = {array.leaf: mask for array, mask in zip(arrays.values(), masks, strict=True)}
+    by_leaf = {array.leaf_index: mask for array, mask in zip(arrays.values(), masks, strict=True)}
     all_masks = [by_leaf[i] if i in by_leaf else jnp.ones(leaf.shape, bool) for i, leaf in enumerate(leaves)]
     return jax.tree.unflatten(structure, all_masks)
 
 
-@functools.partial(SizedProgram, static=("minimum",), runs_once=True)
+@functools.partial(AdaptiveEffortJit, static=("minimum",), runs_once=True)
 def mark_largest(
-    scores: list[Float[Array, ...]], count: int | Int[Array, ""], minimum: int | None
+    scores: list[Float[Array, ...]], num_kept: int | Int[Array, ""], minimum: int | None
 ) -> list[Bool[Array, ...]]:
-    """Return a mask for each array of `scores`, which together mark the `count` entries of largest magnitude.
+    """Return a mask for each array of `scores`, which together mark the `num_kept` entries of largest magnitude.
 
     An array that would keep fewer than `minimum` entries gets exactly its `minimum` largest, or all if it is smaller,
     and the other arrays compete for the rest. None sets no minimum.
     """
     scores = [array.astype(jnp.result_type(*scores)) for array in scores]
-    masks = largest_of_all(scores, count)
+    masks = largest_of_all(scores, num_kept)
     if minimum is None:
         return masks
     quotas = [min(minimum, array.size) for array in scores]
@@ -150,7 +154,7 @@ def mark_largest(
             jax.lax.cond(is_short, functools.partial(reserve, quota=quota), lambda array: array, array)
             for array, is_short, quota in zip(scores, mark_short_arrays(masks), quotas, strict=True)
         ]
-        return scores, largest_of_all(scores, count)
+        return scores, largest_of_all(scores, num_kept)
 
     def has_short_array(carry: tuple[list[Array], list[Array]]) -> Array:
         """Whether any array keeps less than its quota. The carry of the loop is the pair (scores, masks)."""
@@ -161,36 +165,36 @@ def mark_largest(
 
 
 def _choose_masks(
-    model: Model, arrays: Mapping[str, Prunable], scoring: Scoring, count: int | Array, minimum: int
+    model: Model, arrays: Mapping[str, PrunableArray], scoring: Scoring, num_kept: int | Array, minimum: int
 ) -> list[Array]:
-    """Return a mask of the weights with the highest scores for each array, such that `count` are left in all.
+    """Return a mask of the weights with the highest scores for each array, such that `num_kept` are left in all.
 
     The weights of all arrays compete with each other, or else each array gets a number of its own.
     """
     scores = _compute_scores(model, arrays, scoring)
-    if scoring.method in _ACROSS_LAYERS:
-        return mark_largest(scores, count, minimum or None)
+    if scoring.method in _GLOBAL_RANKING_METHODS:
+        return mark_largest(scores, num_kept, minimum or None)
 
     weights = [array.values for array in arrays.values()]
     densities = np.ones(len(weights))
     if scoring.method == "erk":  # in proportion to (a + b + …)/(a b …) for an array of a × b × … weights
         densities = np.array([sum(array.shape) / array.size for array in weights])
-    counts = _apportion(densities, np.array([array.size for array in weights]), int(count))
+    counts = _apportion_kept_weights(densities, np.array([array.size for array in weights]), int(num_kept))
     return [mark_largest([array], layer_count, None)[0] for array, layer_count in zip(scores, counts, strict=True)]
 
 
-def _compute_scores(model: Model, arrays: Mapping[str, Prunable], scoring: Scoring) -> list[Tensor]:
+def _compute_scores(model: Model, arrays: Mapping[str, PrunableArray], scoring: Scoring) -> list[Tensor]:
     """Return a score for each weight of each array; those of the largest magnitude are kept."""
     weights = [array.values for array in arrays.values()]
     if scoring.method == "random":
-        keys = jax.random.split(check_key(scoring.key, "prune"), len(weights))
+        keys = jax.random.split(as_random_key(scoring.key, "prune"), len(weights))
         return [jax.random.uniform(key, array.shape) for key, array in zip(keys, weights, strict=True)]
-    if scoring.method in _BY_GRADIENT:
+    if scoring.method in _GRADIENT_METHODS:
         return _score_by_gradient(model, arrays, scoring)
     return weights
 
 
-def _score_by_gradient(model: Model, arrays: Mapping[str, Prunable], scoring: Scoring) -> list[Tensor]:
+def _score_by_gradient(model: Model, arrays: Mapping[str, PrunableArray], scoring: Scoring) -> list[Tensor]:
     """Return the scores of the weights in `arrays`: w ⊙ g for SNIP, and w ⊙ Hg for GraSP.
 
     Here w are the weights, and g and H are the gradient and the Hessian of `scoring.loss`. The caller keeps the scores
@@ -198,7 +202,7 @@ def _score_by_gradient(model: Model, arrays: Mapping[str, Prunable], scoring: Sc
     """
     method, loss, _ = scoring
     if not callable(loss):
-        raise InputError("loss", repr(loss), f"a function loss(model) -> number, which {method!r} needs")
+        raise InputError("loss", got=repr(loss), expected=f"a function loss(model) -> number, which {method!r} needs")
 
     # The adapter presents a model of any framework as a function of its trainable parameters `adapter.x`. The loss
     # needs no batch, so None is passed for it.
@@ -206,7 +210,9 @@ def _score_by_gradient(model: Model, arrays: Mapping[str, Prunable], scoring: Sc
     adapter.check(None, "loss")
     frozen = [name for name in arrays if name in adapter.frozen]
     if frozen:
-        raise InputError("model", f"{frozen[0]}, which is frozen", f"a gradient for {method!r}, or `where` without it")
+        raise InputError(
+            "model", got=f"{frozen[0]}, which is frozen", expected=f"a gradient for {method!r}, or `where` without it"
+        )
 
     # `adapter.product` is the product of the Hessian with a vector, here with the gradient.
     _, gradient = adapter.gradient(adapter.x, None, 0)
@@ -224,15 +230,15 @@ def _score_by_gradient(model: Model, arrays: Mapping[str, Prunable], scoring: Sc
     return scores
 
 
-def _apportion(densities: np.ndarray, sizes: np.ndarray, count: int) -> list[int]:
-    """Divide `count` weights among layers in proportion to `densities * sizes`, but give none more than its size.
+def _apportion_kept_weights(densities: np.ndarray, sizes: np.ndarray, num_kept: int) -> list[int]:
+    """Divide `num_kept` weights among layers in proportion to `densities * sizes`, but give none more than its size.
 
-    Return the number for each layer. The numbers add up to `count`.
+    Return the number for each layer. The numbers add up to `num_kept`.
     """
     # A layer whose quota exceeds its size keeps all its weights, and the rest is divided anew among the others.
     is_full = np.zeros(len(sizes), bool)
     while True:
-        remaining = count - sizes[is_full].sum()
+        remaining = num_kept - sizes[is_full].sum()
         total_share = max((densities * sizes)[~is_full].sum(), 1e-300)  # 0 once all layers are full
         quotas = np.where(is_full, sizes, densities * sizes * remaining / total_share)
         overflows = ~is_full & (quotas > sizes)
@@ -243,7 +249,7 @@ def _apportion(densities: np.ndarray, sizes: np.ndarray, count: int) -> list[int
     # The weights that rounding down leaves over go to the largest remainders.
     counts = np.floor(quotas).astype(int)
     by_falling_remainder = np.argsort(counts - quotas, kind="stable")
-    counts[by_falling_remainder[: count - counts.sum()]] += 1
+    counts[by_falling_remainder[: num_kept - counts.sum()]] += 1
     return counts.tolist()
 
 
@@ -253,10 +259,10 @@ def _warn_of_embeddings(model: Model, names: Sequence[str]) -> tuple[str, ...]:
     if not embeddings:
         return ()
     note = (
-        f"embeddings were pruned by magnitude ({first_names(embeddings, 3)}), which can ruin a pretrained model: "
+        f"embeddings were pruned by magnitude ({join_first_names(embeddings, 3)}), which can ruin a pretrained model: "
         "give calibration batches as `data=`, or choose the arrays with `where=`"
     )
-    warn(note)
+    warn_user(note)
     return (note,)
 
 
@@ -275,15 +281,15 @@ def _is_embedding(model: Model, name: str) -> bool:
 
 
 def _count_weights(
-    arrays: Mapping[str, Prunable], masks: Sequence[Array], uses: PyTree | None
+    arrays: Mapping[str, PrunableArray], masks: Sequence[Array], multiplications_per_weight: PyTree | None
 ) -> tuple[PrunedLayer, ...]:
-    """Count the weights that each array keeps, and their multiplications if `uses` has those of each parameter."""
+    """Count the weights that each array keeps, and their multiplications if `multiplications_per_weight` has those of each parameter."""
     layers = []
     for (name, array), mask in zip(arrays.items(), masks, strict=True):
         is_kept = np.asarray(mask)  # JAX would copy it as integers to count it
         layer = PrunedLayer(name, int(np.count_nonzero(is_kept)), array.values.size)
-        if uses is not None:
-            products = np.asarray(jax.tree.leaves(uses)[array.leaf], np.float64)
+        if multiplications_per_weight is not None:
+            products = np.asarray(jax.tree.leaves(multiplications_per_weight)[array.leaf_index], np.float64)
             layer = layer._replace(products=round(products[is_kept].sum()), all_products=round(products.sum()))
         layers.append(layer)
     return tuple(layers)

@@ -7,20 +7,33 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from ...core.models._layer import Layer, widen
+from ...core.models._layer import Layer, promote_to_float32
 from ...core.models.tensors import Tensor
 
-__all__ = ["SUMS", "Arrays", "Batch", "Graph", "Layer", "Model", "Network", "Node", "Output", "Role", "Tensor", "widen"]
+__all__ = [
+    "ADDITION_OPS",
+    "ArraysByName",
+    "Batch",
+    "Graph",
+    "Layer",
+    "Model",
+    "ModelOutput",
+    "Network",
+    "Node",
+    "OutputRole",
+    "Tensor",
+    "promote_to_float32",
+]
 
 Model: TypeAlias = Any  # of PyTorch, Equinox or Flax NNX, which have no common type
 Batch: TypeAlias = Any  # an array, or a tuple or mapping of arrays
-Arrays: TypeAlias = Mapping[str, Tensor]
+ArraysByName: TypeAlias = Mapping[str, Tensor]
 
-SUMS = ("add", "iadd", "radd", "sub")
-_LOOKUPS = ("embedding", "embedding_bag", "gather")
+ADDITION_OPS = ("add", "iadd", "radd", "sub")
+_LOOKUP_OPS = ("embedding", "embedding_bag", "gather")
 
 
-class Role(enum.Enum):
+class OutputRole(enum.Enum):
     """What the output of a model means to its users."""
 
     TOKENS = "the logits of a token out of a vocabulary"
@@ -29,127 +42,131 @@ class Role(enum.Enum):
     VALUES = "any other numbers"
 
 
-class Output(NamedTuple):
+class ModelOutput(NamedTuple):
     """The output of a model for one batch: `rows` has a row for each example, or for each token but padding.
 
     `embeddings` has one vector for each example, where the `role` is `EMBEDDINGS`.
     """
 
     rows: Tensor
-    role: Role = Role.VALUES
+    role: OutputRole = OutputRole.VALUES
     embeddings: Tensor = None
 
 
 class Node(NamedTuple):
     """An operation: the numbers of the nodes that it reads, and the model's arrays that it uses.
 
-    `sources` are the nearest layers before it, as numbers of nodes; a layer is its own source.
+    `upstream_layer_nodes` are the nearest layers before it, as numbers of nodes; a layer is its own source.
     """
 
     operation: str
     inputs: tuple[int, ...]
-    arrays: tuple[str, ...]
+    array_names: tuple[str, ...]
     layer: Layer | None
-    sources: frozenset[int]
+    upstream_layer_nodes: frozenset[int]
 
 
 class Graph:
-    """The operations of one forward pass, in their order. `uses` has the nodes of each layer.
+    """The operations of one forward pass, in their order. `nodes_by_layer` has the nodes of each layer.
 
-    `routers` names the weights of the layers whose outputs become indices, as in a mixture of experts. The nodes in
-    `selections` hold rows that the model selects by their values, such as the tokens of one expert or detected boxes.
+    `router_weight_names` names the weights of the layers whose outputs become indices, as in a mixture of experts. The nodes in
+    `row_selection_nodes` hold rows that the model selects by their values, such as the tokens of one expert or detected boxes.
     """
 
     def __init__(self) -> None:
         self.nodes: list[Node] = []
-        self.outputs: list[int] = []
-        self.uses: dict[Layer, list[int]] = {}
-        self.routers: set[str] = set()
-        self.selections: set[int] = set()
+        self.output_nodes: list[int] = []
+        self.nodes_by_layer: dict[Layer, list[int]] = {}
+        self.router_weight_names: set[str] = set()
+        self.row_selection_nodes: set[int] = set()
 
-    def add(
+    def add_node(
         self, operation: str, inputs: Iterable[int] = (), arrays: Iterable[str] = (), layer: Layer | None = None
     ) -> int:
         """Append a node, and return its number."""
         number = len(self.nodes)
         inputs = tuple(inputs)
         if layer is None:
-            sources = frozenset[int]().union(*(self.nodes[i].sources for i in inputs))
+            sources = frozenset[int]().union(*(self.nodes[i].upstream_layer_nodes for i in inputs))
         else:
             sources = frozenset({number})
-            self.uses.setdefault(layer, []).append(number)
+            self.nodes_by_layer.setdefault(layer, []).append(number)
         self.nodes.append(Node(operation, inputs, tuple(arrays), layer, sources))
         return number
 
-    def find_ancestors(self, numbers: Iterable[int]) -> set[int]:
+    def find_ancestors(self, node_indices: Iterable[int]) -> set[int]:
         """Return the numbers of these nodes and of all that they depend on."""
-        ancestors = set(numbers)
+        ancestors = set(node_indices)
         for number in range(max(ancestors, default=0), -1, -1):
             if number in ancestors:
                 ancestors.update(self.nodes[number].inputs)
         return ancestors
 
-    def find_side_arrays(self, numbers: Iterable[int]) -> list[str]:
+    def find_non_layer_arrays(self, node_indices: Iterable[int]) -> list[str]:
         """Return the arrays that these nodes use beside the weights of layers, such as those of a normalization.
 
         An array counts also if it was reshaped, looked up or combined with others before its use.
         """
-        numbers = list(numbers)
-        operands = [i for number in numbers if not self.nodes[number].layer for i in self.nodes[number].inputs]
+        node_indices = list(node_indices)
+        operands = [i for number in node_indices if not self.nodes[number].layer for i in self.nodes[number].inputs]
 
         # An operand that no layer has computed is made of the model's arrays and inputs alone.
-        preparations = self.find_ancestors(i for i in operands if not self.nodes[i].sources)
-        names = (name for number in (*numbers, *sorted(preparations)) for name in self.nodes[number].arrays)
+        preparations = self.find_ancestors(i for i in operands if not self.nodes[i].upstream_layer_nodes)
+        names = (name for number in (*node_indices, *sorted(preparations)) for name in self.nodes[number].array_names)
         return list(dict.fromkeys(names))
 
     def find_embeddings(self) -> set[str]:
         """Return the names of the tables that are looked up, and of the kernels that embed the patches of an image."""
         names: set[str] = set()
         for node in self.nodes:
-            if node.operation in _LOOKUPS:
-                names.update(node.arrays)
-            elif node.layer and node.layer.has_disjoint_patches and not self.nodes[node.inputs[0]].sources:
+            if node.operation in _LOOKUP_OPS:
+                names.update(node.array_names)
+            elif node.layer and node.layer.has_disjoint_patches and not self.nodes[node.inputs[0]].upstream_layer_nodes:
                 names.add(node.layer.weight)
         return names
 
-    def find_heads(self) -> set[str]:
+    def find_output_layer_weights(self) -> set[str]:
         """Return the weights of the layers that alone determine an output, and that no other layer reads."""
         operands = [self.nodes[node.inputs[0]] for node in self.nodes if node.layer]
-        hidden = {source for operand in operands for source in operand.sources}
-        outputs = [self.nodes[number] for number in self.outputs]
-        heads = {min(output.sources) for output in outputs if len(output.sources) == 1} - hidden
-        return {layer.weight for layer, uses in self.uses.items() if heads.intersection(uses)}
+        hidden = {source for operand in operands for source in operand.upstream_layer_nodes}
+        outputs = [self.nodes[number] for number in self.output_nodes]
+        heads = {
+            min(output.upstream_layer_nodes) for output in outputs if len(output.upstream_layer_nodes) == 1
+        } - hidden
+        return {layer.weight for layer, uses in self.nodes_by_layer.items() if heads.intersection(uses)}
 
 
 class Network(Protocol):
     """A model with its batches. `xp` is `torch` or `numpy`, and `arrays` has the dense model's arrays by name.
 
-    `parameters` names the arrays that are trained, and `epsilon` is the machine epsilon of the coarsest one.
+    `parameter_names` names the arrays that are trained, and `machine_epsilon` is the machine epsilon of the coarsest one.
     """
 
     xp: ModuleType
     arrays: dict[str, Tensor]
-    parameters: list[str]
-    epsilon: float
+    parameter_names: list[str]
+    machine_epsilon: float
 
     @property
     def graph(self) -> Graph:
         """The operations of the dense model on the first batch."""
         ...
 
-    def read_inputs(self, changed: Arrays | None, batch: int, layer: Layer, settled: int) -> Iterator[Tensor]:
+    def read_layer_inputs(
+        self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
+    ) -> Iterator[Tensor]:
         """Yield the inputs of a layer in pieces of shape (groups, rows, inputs), without padding tokens.
 
-        The model has the `changed` arrays; None is the dense model. No later call changes a layer before the node
-        `settled`.
+        The model has the `changed_arrays` arrays; None is the dense model. No later call changes a layer before the node
+        `first_changeable_node`.
         """
         ...
 
-    def make_reader(self, changed: Arrays) -> Callable[[int], Output]:
+    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
         """Return a function from the number of a batch to the output of the model with these arrays."""
         ...
 
-    def build(self, changed: Arrays) -> Model:
+    def build_model(self, changed_arrays: ArraysByName) -> Model:
         """Return a copy of the model with these arrays, which may be smaller than its own."""
         ...
 

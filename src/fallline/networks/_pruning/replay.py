@@ -10,46 +10,48 @@ from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from ...core.models.tensors import arrays_in, is_tensor, map_arrays, pytorch
+from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
 from .network import Model, Tensor
 
-_IN_MEMORY = 2**25  # bytes; further activations wait in temporary files, so that memory does not grow with the data
+_MAX_IN_MEMORY_BYTES = (
+    2**25
+)  # bytes; further activations wait in temporary files, so that memory does not grow with the data
 
 
-class _Result(NamedTuple):
+class _StoredResult(NamedTuple):
     """A submodule's result with placeholders that take no memory, and its tensors or their file."""
 
-    outline: object
+    placeholder_tree: object
     tensors: dict[str, Tensor] | Path | None = None
     nbytes: int = 0
 
 
-class Replay:
+class ActivationCache:
     """The results of the submodules of `module`, for each batch."""
 
     def __init__(self, module: Model):
         self.module = module
-        self._results: dict[int, dict[str, _Result]] = {}
+        self._results: dict[int, dict[str, _StoredResult]] = {}
         self._folder: tempfile.TemporaryDirectory | None = None
-        self._files = 0
-        self._nbytes = 0
+        self._num_files = 0
+        self._bytes_in_memory = 0
 
     @contextlib.contextmanager
-    def skipping(self, batch: int, plan: Mapping[str, bool]) -> Generator[None]:
+    def skipping(self, batch: int, skip_plan: Mapping[str, bool]) -> Generator[None]:
         """Return a context for one forward pass on a numbered batch, in which submodules replay stored results.
 
-        A submodule with a stored result returns it without running. `plan` names the submodules to skip in the next
+        A submodule with a stored result returns it without running. `skip_plan` names the submodules to skip in the next
         pass, whose results are stored now; its values tell whether that pass reads the result or needs only its shape.
         Results that are no longer read are freed at the end.
         """
         stored_results = self._results.setdefault(batch, {})
-        submodules = {name: self.module.get_submodule(name) for name in (*stored_results, *plan)}
+        submodules = {name: self.module.get_submodule(name) for name in (*stored_results, *skip_plan)}
         original_forwards = {name: submodule.forward for name, submodule in submodules.items()}
 
         def replay_or_run(name: str, forward: Callable, /, *args: object, **kwargs: object) -> object:
             """Return the stored result of a submodule, or compute and store it."""
             if name in stored_results:
-                return _restore(stored_results[name])
+                return _copy_stored_result(stored_results[name])
             result = forward(*args, **kwargs)
             stored_results[name] = self._store(result)
             return result
@@ -62,50 +64,50 @@ class Replay:
         finally:
             for name, submodule in submodules.items():
                 submodule.forward = original_forwards[name]
-        self._release(stored_results, plan)
+        self._release_unused_results(stored_results, skip_plan)
 
-    def _release(self, results: dict[str, _Result], plan: Mapping[str, bool]) -> None:
+    def _release_unused_results(self, results: dict[str, _StoredResult], skip_plan: Mapping[str, bool]) -> None:
         """Free the results that are no longer read. A submodule that is still skipped keeps its placeholders."""
-        for name in [name for name in results if not plan.get(name)]:
+        for name in [name for name in results if not skip_plan.get(name)]:
             result = results.pop(name)
-            self._nbytes -= result.nbytes
+            self._bytes_in_memory -= result.nbytes
             if isinstance(result.tensors, Path):
                 result.tensors.unlink()
-            if name in plan:
-                results[name] = _Result(result.outline)
+            if name in skip_plan:
+                results[name] = _StoredResult(result.placeholder_tree)
 
     def clear(self) -> None:
         """Forget all results, and delete their files."""
         self._results.clear()
-        self._nbytes = 0
+        self._bytes_in_memory = 0
         if self._folder is not None:
             self._folder.cleanup()
             self._folder = None
 
-    def _store(self, result: object) -> _Result:
-        """Store a submodule's result in memory, or in a file once the total would exceed `_IN_MEMORY` bytes.
+    def _store(self, result: object) -> _StoredResult:
+        """Store a submodule's result in memory, or in a file once the total would exceed `_MAX_IN_MEMORY_BYTES` bytes.
 
         The returned record has the result's structure with placeholders, the tensors or their file, and the bytes that
         they take in memory.
         """
         placeholders = map_arrays(_make_placeholder, result)
-        tensors = {path: array for path, array in arrays_in(result).items() if is_tensor(array)}
+        tensors = {path: array for path, array in arrays_by_path(result).items() if is_tensor(array)}
         nbytes = sum(tensor.nbytes for tensor in tensors.values())
-        if self._nbytes + nbytes <= _IN_MEMORY:
-            self._nbytes += nbytes
-            return _Result(placeholders, {path: tensor.clone() for path, tensor in tensors.items()}, nbytes)
+        if self._bytes_in_memory + nbytes <= _MAX_IN_MEMORY_BYTES:
+            self._bytes_in_memory += nbytes
+            return _StoredResult(placeholders, {path: tensor.clone() for path, tensor in tensors.items()}, nbytes)
 
         self._folder = self._folder or tempfile.TemporaryDirectory(prefix="fallline-")
-        self._files += 1
-        file = Path(self._folder.name, str(self._files))
+        self._num_files += 1
+        file = Path(self._folder.name, str(self._num_files))
         try:
-            pytorch().save(tensors, file)
+            import_torch().save(tensors, file)
         except (OSError, RuntimeError) as error:  # PyTorch reports a full disk as a RuntimeError
             raise OSError(
                 f"the activations cannot be written to the disk of {file.parent.parent}, which may be full. "
                 "Free some space, set TMPDIR to a folder on another disk, or give fewer batches"
             ) from error
-        return _Result(placeholders, file)
+        return _StoredResult(placeholders, file)
 
 
 def _make_placeholder(_: str, array: Tensor) -> Tensor:
@@ -115,8 +117,8 @@ def _make_placeholder(_: str, array: Tensor) -> Tensor:
     return array
 
 
-def _restore(result: _Result) -> object:
+def _copy_stored_result(result: _StoredResult) -> object:
     """Return a copy of a stored result, since the model may change it in place."""
     is_file = isinstance(result.tensors, Path)
-    tensors: Tensor = pytorch().load(result.tensors, weights_only=True) if is_file else result.tensors or {}
-    return map_arrays(lambda path, a: tensors.get(path, a).clone() if is_tensor(a) else a, result.outline)
+    tensors: Tensor = import_torch().load(result.tensors, weights_only=True) if is_file else result.tensors or {}
+    return map_arrays(lambda path, a: tensors.get(path, a).clone() if is_tensor(a) else a, result.placeholder_tree)

@@ -6,59 +6,68 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from .blocks import delete_blocks
-from .configuration import Setting, apply_settings, build_skeleton, find_configured, is_pretrained_model
-from .dimensions import Stack, Width, list_shapes
+from .configuration import (
+    ConfigChange,
+    apply_config_changes,
+    build_meta_model,
+    find_transformers_models,
+    is_transformers_model,
+)
+from .dimensions import BlockStack, PrunableWidth, list_parameter_shapes
 from .network import Model
 
-_SCALARS = (bool, int, float, str, type(None))
-_MODES = ("training", "gradient_checkpointing")  # they belong to the model in hand, and not to its architecture
+_SCALAR_TYPES = (bool, int, float, str, type(None))
+_MODE_ATTRIBUTES = (
+    "training",
+    "gradient_checkpointing",
+)  # they belong to the model in hand, and not to its architecture
 
 
 class Architecture(NamedTuple):
     """A smaller version of a model: the `counts` of units for the widths that shrink, and the `removed` blocks."""
 
-    counts: Mapping[Width, int] = {}
+    counts: Mapping[PrunableWidth, int] = {}
     removed: tuple[str, ...] = ()
 
-    def describe(self, stacks: Sequence[Stack]) -> list[Setting]:
+    def make_config_changes(self, stacks: Sequence[BlockStack]) -> list[ConfigChange]:
         """Return the settings that describe this architecture, given all stacks of the model."""
-        settings = [setting for width, count in self.counts.items() for setting in width.describe(count)]
-        return settings + [setting for stack in stacks for setting in stack.describe(self.removed)]
+        settings = [setting for width, count in self.counts.items() for setting in width.make_config_changes(count)]
+        return settings + [setting for stack in stacks for setting in stack.make_config_changes(self.removed)]
 
 
-def resize(module: Model, architecture: Architecture, stacks: Sequence[Stack]) -> bool:
+def apply_architecture(module: Model, architecture: Architecture, stacks: Sequence[BlockStack]) -> bool:
     """Delete an architecture's blocks from `module` in place, and update its Transformers configuration to match.
 
     `module` is a copy of the model whose arrays already have the new widths, and `stacks` are all its stacks of blocks.
     Return whether the configuration describes the blocks that are left. It may not, if they are of different kinds.
     """
     delete_blocks(module, architecture.removed)
-    settings = architecture.describe(stacks)
-    apply_settings(module, settings)
+    settings = architecture.make_config_changes(stacks)
+    apply_config_changes(module, settings)
 
     # A skeleton is the model that `from_pretrained` would build from the new configuration, without its weights.
-    changed_prefixes = {setting.owner for setting in settings}
+    changed_prefixes = {setting.submodule_prefix for setting in settings}
     stack_prefixes = tuple(stack.blocks[0].name.rpartition(".")[0] + "." for stack in stacks)
-    for prefix, submodel in find_configured(module):
+    for prefix, submodel in find_transformers_models(module):
         if prefix not in changed_prefixes:
             continue
-        _state_decoder_depth(submodel.config)
-        skeleton = build_skeleton(submodel, {})
+        _set_decoder_depth(submodel.config)
+        skeleton = build_meta_model(submodel, {})
         if skeleton is None:
             return False
 
         # Inside the stacks, the parameters must have the shapes that the configuration implies.
-        actual_shapes = list_shapes(submodel)
-        for name, expected_shape in list_shapes(skeleton).items():
+        actual_shapes = list_parameter_shapes(submodel)
+        for name, expected_shape in list_parameter_shapes(skeleton).items():
             if (prefix + name).startswith(stack_prefixes) and actual_shapes.get(name) != expected_shape:
                 return False
 
         # Take over the attributes that are derived from the configuration, such as head counts and layer indices.
-        _copy_attributes(skeleton, submodel)
+        _copy_derived_attributes(skeleton, submodel)
     return True
 
 
-def _state_decoder_depth(config: object) -> None:
+def _set_decoder_depth(config: object) -> None:
     """Let a model like T5 generate text although its encoder has become shallower than its decoder.
 
     Transformers gives the decoder's cache as many layers as the encoder has, unless it finds `decoder_layers`.
@@ -70,14 +79,14 @@ def _state_decoder_depth(config: object) -> None:
         entries["decoder_layers"] = entries["num_decoder_layers"]
 
 
-def _copy_attributes(skeleton: Model, model: Model) -> None:
+def _copy_derived_attributes(meta_model: Model, model: Model) -> None:
     """Give a model's submodules what a new model derives from its configuration, such as a head count or an index."""
     parts = dict(model.named_modules())
-    for name, source in skeleton.named_modules():
+    for name, source in meta_model.named_modules():
         target = parts.get(name)
         if target is None or type(target) is not type(source):
             continue
-        _copy_scalars(source, target, only_sizes=is_pretrained_model(source))
+        _copy_scalars(source, target, only_sizes=is_transformers_model(source))
         config = getattr(target, "config", model.config)
         if config is not model.config and hasattr(config, "to_dict"):  # as the encoder of T5 has one of its own
             _copy_scalars(source.config, config, only_sizes=True)
@@ -86,7 +95,12 @@ def _copy_attributes(skeleton: Model, model: Model) -> None:
 def _copy_scalars(source: object, target: object, *, only_sizes: bool) -> None:
     """Copy the public attributes that are scalars or sequences of scalars; of scalars `only_sizes` copies integers."""
     for name, value in vars(source).items():
-        is_sequence = type(value) in (list, tuple) and all(type(item) in _SCALARS for item in value)
-        is_scalar = type(value) is int or (type(value) in _SCALARS and not only_sizes)
-        if (is_scalar or is_sequence) and name in vars(target) and name not in _MODES and not name.startswith("_"):
+        is_sequence = type(value) in (list, tuple) and all(type(item) in _SCALAR_TYPES for item in value)
+        is_scalar = type(value) is int or (type(value) in _SCALAR_TYPES and not only_sizes)
+        if (
+            (is_scalar or is_sequence)
+            and name in vars(target)
+            and name not in _MODE_ATTRIBUTES
+            and not name.startswith("_")
+        ):
             vars(target)[name] = value

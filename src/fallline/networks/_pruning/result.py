@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from jaxtyping import PyTree
 
-from ...core.arrays.memory import shown_bytes
+from ...core.arrays.memory import format_bytes
 from ...core.results.result import Quality, Result
-from ...core.results.status import OWN_TEST, Ending, Status
-from .fidelity import describe_change
+from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from .fidelity import describe_output_change
 from .network import Model
 
 
@@ -36,7 +36,7 @@ class Size(NamedTuple):
     bytes: int
 
     def __str__(self) -> str:
-        return f"{self.parameters:,} parameters ({self.nonzero:,} nonzero) in {shown_bytes(self.bytes)}"
+        return f"{self.parameters:,} parameters ({self.nonzero:,} nonzero) in {format_bytes(self.bytes)}"
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -58,7 +58,7 @@ class PrunedModel(Result):
     before: Size | None = None
     after: Size | None = None
     change: float | None = None
-    status: Status = Status(Ending.CONVERGED, 1, OWN_TEST, solver="prune")
+    status: Status = Status(Ending.CONVERGED, 1, SOLVER_TEST_INDEX, solver="prune")
     warnings: tuple[str, ...] = ()
     fidelity: Quality | None = None
     speedup: float | None = None
@@ -73,7 +73,7 @@ class PrunedModel(Result):
     def quality(self) -> Quality | None:
         """`fidelity`, under the name that all results use."""
         if self.fidelity is None and self.change is not None:
-            return describe_change(self.change)
+            return describe_output_change(self.change)
         return self.fidelity
 
     @property

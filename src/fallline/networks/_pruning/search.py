@@ -13,29 +13,31 @@ from typing import NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 
-from ...core.running._host_loop import iterate
-from .allocation import Curve, Forecast, allocate
-from .blocks import is_inside
-from .dimensions import Stack, Width, count_multiplications, list_layers
+from ...core.running._host_loop import run_host_loop
+from .allocation import TradeoffCurve, TradeoffModel, choose_pruning_levels
+from .blocks import is_inside_submodules
+from .dimensions import BlockStack, PrunableWidth, count_multiplications, list_width_layers
 from .resizing import Architecture
-from .survey import list_trial_counts
-from .trials import Trials
+from .survey import list_trial_unit_counts
+from .trials import ArchitectureTrials
 
 _Result = TypeVar("_Result")
-_Measuring: TypeAlias = Generator[Callable[[], float], float, _Result]
+_MeasurementGenerator: TypeAlias = Generator[Callable[[], float], float, _Result]
 
 # The trial of a width has a refit, and that of a deleted block has none, so its harm is discounted. On MiniLM, refit
 # and distillation left a quarter of the harm of deleted blocks, and two thirds of that of narrower layers. FLAN-T5,
 # which predicts tokens, recovered much less.
 _BLOCK_DISCOUNT = 0.4
 _BLOCK_DISCOUNT_FOR_TOKENS = 0.8
-_CANDIDATES = 2  # blocks that are measured again before each deletion; the others keep their last measurement
+_NUM_REMEASURED_BLOCKS = (
+    2  # blocks that are measured again before each deletion; the others keep their last measurement
+)
 
 # Timings scatter by a few percent, so the search aims above the target, and accepts a speed within these factors of it.
-_MIN_MARGIN = 1.04
-_AIMED_MARGIN = 1.06
-_MAX_MARGIN = 1.10
-_ATTEMPTS = 4  # to meet that window
+_MIN_SPEED_MARGIN = 1.04
+_AIMED_SPEED_MARGIN = 1.06
+_MAX_SPEED_MARGIN = 1.10
+_USUAL_MAX_ATTEMPTS = 4  # to meet that window
 _MAX_ATTEMPTS = 6  # while no architecture was fast enough
 
 
@@ -46,50 +48,58 @@ class _State(NamedTuple):
 
 
 class _Attempt(NamedTuple):
-    """An `architecture` with its predicted `harm` and its measured `speedup`."""
+    """An `architecture` with its predicted `predicted_error` and its measured `speedup`."""
 
     architecture: Architecture
-    harm: float
+    predicted_error: float
     speedup: float
 
 
-def find_architecture(trials: Trials, target: float, identity: Mapping[str, object]) -> tuple[Architecture | None, int]:
-    """Search for the least harmful architecture with the `target` speed-up, one measurement in each step of a loop.
+def find_architecture(
+    trials: ArchitectureTrials, target_speedup: float, checkpoint_identity: Mapping[str, object]
+) -> tuple[Architecture | None, int]:
+    """Search for the least harmful architecture with the `target_speedup` speed-up, one measurement in each step of a loop.
 
     Return the architecture, or None if the loop was stopped, and the number of steps. The loop's state is only the
     array of the results so far, from which the search can be replayed. A checkpoint is resumed only if the entries of
-    `identity` and the arguments of the call are the same.
+    `checkpoint_identity` and the arguments of the call are the same.
     """
-    # `_search` is a generator that yields measurements as functions. `_Replay` sends it their results.
-    replay = _Replay(_search(trials, target))
+    # `_generate_search_measurements` is a generator that yields measurements as functions. `_SearchDriver` sends it their results.
+    replay = _SearchDriver(_generate_search_measurements(trials, target_speedup))
 
     def measure(state: _State, number: int) -> _State:
         """Make the measurement that the search asks for next, and append its result."""
-        measurement = replay.find_next(state.results)
+        measurement = replay.get_next_measurement(state.results)
         return _State(np.append(state.results, measurement()))
 
     def is_done(state: _State) -> bool:
         """Send the search any new results, and tell whether it has then returned its architecture."""
-        replay.find_next(state.results)
+        replay.get_next_measurement(state.results)
         return replay.architecture is not None
 
     # The loop has no limit on its steps, and no parameters to report as its point.
-    loop = iterate(
-        "prune: search", _State(np.zeros(0)), measure, None, is_done=is_done, point=lambda _: {}, identity=identity
+    loop = run_host_loop(
+        "prune: search",
+        _State(np.zeros(0)),
+        measure,
+        None,
+        is_done=is_done,
+        get_point=lambda _: {},
+        identity=checkpoint_identity,
     )
     return replay.architecture, loop.step
 
 
-class _Replay:
+class _SearchDriver:
     """Feeds a search its results, new or from a checkpoint. At its end, `architecture` has its answer."""
 
-    def __init__(self, search: _Measuring[Architecture]):
+    def __init__(self, search: _MeasurementGenerator[Architecture]):
         self.architecture: Architecture | None = None
         self._search = search
         self._next_measurement = next(search)
         self._results_sent = 0
 
-    def find_next(self, results: np.ndarray) -> Callable[[], float]:
+    def get_next_measurement(self, results: np.ndarray) -> Callable[[], float]:
         """Return the measurement that the search asks for after these results."""
         for result in results[self._results_sent :]:
             self._results_sent += 1
@@ -100,64 +110,70 @@ class _Replay:
         return self._next_measurement
 
 
-class _Deletions:
-    """The `order` in which the blocks of a stack are deleted, which is found greedily and as far as it is needed.
+class _BlockDeletionPlan:
+    """The `deletion_order` in which the blocks of a stack are deleted, which is found greedily and as far as it is needed.
 
-    `harms` has the harm after each deletion, from none on. `block_time` is the fraction of the time that a block takes.
+    `output_errors` has the harm after each deletion, from none on. `block_time_fraction` is the fraction of the time that a block takes.
     """
 
-    def __init__(self, trials: Trials, stack: Stack):
-        self.order: list[str] = []
-        self.harms = [0.0]
-        self.block_time = 0.0
+    def __init__(self, trials: ArchitectureTrials, stack: BlockStack):
+        self.deletion_order: list[str] = []
+        self.output_errors = [0.0]
+        self.block_time_fraction = 0.0
         self._trials = trials
         self._stack = stack
-        self._increments: dict[str, float] = {}  # the harm that each candidate added when it was last measured
+        self._error_increments: dict[str, float] = {}  # the harm that each candidate added when it was last measured
 
     @property
-    def can_continue(self) -> bool:
+    def can_delete_more(self) -> bool:
         """Whether another block can be deleted. A stack keeps at least one."""
-        return bool(self._increments) and len(self.order) < len(self._stack.blocks) - 1
+        return bool(self._error_increments) and len(self.deletion_order) < len(self._stack.blocks) - 1
 
     @property
-    def curve(self) -> Curve:
+    def tradeoff_curve(self) -> TradeoffCurve:
         """The expected harm after the refit, and the time saved, for each number of deletions so far."""
         discount = _BLOCK_DISCOUNT_FOR_TOKENS if self._trials.predicts_tokens else _BLOCK_DISCOUNT
-        return Curve(discount * np.array(self.harms), self.block_time * np.arange(len(self.harms)))
+        return TradeoffCurve(
+            discount * np.array(self.output_errors), self.block_time_fraction * np.arange(len(self.output_errors))
+        )
 
-    def begin(self) -> _Measuring[None]:
+    def measure_single_deletions(self) -> _MeasurementGenerator[None]:
         """Measure the harm of deleting each block alone, and the time that a block takes."""
         for block in self._stack.removable:
-            yield from self._try_block(block)
+            yield from self._measure_error_increment(block)
 
-        blocks = tuple(self._increments)[-(len(self._stack.blocks) - 1) :]
+        blocks = tuple(self._error_increments)[-(len(self._stack.blocks) - 1) :]
         if blocks:
             speedup = yield functools.partial(self._trials.measure_speedup, Architecture(removed=blocks), is_rough=True)
-            self.block_time = _find_saving(speedup) / len(blocks)
+            self.block_time_fraction = _speedup_to_time_saved(speedup) / len(blocks)
 
-    def extend(self) -> _Measuring[None]:
+    def delete_next_block(self) -> _MeasurementGenerator[None]:
         """Delete the least harmful block next, of those that looked best at their last measurement."""
-        candidates = sorted(self._increments, key=self._increments.__getitem__)[:_CANDIDATES]
-        if self.order:
+        candidates = sorted(self._error_increments, key=self._error_increments.__getitem__)[:_NUM_REMEASURED_BLOCKS]
+        if self.deletion_order:
             for block in candidates:
-                yield from self._try_block(block)
+                yield from self._measure_error_increment(block)
 
-        working = [block for block in candidates if block in self._increments]
+        working = [block for block in candidates if block in self._error_increments]
         if working:
-            block = min(working, key=self._increments.__getitem__)
-            self.order.append(block)
-            self.harms.append(self.harms[-1] + max(self._increments.pop(block), 0.0))
+            block = min(working, key=self._error_increments.__getitem__)
+            self.deletion_order.append(block)
+            self.output_errors.append(self.output_errors[-1] + max(self._error_increments.pop(block), 0.0))
 
-    def _try_block(self, block: str) -> _Measuring[None]:
+    def _measure_error_increment(self, block: str) -> _MeasurementGenerator[None]:
         """Measure what deleting a block adds to the harm. A block without which the model fails is no candidate."""
-        harm = yield functools.partial(self._trials.measure_harm, Architecture(removed=(*self.order, block)))
-        self._increments[block] = harm - self.harms[-1]
+        harm = yield functools.partial(
+            self._trials.measure_output_error, Architecture(removed=(*self.deletion_order, block))
+        )
+        self._error_increments[block] = harm - self.output_errors[-1]
         if not math.isfinite(harm):
-            del self._increments[block]
+            del self._error_increments[block]
 
 
-def _search(trials: Trials, target: float) -> _Measuring[Architecture]:
-    """Find the least harmful architecture with the `target` speed-up, or else the fastest one.
+def _generate_search_measurements(
+    trials: ArchitectureTrials, target_speedup: float
+) -> _MeasurementGenerator[Architecture]:
+    """Find the least harmful architecture with the `target_speedup` speed-up, or else the fastest one.
 
     Each width and each stack of blocks is measured alone for its harm (the error of the outputs) and the time that it
     saves. The best combination is predicted from that and timed, and the prediction is corrected until the speed-up is
@@ -165,24 +181,26 @@ def _search(trials: Trials, target: float) -> _Measuring[Architecture]:
     """
     width_curves = []
     for width in trials.widths:
-        width_curves.append((yield from _measure_width(trials, width)))
-    deletions = [_Deletions(trials, stack) for stack in trials.stacks]
+        width_curves.append((yield from _measure_width_tradeoff(trials, width)))
+    deletions = [_BlockDeletionPlan(trials, stack) for stack in trials.stacks]
     for stack in deletions:
-        yield from stack.begin()
+        yield from stack.measure_single_deletions()
 
     # `overlap[w, s]` is the fraction of the work of width w that lies in one block of stack s.
-    overlap = np.array([[_find_overlap(trials, width, stack) for stack in trials.stacks] for width in trials.widths])
+    overlap = np.array(
+        [[_compute_overlap_fraction(trials, width, stack) for stack in trials.stacks] for width in trials.widths]
+    )
 
     # Times are fractions of the dense model's. The aim lies a little above the target, since timings scatter.
-    aimed_time = 1 / (_AIMED_MARGIN * target)
+    aimed_time = 1 / (_AIMED_SPEED_MARGIN * target_speedup)
     time_limit = aimed_time
     attempts: list[_Attempt] = []
     time_errors = []
-    while not _is_settled(attempts, target):
+    while not _is_search_finished(attempts, target_speedup):
         # A level says how far one width or stack shrinks.
-        levels, forecast = yield from _plan(width_curves, deletions, overlap, time_limit)
-        architecture = _decode(trials, deletions, levels)
-        predicted_harm, predicted_time = map(float, forecast.predict(levels))
+        levels, forecast = yield from _plan_architecture(width_curves, deletions, overlap, time_limit)
+        architecture = _levels_to_architecture(trials, deletions, levels)
+        predicted_harm, predicted_time = map(float, forecast.predict_error_and_time(levels))
 
         # An architecture that was timed before is not timed again.
         speedup = next((attempt.speedup for attempt in attempts if attempt.architecture == architecture), None)
@@ -195,45 +213,47 @@ def _search(trials: Trials, target: float) -> _Measuring[Architecture]:
         # The prediction is off by about the same time for similar architectures. The mean of two evens out the noise.
         time_errors.append(1 / speedup - predicted_time)
         time_limit = aimed_time - float(np.mean(time_errors[-2:]))
-    return _choose_attempt(attempts, target)
+    return _choose_attempt(attempts, target_speedup)
 
 
-def _choose_attempt(attempts: list[_Attempt], target: float) -> Architecture:
+def _choose_attempt(attempts: list[_Attempt], target_speedup: float) -> Architecture:
     """Return the least harmful architecture that reached the target speed-up, or else the fastest one."""
-    fast_enough = [attempt for attempt in attempts if attempt.speedup >= _MIN_MARGIN * target]
+    fast_enough = [attempt for attempt in attempts if attempt.speedup >= _MIN_SPEED_MARGIN * target_speedup]
     if fast_enough:
-        return min(fast_enough, key=lambda attempt: attempt.harm).architecture
+        return min(fast_enough, key=lambda attempt: attempt.predicted_error).architecture
     if attempts:
         return max(attempts, key=lambda attempt: attempt.speedup).architecture
     return Architecture()
 
 
-def _is_settled(attempts: list[_Attempt], target: float) -> bool:
+def _is_search_finished(attempts: list[_Attempt], target_speedup: float) -> bool:
     """Whether the search can end: its last attempt is just above the target speed-up, or it has made enough of them."""
-    margins = [attempt.speedup / target for attempt in attempts]
-    if margins and _MIN_MARGIN <= margins[-1] <= _MAX_MARGIN:
+    margins = [attempt.speedup / target_speedup for attempt in attempts]
+    if margins and _MIN_SPEED_MARGIN <= margins[-1] <= _MAX_SPEED_MARGIN:
         return True
-    has_fast_one = any(margin >= _MIN_MARGIN for margin in margins)
-    return len(attempts) >= (_ATTEMPTS if has_fast_one else _MAX_ATTEMPTS)
+    has_fast_one = any(margin >= _MIN_SPEED_MARGIN for margin in margins)
+    return len(attempts) >= (_USUAL_MAX_ATTEMPTS if has_fast_one else _MAX_ATTEMPTS)
 
 
-def _plan(
-    curves: list[Curve], stacks: list[_Deletions], overlap: np.ndarray, time_limit: float
-) -> _Measuring[tuple[tuple[int, ...], Forecast]]:
+def _plan_architecture(
+    curves: list[TradeoffCurve], stacks: list[_BlockDeletionPlan], overlap: np.ndarray, max_time_fraction: float
+) -> _MeasurementGenerator[tuple[tuple[int, ...], TradeoffModel]]:
     """Choose how far each width and stack shrinks within a fraction of the dense time. Return that with its forecast.
 
     Further deletions of blocks are measured as long as they could lower the harm. `curves` are those of the widths.
     """
     while True:
-        forecast = Forecast(curves, [stack.curve for stack in stacks], overlap)
-        levels, harm = allocate(forecast, time_limit)
-        promising = [stack for stack in stacks if stack.can_continue and stack.curve.harm[-1] < harm]
+        forecast = TradeoffModel(curves, [stack.tradeoff_curve for stack in stacks], overlap)
+        levels, harm = choose_pruning_levels(forecast, max_time_fraction)
+        promising = [
+            stack for stack in stacks if stack.can_delete_more and stack.tradeoff_curve.output_error[-1] < harm
+        ]
         if not promising:
             return tuple(levels), forecast
-        yield from min(promising, key=lambda stack: stack.harms[-1]).extend()
+        yield from min(promising, key=lambda stack: stack.output_errors[-1]).delete_next_block()
 
 
-def _measure_width(trials: Trials, width: Width) -> _Measuring[Curve]:
+def _measure_width_tradeoff(trials: ArchitectureTrials, width: PrunableWidth) -> _MeasurementGenerator[TradeoffCurve]:
     """Return the harm (the error of the outputs) and the saved time for each number of units that a width can have.
 
     The harm is measured at a few numbers and the time at the smallest of them; the rest is interpolated. The curve
@@ -243,41 +263,43 @@ def _measure_width(trials: Trials, width: Width) -> _Measuring[Curve]:
     # `width.counts` falls from the dense number of units. The harm is forced to rise as units are removed.
     measured_counts = [width.counts[0]]
     harms = [0.0]
-    for count in list_trial_counts(width):
-        harm = yield functools.partial(trials.measure_harm, Architecture({width: count}))
+    for count in list_trial_unit_counts(width):
+        harm = yield functools.partial(trials.measure_output_error, Architecture({width: count}))
         if math.isfinite(harm):
             measured_counts.append(count)
             harms.append(max(harm, harms[-1]))
 
     # No narrower model works, so the curve has the dense model alone.
     if len(measured_counts) == 1:
-        return Curve(np.zeros(1), np.zeros(1))
+        return TradeoffCurve(np.zeros(1), np.zeros(1))
     speedup = yield functools.partial(trials.measure_speedup, Architecture({width: measured_counts[-1]}), is_rough=True)
 
     # A harm is a squared error, so its root is the smoother function. The time is linear in the count.
     removed_units = measured_counts[0] - np.array([count for count in width.counts if count >= measured_counts[-1]])
     harm_curve = np.interp(removed_units, measured_counts[0] - np.array(measured_counts), np.sqrt(harms)) ** 2
-    return Curve(harm_curve, _find_saving(speedup) * removed_units / removed_units[-1])
+    return TradeoffCurve(harm_curve, _speedup_to_time_saved(speedup) * removed_units / removed_units[-1])
 
 
-def _find_saving(speedup: float) -> float:
+def _speedup_to_time_saved(speedup: float) -> float:
     """Return the fraction of the time that a speed-up saves; 0 for one that is lost in the noise, or is NaN."""
     return 1 - 1 / speedup if speedup > 1 else 0.0
 
 
-def _find_overlap(trials: Trials, width: Width, stack: Stack) -> float:
+def _compute_overlap_fraction(trials: ArchitectureTrials, width: PrunableWidth, stack: BlockStack) -> float:
     """Return the fraction of a width's multiplications that an average block of a stack does."""
-    layers = list_layers(width)
-    inside = [layer for layer in layers if is_inside(layer.weight, [block.name for block in stack.blocks])]
+    layers = list_width_layers(width)
+    inside = [layer for layer in layers if is_inside_submodules(layer.weight, [block.name for block in stack.blocks])]
     fraction = count_multiplications(trials.network, inside) / count_multiplications(trials.network, layers)
     return fraction / len(stack.blocks)
 
 
-def _decode(trials: Trials, stacks: list[_Deletions], levels: tuple[int, ...]) -> Architecture:
+def _levels_to_architecture(
+    trials: ArchitectureTrials, stacks: list[_BlockDeletionPlan], levels: tuple[int, ...]
+) -> Architecture:
     """Return the architecture for a level of each width and then of each stack."""
     width_levels = zip(trials.widths, levels, strict=False)
     stack_levels = zip(stacks, levels[len(trials.widths) :], strict=True)
-    deleted = {block for stack, level in stack_levels for block in stack.order[:level]}
+    deleted = {block for stack, level in stack_levels for block in stack.deletion_order[:level]}
     return Architecture(
         counts={width: width.counts[level] for width, level in width_levels if level},
         removed=tuple(block.name for stack in trials.stacks for block in stack.blocks if block.name in deleted),

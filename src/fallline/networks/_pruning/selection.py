@@ -5,13 +5,25 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from ...core.errors import InputError, first_names
-from .network import SUMS, Layer, Network
+from ...core.errors import InputError, join_first_names
+from .network import ADDITION_OPS, Layer, Network
 
 # An array that meets the data in one of these is a table of positions, tokens or biases, and not a layer's weights.
-_ELEMENTWISE = (*SUMS, "mul", "imul", "rmul", "div", "where", "masked_fill", "cat", "concat", "concatenate", "stack")
-_USES_OF_TABLES = (
-    *_ELEMENTWISE,
+_ELEMENTWISE_OPS = (
+    *ADDITION_OPS,
+    "mul",
+    "imul",
+    "rmul",
+    "div",
+    "where",
+    "masked_fill",
+    "cat",
+    "concat",
+    "concatenate",
+    "stack",
+)
+_TABLE_OPS = (
+    *_ELEMENTWISE_OPS,
     "layer_norm",
     "rms_norm",
     "expand_as",
@@ -19,7 +31,7 @@ _USES_OF_TABLES = (
     "to",
     "scaled_dot_product_attention",
 )
-_INDEXING = ("getitem", "index_select")
+_INDEXING_OPS = ("getitem", "index_select")
 
 
 def select_layers(network: Network, where: Callable[[str], bool] | None) -> list[Layer]:
@@ -29,42 +41,42 @@ def select_layers(network: Network, where: Callable[[str], bool] | None) -> list
     model that has nothing but output layers, such as a single layer, has those pruned.
     """
     graph = network.graph
-    layers = [layer for layer in graph.uses if layer.weight in network.parameters]
+    layers = [layer for layer in graph.nodes_by_layer if layer.weight in network.parameter_names]
     if where is None:
-        spared_weights = graph.find_embeddings() | graph.routers
+        spared_weights = graph.find_embeddings() | graph.router_weight_names
         layers = [layer for layer in layers if layer.weight not in spared_weights]
-        heads = graph.find_heads()
+        heads = graph.find_output_layer_weights()
         hidden_layers = [layer for layer in layers if layer.weight not in heads]
 
         # Output layers are spared also if the model has other matrices, which belong to no supported kind of layer.
-        if hidden_layers or find_unsupported(network):
+        if hidden_layers or find_unprunable_matrices(network):
             layers = hidden_layers
     else:
         # Weights that are also used outside their layer stay, such as a head that is tied to the embeddings.
-        used_elsewhere = {name for node in graph.nodes for name in node.arrays}
+        used_elsewhere = {name for node in graph.nodes for name in node.array_names}
         layers = [layer for layer in layers if layer.experts or layer.weight not in used_elsewhere]
         layers = [layer for layer in layers if where(layer.weight)]
 
     if not layers:
         expected = "hidden dense or convolutional layers; without `data`, any array is pruned by magnitude"
-        raise InputError("where" if where else "model", "no layer to prune", expected)
+        raise InputError("where" if where else "model", got="no layer to prune", expected=expected)
     return layers
 
 
-def find_unsupported(network: Network) -> list[str]:
+def find_unprunable_matrices(network: Network) -> list[str]:
     """Return the names of the matrices that belong to no dense or convolutional layer, and are no tables either."""
     graph = network.graph
-    known = {layer.weight for layer in graph.uses} | graph.find_embeddings() | _find_tables(network)
+    known = {layer.weight for layer in graph.nodes_by_layer} | graph.find_embeddings() | _find_lookup_tables(network)
 
     def is_matrix(shape: Sequence[int]) -> bool:
         return sum(length > 1 for length in shape) > 1 and shape[0] > 1
 
-    return [name for name in network.parameters if name not in known and is_matrix(network.arrays[name].shape)]
+    return [name for name in network.parameter_names if name not in known and is_matrix(network.arrays[name].shape)]
 
 
-def note_unsupported(network: Network, where: Callable[[str], bool] | None) -> list[str]:
+def describe_unprunable_matrices(network: Network, where: Callable[[str], bool] | None) -> list[str]:
     """Return a warning that names the matrices which cannot be pruned, if `where` selects any."""
-    names = list(filter(where, find_unsupported(network)))
+    names = list(filter(where, find_unprunable_matrices(network)))
     if not names:
         return []
     return [f"left dense, as no dense or convolutional layer uses them: {describe_arrays(network, names)}"]
@@ -72,8 +84,8 @@ def note_unsupported(network: Network, where: Callable[[str], bool] | None) -> l
 
 def describe_arrays(network: Network, names: Sequence[str]) -> str:
     """Name some arrays for a message, with their fraction of the model's parameters."""
-    fraction = count_entries(network, names) / count_entries(network, network.parameters)
-    return f"{first_names(names, 3)} ({fraction:.0%} of the parameters)"
+    fraction = count_entries(network, names) / count_entries(network, network.parameter_names)
+    return f"{join_first_names(names, 3)} ({fraction:.0%} of the parameters)"
 
 
 def count_entries(network: Network, names: Sequence[str]) -> int:
@@ -81,7 +93,7 @@ def count_entries(network: Network, names: Sequence[str]) -> int:
     return sum(math.prod(network.arrays[name].shape) for name in set(names))
 
 
-def _find_tables(network: Network) -> set[str]:
+def _find_lookup_tables(network: Network) -> set[str]:
     """Return the names of the parameters that are tables of positions, tokens or biases, and not a layer's weights.
 
     A table is indexed by the data, is combined with them elementwise, or is itself the input of a layer.
@@ -98,12 +110,12 @@ def _find_tables(network: Network) -> set[str]:
             continue
 
         # Collect the arrays that the node uses directly, or through operands that do not depend on the data.
-        arrays = set(node.arrays).union(*(arrays_of_constant_node.get(operand, ()) for operand in node.inputs))
+        arrays = set(node.array_names).union(*(arrays_of_constant_node.get(operand, ()) for operand in node.inputs))
         if node.operation != "input" and all(operand in arrays_of_constant_node for operand in node.inputs):
             arrays_of_constant_node[number] = arrays
-        elif node.operation in _USES_OF_TABLES:
+        elif node.operation in _TABLE_OPS:
             tables.update(arrays)
-        elif node.operation in _INDEXING:
+        elif node.operation in _INDEXING_OPS:
             # Only a matrix counts, since an index into a stack of matrices selects an expert.
             tables.update(name for name in arrays if network.arrays[name].ndim == 2)
     return tables

@@ -11,8 +11,8 @@ import numpy as np
 
 from ...core.errors import InputError
 from ...parts._heap import trim_heap
-from .layer_solver import LayerProblem, Moments, Sample, measure_error, measure_moments
-from .network import Arrays, Layer, Network, Tensor
+from .layer_solver import CalibrationSample, LayerMoments, LayerProblem, measure_fit_errors, measure_moments
+from .network import ArraysByName, Layer, Network, Tensor
 from .unit_groups import UnitGroup
 
 
@@ -26,7 +26,7 @@ class State(NamedTuple):
     kept: list[np.ndarray]
 
     @property
-    def changed(self) -> dict[str, Tensor]:
+    def changed_arrays(self) -> dict[str, Tensor]:
         """The arrays of the finished steps."""
         return {name: array for name, array in self.arrays.items() if 0 not in array.shape}
 
@@ -47,20 +47,20 @@ class UnitTask(NamedTuple):
     units: np.ndarray | None = None
 
 
-class Fit(NamedTuple):
+class LayerFit(NamedTuple):
     """The new matrix of a layer, and what is added to its bias."""
 
     weights: Tensor
-    shift: Tensor
+    bias_shift: Tensor
 
 
 @dataclasses.dataclass
 class Pruner:
-    """Does `tasks` on a network. It fits on the batches with the numbers `calibration`, and tests on `held_out`."""
+    """Does `tasks` on a network. It fits on the batches with the numbers `calibration_batches`, and tests on `held_out_batches`."""
 
     network: Network
-    calibration: Sequence[int]
-    held_out: Sequence[int]
+    calibration_batches: Sequence[int]
+    held_out_batches: Sequence[int]
     tasks: Sequence[WeightTask | UnitTask] = ()
     _row_counts: dict[tuple[Layer, int | None], int] = dataclasses.field(default_factory=dict, init=False)
 
@@ -73,18 +73,18 @@ class Pruner:
     def step(self, state: State, number: int) -> State:
         """Do the task with this number, counted from 1."""
         task = self.tasks[number - 1]
-        changed = state.changed
+        changed = state.changed_arrays
         kept = list(state.kept)
         if isinstance(task, WeightTask):
             for layers in zip(*(layer.split_experts() for layer in task.layers), strict=True):
                 self._prune_weights(task._replace(layers=layers), changed)
         else:
             experts = [self._prune_units(task._replace(group=group), changed) for group in task.group.split_experts()]
-            kept[number - 1] = np.stack(experts) if task.group.experts else experts[0]
+            kept[number - 1] = np.stack(experts) if task.group.num_experts else experts[0]
         trim_heap()
         return State(state.arrays | changed, kept)
 
-    def find_underdetermined(self, steps: int) -> dict[str, tuple[int, int]]:
+    def find_underdetermined_layers(self, steps: int) -> dict[str, tuple[int, int]]:
         """Find the layers that had fewer rows of data than they have inputs, among those of the first `steps` tasks.
 
         Return the numbers of rows and of inputs by the name of the weights.
@@ -93,77 +93,89 @@ class Pruner:
         shortages = {}
         for task in self.tasks[:steps]:
             layer = task.layers[0] if isinstance(task, WeightTask) else task.group.consumers[0]
-            width = math.prod(self.network.arrays[layer.weight].shape[axis] for axis in layer.inputs)
+            width = math.prod(self.network.arrays[layer.weight].shape[axis] for axis in layer.input_axes)
             rows = min(map(self._count_rows, layer.split_experts()))
             if rows < width:
                 shortages[layer.weight] = (rows, width)
         return shortages
 
-    def read_samples(self, layer: Layer, changed: Arrays, batch: int, settled: int) -> Iterator[Sample]:
+    def read_samples(
+        self, layer: Layer, changed_arrays: ArraysByName, batch: int, first_changeable_node: int
+    ) -> Iterator[CalibrationSample]:
         """Yield a layer's inputs on one batch, in the model with the `changed` arrays and in the dense one.
 
         No later call changes a layer before the node `settled`.
         """
         network = self.network
         # A router may pick other tokens in the two models, so the rows of an expert have no counterparts.
-        is_comparable = bool(changed) and network.graph.uses[layer][0] not in network.graph.selections
-        references = network.read_inputs(None, batch, layer, settled) if is_comparable else iter(())
-        for inputs in network.read_inputs(changed, batch, layer, settled):
+        is_comparable = (
+            bool(changed_arrays) and network.graph.nodes_by_layer[layer][0] not in network.graph.row_selection_nodes
+        )
+        references = network.read_layer_inputs(None, batch, layer, first_changeable_node) if is_comparable else iter(())
+        for inputs in network.read_layer_inputs(changed_arrays, batch, layer, first_changeable_node):
             reference = next(references, inputs)
-            yield Sample(reference if reference.shape == inputs.shape else inputs, inputs)
+            yield CalibrationSample(reference if reference.shape == inputs.shape else inputs, inputs)
 
-    def measure(self, layers: Sequence[Layer], changed: Arrays, first: Layer) -> tuple[Tensor, Moments]:
+    def measure_input_moments(
+        self, layers: Sequence[Layer], changed_arrays: ArraysByName, first_changeable_layer: Layer
+    ) -> tuple[Tensor, LayerMoments]:
         """Measure the moments of the input that these layers share. Return their stacked matrices, and the moments.
 
-        The model has the `changed` arrays, and its layers before `first` will not change any more.
+        The model has the `changed_arrays` arrays, and its layers before `first_changeable_layer` will not change any more.
         """
         xp = self.network.xp
-        weights = xp.concatenate([layer.matrix(xp, self.network.arrays[layer.weight]) for layer in layers], 1)
-        samples = self._collect(layers[0], changed, self.calibration, first, weights)
+        weights = xp.concatenate([layer.weight_matrices(xp, self.network.arrays[layer.weight]) for layer in layers], 1)
+        samples = self._collect_samples(
+            layers[0], changed_arrays, self.calibration_batches, first_changeable_layer, weights
+        )
         moments = measure_moments(xp, weights, samples, center=layers[0].bias is not None)
         if not math.isfinite(float(moments.gram.sum() + moments.drift.sum())):
             got = f"batches for which the inputs of {layers[0].weight} are not finite"
-            raise InputError("data", got, "finite inputs that take the same path through the model, without overflow")
+            raise InputError(
+                "data", got, expected="finite inputs that take the same path through the model, without overflow"
+            )
         self._row_counts[layers[0], layers[0].expert] = moments.rows
         trim_heap()
         return weights, moments
 
-    def write(self, layer: Layer, fit: Fit, changed: dict[str, Tensor]) -> None:
-        """Store a layer's refitted weights in `changed`, and add `fit.shift` to its bias there.
+    def store_fit(self, layer: Layer, fit: LayerFit, changed_arrays: dict[str, Tensor]) -> None:
+        """Store a layer's refitted weights in `changed_arrays`, and add `fit.bias_shift` to its bias there.
 
-        `changed` holds the new arrays by name. The network's own arrays are copied first, and never modified.
+        `changed_arrays` holds the new arrays by name. The network's own arrays are copied first, and never modified.
         """
         xp = self.network.xp
 
         # Experts share one stacked array. Expert 0 copies it, and the later ones write into that copy.
         for name in filter(None, (layer.weight, layer.bias)):
-            if name not in changed or not layer.expert:
-                array = changed.get(name, self.network.arrays[name])
+            if name not in changed_arrays or not layer.expert:
+                array = changed_arrays.get(name, self.network.arrays[name])
                 # The copy is contiguous, as it would be after resuming.
-                changed[name] = xp.asarray(array.reshape(-1), copy=True).reshape(array.shape)
+                changed_arrays[name] = xp.asarray(array.reshape(-1), copy=True).reshape(array.shape)
 
-        # `view` and `select` return views of this layer's part of an array, so these assignments change `changed`.
-        weights_view = layer.view(xp, changed[layer.weight])
+        # `view_outputs_first` and `select_part` return views of this layer's part of an array, so these assignments change `changed_arrays`.
+        weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
         weights_view[...] = fit.weights.reshape(weights_view.shape)
         if layer.bias is not None:
-            bias = layer.select(changed[layer.bias])
-            bias[...] = bias + fit.shift.reshape(bias.shape)
+            bias = layer.select_part(changed_arrays[layer.bias])
+            bias[...] = bias + fit.bias_shift.reshape(bias.shape)
 
-    def _prune_weights(self, task: WeightTask, changed: dict[str, Tensor]) -> None:
-        """Make the layers of a task sparse, and store their new weights and biases in `changed`.
+    def _prune_weights(self, task: WeightTask, changed_arrays: dict[str, Tensor]) -> None:
+        """Make the layers of a task sparse, and store their new weights and biases in `changed_arrays`.
 
         The layers read the same input, so they share one Gram matrix. Their weights are stacked along the axis of the
         outputs, in an array of shape (groups, outputs, inputs).
         """
         xp = self.network.xp
         first_layer = task.layers[0]
-        stacked_weights, moments = self.measure(task.layers, changed, first_layer)
-        held_out_samples = list(self._collect(first_layer, changed, self.held_out, first_layer, stacked_weights))
+        stacked_weights, moments = self.measure_input_moments(task.layers, changed_arrays, first_layer)
+        held_out_samples = list(
+            self._collect_samples(first_layer, changed_arrays, self.held_out_batches, first_layer, stacked_weights)
+        )
 
         groups, _, input_count = stacked_weights.shape
         start = 0
         for layer in task.layers:
-            weight_count = math.prod(layer.select(self.network.arrays[layer.weight]).shape)
+            weight_count = math.prod(layer.select_part(self.network.arrays[layer.weight]).shape)
             output_rows = slice(start, start + weight_count // (groups * input_count))
             start = output_rows.stop
             dense_weights = stacked_weights[:, output_rows]
@@ -179,69 +191,80 @@ class Pruner:
 
             # Add the shift of the bias. The refit is kept only if, on held-out data, it beats the dense weights with
             # the same zeros.
-            refit = complete_fit(dense_weights, sparse_weights, layer_moments)
-            self.write(layer, self._validate(dense_weights, refit, held_out_samples), changed)
+            refit = add_bias_shift(dense_weights, sparse_weights, layer_moments)
+            self.store_fit(layer, self._choose_better_fit(dense_weights, refit, held_out_samples), changed_arrays)
 
-    def _prune_units(self, task: UnitTask, changed: dict[str, Tensor]) -> np.ndarray:
+    def _prune_units(self, task: UnitTask, changed_arrays: dict[str, Tensor]) -> np.ndarray:
         """Choose the units that a group keeps, refit the layers that read them, and return the kept units.
 
-        The refitted arrays are stored in `changed`, at their dense size and with zeros for the removed units.
+        The refitted arrays are stored in `changed_arrays`, at their dense size and with zeros for the removed units.
         `task.units` may prescribe the units; otherwise the `task.kept` units that the last reading layer needs most are
         chosen.
         """
         xp = self.network.xp
         consumers = list(task.group.consumers)
 
-        # `measure` returns a layer's matrix and the moments of its inputs. Its last argument is the first layer that
+        # `measure_input_moments` returns a layer's matrix and the moments of its inputs. Its last argument is the first layer that
         # may still change, before which the activations can be cached.
-        weights, moments = self.measure(consumers[-1:], changed, consumers[0])
+        weights, moments = self.measure_input_moments(consumers[-1:], changed_arrays, consumers[0])
         problem = LayerProblem(xp, weights, moments)
         units = task.units
         if units is None:
-            units = problem.choose_units(task.group.find_columns(consumers[-1], weights.shape[-1]), task.kept)
+            units = problem.choose_units(task.group.find_unit_columns(consumers[-1], weights.shape[-1]), task.kept)
 
         for layer in consumers:
             # With several readers, each is measured anew, since refitting one may change the inputs of the next.
             if len(consumers) > 1:
-                weights, moments = self.measure([layer], changed, consumers[0])
+                weights, moments = self.measure_input_moments([layer], changed_arrays, consumers[0])
                 problem = LayerProblem(xp, weights, moments)
-            kept_columns = task.group.find_columns(layer, weights.shape[-1])[units]
-            refit = complete_fit(weights, problem.fit_columns(kept_columns), moments)
+            kept_columns = task.group.find_unit_columns(layer, weights.shape[-1])[units]
+            refit = add_bias_shift(weights, problem.fit_columns(kept_columns), moments)
 
             # The refit is kept only if, on held-out data, it beats the dense weights with the same zeros.
-            held_out_samples = self._collect(layer, changed, self.held_out, consumers[0], weights)
-            self.write(layer, self._validate(weights, refit, held_out_samples), changed)
+            held_out_samples = self._collect_samples(
+                layer, changed_arrays, self.held_out_batches, consumers[0], weights
+            )
+            self.store_fit(layer, self._choose_better_fit(weights, refit, held_out_samples), changed_arrays)
         return units
 
-    def _validate(self, dense: Tensor, refit: Fit, held_out: Iterable[Sample]) -> Fit:
+    def _choose_better_fit(self, dense: Tensor, refit: LayerFit, held_out: Iterable[CalibrationSample]) -> LayerFit:
         """Return the refit if it wins on the held-out rows, and otherwise the dense weights with the same zeros."""
         xp = self.network.xp
-        plain = Fit(dense * (refit.weights != 0), xp.zeros_like(refit.shift))
+        plain = LayerFit(dense * (refit.weights != 0), xp.zeros_like(refit.bias_shift))
         errors = np.zeros(2)
         for sample in held_out:
-            errors += measure_error(xp, dense, sample, (refit, plain))
+            errors += measure_fit_errors(xp, dense, sample, (refit, plain))
         refit_error, plain_error = errors
         return refit if refit_error < plain_error else plain
 
-    def _collect(
-        self, layer: Layer, changed: Arrays, batches: Iterable[int], first: Layer, weights: Tensor
-    ) -> Iterator[Sample]:
-        """Yield the samples of a layer that have rows, in the type of `weights`. Layers before `first` are final."""
+    def _collect_samples(
+        self,
+        layer: Layer,
+        changed_arrays: ArraysByName,
+        batches: Iterable[int],
+        first_changeable_layer: Layer,
+        weights: Tensor,
+    ) -> Iterator[CalibrationSample]:
+        """Yield the samples of a layer that have rows, in the type of `weights`. Layers before `first_changeable_layer` are final."""
         xp = self.network.xp
         for batch in batches:
-            for sample in self.read_samples(layer, changed, batch, self.network.graph.uses[first][0]):
+            for sample in self.read_samples(
+                layer, changed_arrays, batch, self.network.graph.nodes_by_layer[first_changeable_layer][0]
+            ):
                 if sample.inputs.shape[1]:
-                    yield Sample(*(None if a is None else xp.asarray(a, dtype=weights.dtype) for a in sample))
+                    yield CalibrationSample(
+                        *(None if a is None else xp.asarray(a, dtype=weights.dtype) for a in sample)
+                    )
 
     def _count_rows(self, layer: Layer) -> int:
         """Return the number of a layer's rows in the calibration. Those of an earlier call's steps are counted anew."""
         if (layer, layer.expert) in self._row_counts:
             return self._row_counts[layer, layer.expert]
-        settled = self.network.graph.uses[layer][0]
-        pieces = (self.network.read_inputs(None, batch, layer, settled) for batch in self.calibration)
+        settled = self.network.graph.nodes_by_layer[layer][0]
+        pieces = (self.network.read_layer_inputs(None, batch, layer, settled) for batch in self.calibration_batches)
         return sum(inputs.shape[1] for batch_pieces in pieces for inputs in batch_pieces)
 
 
-def complete_fit(dense: Tensor, fitted: Tensor, moments: Moments) -> Fit:
+def add_bias_shift(dense: Tensor, fitted: Tensor, moments: LayerMoments) -> LayerFit:
     """Complete new weights by the shift of the bias that gives the layer's outputs the dense model's mean."""
-    return Fit(fitted, moments.mean @ (dense - fitted).mT + moments.mean_error)
+    return LayerFit(fitted, moments.mean @ (dense - fitted).mT + moments.mean_error)

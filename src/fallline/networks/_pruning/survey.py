@@ -9,58 +9,60 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .dimensions import Width
-from .layer_solver import LayerProblem, Moments
+from .dimensions import PrunableWidth
+from .layer_solver import LayerMoments, LayerProblem
 from .network import Layer, Tensor
-from .steps import Pruner, complete_fit
+from .steps import Pruner, add_bias_shift
 from .torch_network import TorchNetwork
 from .unit_groups import UnitGroup
 
 _TRIAL_FRACTIONS = (0.75, 0.5, 0.25, 0.0)  # of a width; 0 stands for its smallest count
 
 
-class Survey(NamedTuple):
-    """For each width and trial count, the refitted `arrays` at their dense size and the `units` that are kept.
+class TrialRefits(NamedTuple):
+    """For each width and trial count, the refitted `refitted_arrays` at their dense size and the `kept_units` that are kept.
 
     `head_rankings` orders the heads of each attention, the most needed first.
     """
 
-    arrays: dict[tuple[Width, int], dict[str, Tensor]]
-    units: dict[tuple[Width, int], dict[UnitGroup, np.ndarray]]
+    refitted_arrays: dict[tuple[PrunableWidth, int], dict[str, Tensor]]
+    kept_units: dict[tuple[PrunableWidth, int], dict[UnitGroup, np.ndarray]]
     head_rankings: dict[UnitGroup, np.ndarray]
 
 
-class _Measurement(NamedTuple):
+class _ConsumerStatistics(NamedTuple):
     """A layer that reads units, with its dense `weights`, the `moments` of its inputs, and their `problem`."""
 
     layer: Layer
     weights: Tensor
-    moments: Moments
+    moments: LayerMoments
     problem: LayerProblem
-    columns: np.ndarray  # row j has the inputs from unit j
+    columns_by_unit: np.ndarray  # row j has the inputs from unit j
 
 
-def list_trial_counts(width: Width) -> list[int]:
+def list_trial_unit_counts(width: PrunableWidth) -> list[int]:
     """Return the few counts of units, in falling order, at which the harm of narrowing a width is measured."""
     full, *smaller = width.counts
     nearest = {min(smaller, key=lambda count: abs(count - fraction * full)) for fraction in _TRIAL_FRACTIONS}
     return sorted(nearest, reverse=True)
 
 
-def survey_widths(network: TorchNetwork, widths: Sequence[Width], batches: Sequence[int]) -> Survey:
+def refit_at_trial_widths(
+    network: TorchNetwork, widths: Sequence[PrunableWidth], batches: Sequence[int]
+) -> TrialRefits:
     """Refit the layers of these widths at a few smaller numbers of units, so that the search can try those.
 
     A width has groups of units that shrink together, and a group's consumers are the layers that read its units. All
     consumers are measured in one pass of the dense model over the batches with these numbers. The survey has the
     refitted arrays and the kept units by (width, count), and a ranking of each attention's heads.
     """
-    pruner = Pruner(network, batches, held_out=())
-    survey = Survey(collections.defaultdict(dict), collections.defaultdict(dict), {})
+    pruner = Pruner(network, batches, held_out_batches=())
+    survey = TrialRefits(collections.defaultdict(dict), collections.defaultdict(dict), {})
     width_of = {group: width for width in widths for group in width.groups}
     attention_measurements = {}
 
     with contextlib.closing(network):
-        for group in sorted(width_of, key=lambda group: network.graph.uses[group.consumers[0]]):
+        for group in sorted(width_of, key=lambda group: network.graph.nodes_by_layer[group.consumers[0]]):
             width = width_of[group]
 
             # There is a list of the consumers' measurements for each expert. An ordinary group counts as one expert.
@@ -69,65 +71,66 @@ def survey_widths(network: TorchNetwork, widths: Sequence[Width], batches: Seque
                 attention_measurements[group] = measurements_by_expert[0]
             else:
                 # Rank the units, down to the fewest that the width allows, by their use to the last consumer.
-                min_units = width.spread(width.counts[-1])[group]
+                min_units = width.compute_units_per_group(width.counts[-1])[group]
                 last_measurements = [measurements[-1] for measurements in measurements_by_expert]
                 rankings = [
-                    measurement.problem.rank_units(measurement.columns, min_units) for measurement in last_measurements
+                    measurement.problem.rank_units(measurement.columns_by_unit, min_units)
+                    for measurement in last_measurements
                 ]
-                _refit(pruner, survey, width, group, measurements_by_expert, rankings)
+                _add_trial_refits(pruner, survey, width, group, measurements_by_expert, rankings)
 
     # An attention has a single consumer, its output projection.
     survey.head_rankings.update(
         _rank_heads({group: measurements[0] for group, measurements in attention_measurements.items()})
     )
     for group, measurements in attention_measurements.items():
-        _refit(pruner, survey, width_of[group], group, [measurements], [survey.head_rankings[group]])
+        _add_trial_refits(pruner, survey, width_of[group], group, [measurements], [survey.head_rankings[group]])
     return survey
 
 
-def _measure_consumers(pruner: Pruner, group: UnitGroup) -> list[_Measurement]:
+def _measure_consumers(pruner: Pruner, group: UnitGroup) -> list[_ConsumerStatistics]:
     """Measure the inputs of the layers that read a group, in the dense model."""
     measurements = []
     for layer in group.consumers:
-        weights, moments = pruner.measure([layer], {}, group.consumers[0])
+        weights, moments = pruner.measure_input_moments([layer], {}, group.consumers[0])
         problem = LayerProblem(pruner.network.xp, weights, moments)
-        columns = group.find_columns(layer, weights.shape[-1])
-        measurements.append(_Measurement(layer, weights, moments, problem, columns))
+        columns = group.find_unit_columns(layer, weights.shape[-1])
+        measurements.append(_ConsumerStatistics(layer, weights, moments, problem, columns))
     return measurements
 
 
-def _refit(
+def _add_trial_refits(
     pruner: Pruner,
-    survey: Survey,
-    width: Width,
+    trial_refits: TrialRefits,
+    width: PrunableWidth,
     group: UnitGroup,
-    experts: Sequence[Sequence[_Measurement]],
+    statistics_by_expert: Sequence[Sequence[_ConsumerStatistics]],
     rankings: Sequence[np.ndarray],
 ) -> None:
     """Refit the layers that read a group of units for each trial number of units, and add them to the survey.
 
-    `experts` has the measurements of these layers for each expert, and `rankings` orders each expert's units, the most
+    `statistics_by_expert` has the measurements of these layers for each expert, and `rankings` orders each expert's units, the most
     needed first. An ordinary group counts as one expert.
     """
-    for count in list_trial_counts(width):
-        kept = np.sort(np.stack(rankings)[:, : width.spread(count)[group]])
+    for count in list_trial_unit_counts(width):
+        kept = np.sort(np.stack(rankings)[:, : width.compute_units_per_group(count)[group]])
         changed = {}
-        for consumers, units in zip(experts, kept, strict=True):
+        for consumers, units in zip(statistics_by_expert, kept, strict=True):
             for layer, weights, moments, problem, columns in consumers:
                 fitted = problem.fit_columns(columns[units])
-                pruner.write(layer, complete_fit(weights, fitted, moments), changed)
-        survey.arrays[width, count].update(changed)
-        survey.units[width, count][group] = kept if group.experts else kept[0]
+                pruner.store_fit(layer, add_bias_shift(weights, fitted, moments), changed)
+        trial_refits.refitted_arrays[width, count].update(changed)
+        trial_refits.kept_units[width, count][group] = kept if group.num_experts else kept[0]
 
 
-def _rank_heads(attentions: dict[UnitGroup, _Measurement]) -> dict[UnitGroup, np.ndarray]:
+def _rank_heads(attentions: dict[UnitGroup, _ConsumerStatistics]) -> dict[UnitGroup, np.ndarray]:
     """Order the heads of each attention by their saliency, the most needed first.
 
     Attentions that share a table, as those of T5 share a position bias, must keep the same heads and get one order.
     """
     fractions = {}
     for group, output in attentions.items():
-        saliency = output.problem.measure_saliency(output.columns)
+        saliency = output.problem.measure_saliency(output.columns_by_unit)
         fractions[group] = saliency / (saliency.sum() or 1.0)
 
     rankings = {}

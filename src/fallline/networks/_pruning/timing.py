@@ -7,25 +7,25 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from ...core.models.tensors import pytorch
-from ...core.models.torch_state import random_state_kept
+from ...core.models.tensors import import_torch
+from ...core.models.torch_state import preserving_random_state
 from .network import Model
-from .torch_runner import Runner
+from .torch_runner import BatchRunner
 
-_MIN_READING = 0.03  # seconds; a faster model is called repeatedly, since some clocks tick only every 16 ms
+_MIN_TIMED_SECONDS = 0.03  # seconds; a faster model is called repeatedly, since some clocks tick only every 16 ms
 
 # A fast model gets further rounds, which cost little and make it likely that each batch has an undisturbed one.
-_MIN_DURATION = 2.0  # seconds for each round that is asked for
+_MIN_SECONDS_PER_ROUND = 2.0  # seconds for each round that is asked for
 _MAX_ROUNDS = 10
 
 
-def measure_speedup(runner: Runner, dense: Model, pruned: Model, batches: Sequence[int], rounds: int) -> float:
+def measure_speedup(runner: BatchRunner, dense: Model, pruned: Model, batches: Sequence[int], min_rounds: int) -> float:
     """Return the time of the dense model over that of the pruned one, summed over the batches with these numbers.
 
-    The models take turns for at least so many `rounds`, and fast ones for more. For each model and batch the least time
+    The models take turns for at least so many `min_rounds`, and fast ones for more. For each model and batch the least time
     counts, since other work on the machine can only add to it.
     """
-    torch = pytorch()
+    torch = import_torch()
     device = next(dense.parameters()).device
 
     # With a single thread, its CPU time leaves out the moments in which another process has its core.
@@ -34,41 +34,41 @@ def measure_speedup(runner: Runner, dense: Model, pruned: Model, batches: Sequen
 
     best_seconds = np.full((2, len(batches)), np.inf)
     start = clock()
-    with torch.no_grad(), random_state_kept(0):
-        for finished_rounds in range(1, max(rounds, _MAX_ROUNDS) + 1):
+    with torch.no_grad(), preserving_random_state(0):
+        for finished_rounds in range(1, max(min_rounds, _MAX_ROUNDS) + 1):
             for batch_index, batch in enumerate(batches):
                 for model_index, model in enumerate((dense, pruned)):
                     best_seconds[model_index, batch_index] = min(
-                        best_seconds[model_index, batch_index], _time_call(runner, model, batch, clock)
+                        best_seconds[model_index, batch_index], _time_forward_pass(runner, model, batch, clock)
                     )
-            if finished_rounds >= rounds and clock() - start >= rounds * _MIN_DURATION:
+            if finished_rounds >= min_rounds and clock() - start >= min_rounds * _MIN_SECONDS_PER_ROUND:
                 break
     dense_seconds, pruned_seconds = best_seconds.sum(1)
     return float(dense_seconds / pruned_seconds)
 
 
-def _time_call(runner: Runner, model: Model, batch: int, clock: Callable[[], float]) -> float:
+def _time_forward_pass(runner: BatchRunner, model: Model, batch: int, clock: Callable[[], float]) -> float:
     """Return the mean seconds of a forward pass on the batch with this number, as read from `clock`.
 
-    The pass is repeated until `_MIN_READING` seconds have accumulated, since some clocks tick coarsely.
+    The pass is repeated until `_MIN_TIMED_SECONDS` seconds have accumulated, since some clocks tick coarsely.
     """
     device = next(model.parameters()).device
     elapsed = 0.0
     calls = 0
-    while elapsed < _MIN_READING:
-        args, kwargs = runner.bind(model, batch)  # anew, since a model may change its inputs
+    while elapsed < _MIN_TIMED_SECONDS:
+        args, kwargs = runner.make_call_arguments(model, batch)  # anew, since a model may change its inputs
 
         # An accelerator works asynchronously, so its queue must be empty at both readings of the clock.
-        _wait_for(device)
+        _synchronize_device(device)
         start = clock()
         model(*args, **kwargs)
-        _wait_for(device)
+        _synchronize_device(device)
         elapsed += clock() - start
         calls += 1
     return elapsed / calls
 
 
-def _wait_for(device: Model) -> None:
+def _synchronize_device(device: Model) -> None:
     """Wait until an accelerator has done the work in its queue."""
     if device.type != "cpu":
-        pytorch().accelerator.synchronize(device)
+        import_torch().accelerator.synchronize(device)

@@ -8,213 +8,242 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 
 from ...core.errors import InputError
-from ...core.models._torch_copy import copy_module, forbid_parameters
-from ...core.models._torch_products import ATTENTION, Product, extract_patches, find_products, intercept
-from ...core.models.tensors import is_tensor, pytorch
-from ...core.models.torch_model import parameters_of
-from .network import Arrays, Batch, Layer, Model, Output, Tensor
-from .replay import Replay
+from ...core.models._torch_copy import copy_module, forbid_original_weights
+from ...core.models._torch_products import (
+    ATTENTION_FUNCTION_NAME,
+    LayerCall,
+    extract_patches,
+    find_layer_calls,
+    intercept_torch_calls,
+)
+from ...core.models.tensors import import_torch, is_tensor
+from ...core.models.torch_model import trainable_parameters
+from .network import ArraysByName, Batch, Layer, Model, ModelOutput, Tensor
+from .replay import ActivationCache
 from .torch_graph import TorchGraph
-from .torch_runner import Runner, find_tokens
+from .torch_runner import BatchRunner, find_token_mask
 
-_DECODER_INPUTS = ("decoder_input_ids", "decoder_inputs_embeds", "labels", "tgt")
+_DECODER_INPUT_NAMES = ("decoder_input_ids", "decoder_inputs_embeds", "labels", "tgt")
 
 
-class _Reached(BaseException):
+class _LayerReached(BaseException):
     """Ends a forward pass at the layer that is wanted. A model's own `except Exception` lets it through."""
 
 
 class TorchNetwork:
-    """See `Network`. `argument` names the batches in messages. `in_decoder` has the nodes of a decoder."""
+    """See `Network`. `argument` names the batches in messages. `decoder_nodes` has the nodes of a decoder."""
 
-    def __init__(self, module: Model, batches: Sequence[Batch], argument: str = "data"):
+    def __init__(self, module: Model, batches: Sequence[Batch], argument_name: str = "data"):
         """Check the module's parameters, make a dense and a pruned working copy, and record its graph."""
         self.module = module
-        self.xp = pytorch()
-        self.runner = Runner(module, batches, argument)
+        self.xp = import_torch()
+        self.runner = BatchRunner(module, batches, argument_name)
 
-        # `parameters` has the names of all parameters, also of frozen ones. `arrays` has the buffers too.
-        self.parameters = list(parameters_of(module, frozen=True))
-        self.arrays = {name: _detach(tensor) for name, tensor in _name_tensors(module).items()}
-        for name in self.parameters:
+        # `parameter_names` has the names of all parameters, also of frozen ones. `arrays` has the buffers too.
+        self.parameter_names = list(trainable_parameters(module, includes_frozen=True))
+        self.arrays = {name: _detach(tensor) for name, tensor in _get_tensors_by_name(module).items()}
+        for name in self.parameter_names:
             # The minimum and the maximum are finite only if all entries are.
             if not all(map(math.isfinite, self.arrays[name].aminmax())):
-                raise InputError("model", f"NaN or infinity in {name}", "finite parameters")
-        self.epsilon = max(float(self.xp.finfo(self.arrays[name].dtype).eps) for name in self.parameters)
+                raise InputError("model", got=f"NaN or infinity in {name}", expected="finite parameters")
+        self.machine_epsilon = max(float(self.xp.finfo(self.arrays[name].dtype).eps) for name in self.parameter_names)
 
-        # Both copies share the module's arrays at first. A `Replay` caches the results of finished submodules.
-        self._dense = Replay(make_traceable(self.assemble({})))
-        self._pruned = Replay(make_traceable(self.assemble({})))
-        self.graph = self._trace(self._dense.module)
+        # Both copies share the module's arrays at first. A `ActivationCache` caches the results of finished submodules.
+        self._dense_cache = ActivationCache(make_traceable(self.copy_sharing_weights({})))
+        self._pruned_cache = ActivationCache(make_traceable(self.copy_sharing_weights({})))
+        self.graph = self._record_graph(self._dense_cache.module)
         self._plan_skips = functools.lru_cache(1)(self.graph.plan_skips)
         self.find_residual_path = functools.cache(self.graph.find_residual_path)
-        self.in_decoder = self._find_decoder()
+        self.decoder_nodes = self._find_decoder_nodes()
 
         # Tell the runner how to read the model's output.
-        self._describe_output()
+        self._configure_output_reading()
 
-    def read_inputs(self, changed: Arrays | None, batch: int, layer: Layer, settled: int) -> Iterator[Tensor]:
+    def read_layer_inputs(
+        self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
+    ) -> Iterator[Tensor]:
         """Yield the inputs of a layer on one batch, in pieces of shape (groups, rows, inputs) and without padding
         tokens.
 
-        The model has the `changed` arrays, or is the dense one for None. `settled` is the number of the first node of
+        The model has the `changed_arrays` arrays, or is the dense one for None. `first_changeable_node` is the number of the first node of
         the graph that may still change, so the results of submodules before it are cached for the next call.
         """
-        uses = self.graph.uses[layer]
+        uses = self.graph.nodes_by_layer[layer]
         stops_at_first_use = len(uses) == 1 or layer.expert is not None
         operands = []  # pairs of an input and the window of the convolution, which is None for a dense layer
 
-        def observe(products: list[Product], compute: Callable[[], object], args: tuple) -> object:
+        def observe(products: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
             """Run one operation by `compute`. If this layer is among its `products` with weights, keep its operand."""
             for product in products:
                 if product.layer == layer and product.layer.expert == layer.expert:
-                    operands.append((product.read().clone(), product.window))
+                    operands.append((product.read_input().clone(), product.window))
                     if stops_at_first_use:
-                        raise _Reached
+                        raise _LayerReached
             return compute()
 
-        is_token = self._replay(changed, batch, layer, settled, observe)
+        is_token = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
 
         # Inside PyTorch's fused attention, the tokens run along the first axis.
-        is_sequence_first = self.graph.nodes[uses[0]].operation == ATTENTION
+        is_sequence_first = self.graph.nodes[uses[0]].operation == ATTENTION_FUNCTION_NAME
         for operand, window in operands:
             if window is None:
-                yield self.runner.flatten(operand, is_token, is_sequence_first=is_sequence_first)[None]
+                yield self.runner.flatten_to_token_rows(operand, is_token, is_sequence_first=is_sequence_first)[None]
             else:
                 yield from extract_patches(operand, window, layer.groups)
 
-    def read_stream(self, changed: Arrays | None, batch: int, layer: Layer, settled: int) -> tuple[Tensor, Tensor]:
+    def read_inputs_and_residual_stream(
+        self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
+    ) -> tuple[Tensor, Tensor]:
         """Return the inputs of a layer that adds to a residual stream, and the stream after that addition.
 
-        Both have the shape (1, rows, width), without padding tokens. The model has the `changed` arrays, or is the
-        dense one for None, and runs on the batch with this number. Results before the node `settled` are cached.
+        Both have the shape (1, rows, width), without padding tokens. The model has the `changed_arrays` arrays, or is the
+        dense one for None, and runs on the batch with this number. Results before the node `first_changeable_node` are cached.
         """
         # The operations from the layer to the sum are counted off as they occur.
         remaining_operations = [self.graph.nodes[number].operation for number in self.find_residual_path(layer)]
         chain = []  # the layer's input, its output, and the results along the path to the sum
 
-        def observe(products: list[Product], compute: Callable[[], object], args: tuple) -> object:
+        def observe(products: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
             """Run one operation, whose `products` are the layers in it, and extend the chain if it continues it.
 
             The forward pass ends at the residual sum.
             """
             result = compute()
             if products and products[0].layer == layer:
-                chain.extend([products[0].read().clone(), result])
+                chain.extend([products[0].read_input().clone(), result])
             elif chain and is_tensor(result) and any(operand is chain[-1] for operand in args):
                 chain.append(result)
                 remaining_operations.pop()
                 if not remaining_operations:
-                    raise _Reached
+                    raise _LayerReached
             return result
 
-        is_token = self._replay(changed, batch, layer, settled, observe)
+        is_token = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
         if remaining_operations:
-            raise InputError("data", f"a batch that bypasses {layer.weight}", "batches that take the same path")
-        return self.runner.flatten(chain[0], is_token)[None], self.runner.flatten(chain[-1], is_token)[None]
+            raise InputError(
+                "data", got=f"a batch that bypasses {layer.weight}", expected="batches that take the same path"
+            )
+        return self.runner.flatten_to_token_rows(chain[0], is_token)[None], self.runner.flatten_to_token_rows(
+            chain[-1], is_token
+        )[None]
 
-    def make_reader(self, changed: Arrays) -> Callable[[int], Output]:
-        return functools.partial(self.runner.read_output, make_traceable(self.assemble(changed)))
+    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
+        return functools.partial(self.runner.read_output, make_traceable(self.copy_sharing_weights(changed_arrays)))
 
-    def build(self, changed: Arrays) -> Model:
-        return self.assemble({name: changed[name] if name in changed else a.clone() for name, a in self.arrays.items()})
+    def build_model(self, changed_arrays: ArraysByName) -> Model:
+        return self.copy_sharing_weights(
+            {name: changed_arrays[name] if name in changed_arrays else a.clone() for name, a in self.arrays.items()}
+        )
 
-    def assemble(self, changed: Arrays) -> Model:
-        """Return a copy of the module in which the `changed` arrays, which may be smaller, replace its own.
+    def copy_sharing_weights(self, changed_arrays: ArraysByName) -> Model:
+        """Return a copy of the module in which the `changed_arrays` arrays, which may be smaller, replace its own.
 
         The other parameters share their memory with the original module.
         """
         replacements = {}  # the new tensors, by the `id` of the old ones
-        for name, tensor in _name_tensors(self.module).items():
+        for name, tensor in _get_tensors_by_name(self.module).items():
             if isinstance(tensor, self.xp.nn.Parameter):
-                array = changed.get(name, self.arrays[name])
+                array = changed_arrays.get(name, self.arrays[name])
                 replacements[id(tensor)] = self.xp.nn.Parameter(array, tensor.requires_grad)
-            elif name in changed:
-                replacements[id(tensor)] = changed[name]
+            elif name in changed_arrays:
+                replacements[id(tensor)] = changed_arrays[name]
         module = copy_module(self.module, replacements)
 
         # A layer that has shrunk must report its new size in attributes such as `out_features`.
-        for name, tensor in changed.items():
+        for name, tensor in changed_arrays.items():
             layer_path, _, attribute = name.rpartition(".")
             if tensor.shape != self.arrays[name].shape and attribute in ("weight", "running_mean"):
-                _update_sizes(module.get_submodule(layer_path), tensor.shape)
+                _update_size_attributes(module.get_submodule(layer_path), tensor.shape)
         return module
 
     def close(self) -> None:
-        self._dense.clear()
-        self._pruned.clear()
+        self._dense_cache.clear()
+        self._pruned_cache.clear()
 
-    def probe_last_layer(self) -> None:
+    def use_last_layer_as_output(self) -> None:
         """From now on, read the output of the last layer with a fixed number of rows in the place of the model's."""
         nodes = enumerate(self.graph.nodes)
-        layers = [node.layer for number, node in nodes if node.layer and number not in self.graph.selections]
-        self.runner.probe = layers[-1] if layers else None
+        layers = [node.layer for number, node in nodes if node.layer and number not in self.graph.row_selection_nodes]
+        self.runner.output_layer_override = layers[-1] if layers else None
 
-    def _trace(self, module: Model) -> TorchGraph:
+    def _record_graph(self, module: Model) -> TorchGraph:
         """Record a copy of the module on the first batch, and check that it does not call the original."""
-        args, kwargs = self.runner.bind(module, 0)
-        with forbid_parameters(self.module):
-            inputs = self.runner.name_inputs(args, kwargs)
-            return TorchGraph(module, inputs, lambda: self.runner.call(module, args, kwargs))
+        args, kwargs = self.runner.make_call_arguments(module, 0)
+        with forbid_original_weights(self.module):
+            inputs = self.runner.get_arguments_by_name(args, kwargs)
+            return TorchGraph(module, inputs, lambda: self.runner.call_seeded(module, args, kwargs))
 
-    def _find_decoder(self) -> set[int]:
+    def _find_decoder_nodes(self) -> set[int]:
         """Return the nodes that depend on the inputs of a decoder, whose rows have another padding."""
-        decoder = {number for name, number in self.graph.arguments.items() if name in _DECODER_INPUTS}
+        decoder = {number for name, number in self.graph.input_nodes.items() if name in _DECODER_INPUT_NAMES}
         for number, node in enumerate(self.graph.nodes):
             if decoder.intersection(node.inputs[:1] if node.layer else node.inputs):
                 decoder.add(number)
         return decoder
 
-    def _describe_output(self) -> None:
-        """Tell the runner how to read the model's output, by its `has_decoder`, `vocabulary` and `probe`."""
+    def _configure_output_reading(self) -> None:
+        """Tell the runner how to read the model's output, by its `has_decoder`, `vocabulary_size` and `probe`."""
         graph = self.graph
-        self.runner.has_decoder = bool(self.in_decoder)
+        self.runner.has_decoder = bool(self.decoder_nodes)
 
         # A model with an output layer (a "head") may predict tokens, so find the size of its vocabulary.
         embedding_tables = [self.arrays[name] for name in graph.find_embeddings() if self.arrays[name].ndim == 2]
-        if graph.find_heads():
+        if graph.find_output_layer_weights():
             # The longest table is that of the tokens, unless a model of few characters has more positions.
             lengths = [len(table) for table in embedding_tables]
             stated_size = getattr(getattr(self.module, "config", None), "vocab_size", 0)
-            self.runner.vocabulary = stated_size if stated_size in lengths else max(lengths, default=0)
+            self.runner.vocabulary_size = stated_size if stated_size in lengths else max(lengths, default=0)
 
         # A detector returns boxes that it selects by value, or passes them through NumPy, so that no output has a layer
-        # among its `sources`. Two such lists cannot be compared, so an inner layer is compared instead.
-        computed_outputs = [number for number in graph.outputs if graph.nodes[number].sources]
-        if not computed_outputs or computed_outputs[0] in graph.selections:
-            self.probe_last_layer()
+        # among its `upstream_layer_nodes`. Two such lists cannot be compared, so an inner layer is compared instead.
+        computed_outputs = [number for number in graph.output_nodes if graph.nodes[number].upstream_layer_nodes]
+        if not computed_outputs or computed_outputs[0] in graph.row_selection_nodes:
+            self.use_last_layer_as_output()
 
-    def _replay(self, changed: Arrays | None, batch: int, layer: Layer, settled: int, observe: Callable) -> Tensor:
+    def _run_until_layer(
+        self,
+        changed_arrays: ArraysByName | None,
+        batch: int,
+        layer: Layer,
+        first_changeable_node: int,
+        observe: Callable,
+    ) -> Tensor:
         """Run the model on the batch with this number under the control of `observe`, which ends the pass at `layer`.
 
         `observe(products, compute, operands)` is called for each operation of PyTorch. It gets the layers in that
-        operation, runs it by `compute()`, and may end the pass by raising `_Reached`. The model has the `changed`
-        arrays, or is the dense one for None. Submodules before the node `settled` replay their cached results.
+        operation, runs it by `compute()`, and may end the pass by raising `_LayerReached`. The model has the `changed_arrays`
+        arrays, or is the dense one for None. Submodules before the node `first_changeable_node` replay their cached results.
 
         Return a mask of shape (examples, tokens) that is False for the padding in the layer's input, or None if there
         is none that applies.
         """
         # The changed arrays are loaded into the pruned working copy, where they stay.
-        replay = self._dense if changed is None else self._pruned
+        replay = self._dense_cache if changed_arrays is None else self._pruned_cache
         parameter_names = {}
         for name, parameter in replay.module.named_parameters():
             parameter_names[id(parameter)] = name
-            if changed and name in changed:
-                parameter.data = changed[name]
+            if changed_arrays and name in changed_arrays:
+                parameter.data = changed_arrays[name]
 
         def handle(function: Callable, args: tuple, kwargs: dict) -> object:
-            products = find_products(function, args, kwargs, parameter_names, with_experts=True)
+            products = find_layer_calls(function, args, kwargs, parameter_names, with_experts=True)
             return observe(products, lambda: function(*args, **kwargs), (*args, *kwargs.values()))
 
-        args, kwargs = self.runner.bind(replay.module, batch)
-        with replay.skipping(batch, self._plan_skips(settled)), contextlib.suppress(_Reached), intercept(handle):
-            self.runner.call(replay.module, args, kwargs)
+        args, kwargs = self.runner.make_call_arguments(replay.module, batch)
+        with (
+            replay.skipping(batch, self._plan_skips(first_changeable_node)),
+            contextlib.suppress(_LayerReached),
+            intercept_torch_calls(handle),
+        ):
+            self.runner.call_seeded(replay.module, args, kwargs)
 
         # Rows that were selected by value, such as an expert's tokens, no longer line up with the padding mask.
-        layer_node = self.graph.uses[layer][0]
-        if layer_node in self.graph.selections:
+        layer_node = self.graph.nodes_by_layer[layer][0]
+        if layer_node in self.graph.row_selection_nodes:
             return None
-        return find_tokens(self.runner.name_inputs(args, kwargs), in_decoder=layer_node in self.in_decoder)
+        return find_token_mask(
+            self.runner.get_arguments_by_name(args, kwargs), in_decoder=layer_node in self.decoder_nodes
+        )
 
 
 def make_traceable(module: Model) -> Model:
@@ -226,7 +255,7 @@ def make_traceable(module: Model) -> Model:
     return module.eval()
 
 
-def _name_tensors(module: Model) -> dict[str, Tensor]:
+def _get_tensors_by_name(module: Model) -> dict[str, Tensor]:
     return dict(module.named_parameters()) | dict(module.named_buffers())
 
 
@@ -235,7 +264,7 @@ def _detach(tensor: Tensor) -> Tensor:
     return tensor.detach().clone() if tensor.is_inference() else tensor.detach()
 
 
-def _update_sizes(layer: Model, shape: Sequence[int]) -> None:
+def _update_size_attributes(layer: Model, shape: Sequence[int]) -> None:
     """Make the attributes of a layer of PyTorch or Transformers agree with the new shape of its weights."""
     sizes = dict.fromkeys(("out_features", "out_channels", "num_features", "num_parameters", "nx"), shape[0])
     if len(shape) > 1:

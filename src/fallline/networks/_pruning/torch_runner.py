@@ -6,33 +6,33 @@ import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 
-from ...core.errors import InputError, in_one_line
-from ...core.models._torch_products import find_products, intercept
-from ...core.models.tensors import arrays_in, as_tensor, is_tensor, map_arrays, pytorch
-from ...core.models.torch_state import random_state_kept
-from .batches import bind_batch
-from .network import Batch, Layer, Model, Output, Role, Tensor, widen
+from ...core.errors import InputError, summarize_error
+from ...core.models._torch_products import find_layer_calls, intercept_torch_calls
+from ...core.models.tensors import arrays_by_path, as_tensor, import_torch, is_tensor, map_arrays
+from ...core.models.torch_state import preserving_random_state
+from .batches import batch_to_call_arguments
+from .network import Batch, Layer, Model, ModelOutput, OutputRole, Tensor, promote_to_float32
 
 
-class Runner:
+class BatchRunner:
     """Runs `module`, and pruned copies of it, on `batches`. `argument` names the batches in messages.
 
-    Three attributes are set once the module's graph is known: whether it `has_decoder`; the size of its `vocabulary`,
-    if it predicts tokens; and a layer as the `probe` whose output stands for that of the model, if that is unusable.
+    Three attributes are set once the module's graph is known: whether it `has_decoder`; the size of its `vocabulary_size`,
+    if it predicts tokens; and a layer as the `output_layer_override` whose output stands for that of the model, if that is unusable.
     """
 
-    def __init__(self, module: Model, batches: Sequence[Batch], argument: str = "data"):
+    def __init__(self, module: Model, batches: Sequence[Batch], argument_name: str = "data"):
         self.batches = batches
         self.has_decoder = False
-        self.vocabulary = 0
-        self.probe: Layer | None = None
+        self.vocabulary_size = 0
+        self.output_layer_override: Layer | None = None
         self._forward = module.forward
         self._config = getattr(module, "config", None)
-        self._argument = argument
-        self._parameter_names = list(inspect.signature(module.forward).parameters)
+        self._argument_name = argument_name
+        self._forward_argument_names = list(inspect.signature(module.forward).parameters)
         self._is_sequence_first = any(getattr(part, "batch_first", None) is False for part in module.modules())
 
-    def bind(self, module: Model, batch: int) -> tuple[tuple, dict[str, Tensor]]:
+    def make_call_arguments(self, module: Model, batch_index: int) -> tuple[tuple, dict[str, Tensor]]:
         """Return the arguments for the batch with this number, as new tensors with the module's device and type."""
         weight = next(parameter for parameter in module.parameters() if parameter.is_floating_point())
 
@@ -41,65 +41,74 @@ class Runner:
             return tensor.to(weight.device, weight.dtype if tensor.is_floating_point() else None, copy=True)
 
         needs_labels = getattr(self._config, "is_encoder_decoder", False)
-        args, kwargs = map_arrays(convert, bind_batch(self._forward, self.batches[batch], needs_labels=needs_labels))
-        if "use_cache" in self._parameter_names[len(args) :]:
+        args, kwargs = map_arrays(
+            convert, batch_to_call_arguments(self._forward, self.batches[batch_index], needs_labels=needs_labels)
+        )
+        if "use_cache" in self._forward_argument_names[len(args) :]:
             kwargs["use_cache"] = False
         return args, kwargs
 
-    def name_inputs(self, args: tuple, kwargs: dict[str, Tensor]) -> dict[str, Tensor]:
+    def get_arguments_by_name(self, args: tuple, kwargs: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return all arguments of a call by name."""
         if args and hasattr(args[0], "keys"):
             return dict(args[0]) | kwargs
-        return dict(zip(self._parameter_names, args, strict=False)) | kwargs
+        return dict(zip(self._forward_argument_names, args, strict=False)) | kwargs
 
-    def call(self, module: Model, args: tuple, kwargs: dict[str, Tensor], *, with_gradient: bool = False) -> object:
+    def call_seeded(
+        self, module: Model, args: tuple, kwargs: dict[str, Tensor], *, with_gradient: bool = False
+    ) -> object:
         """Call a module with seeded random generators, whose states are restored afterward, and return its result.
 
         An error of the model is blamed on the batch and raised as an `InputError`. Errors of the system, such as a lack
         of memory, pass unchanged.
         """
-        torch = pytorch()
+        torch = import_torch()
         try:
-            with torch.set_grad_enabled(with_gradient), random_state_kept(0):
+            with torch.set_grad_enabled(with_gradient), preserving_random_state(0):
                 return module(*args, **kwargs)
         except (OSError, MemoryError, torch.OutOfMemoryError, InputError):
             raise
         except Exception as error:
-            got = f"a batch for which the model fails with {in_one_line(error)}"
+            got = f"a batch for which the model fails with {summarize_error(error)}"
             expected = "the model's input with its batch axis, as from a DataLoader, or a mapping of keyword arguments"
             if getattr(self._config, "is_encoder_decoder", False):
                 expected = "a mapping with the encoder's input, and `decoder_input_ids` or `labels`"
-            raise InputError(self._argument, got, expected) from error
+            raise InputError(self._argument_name, got, expected) from error
 
-    def read_output(self, module: Model, batch: int, *, with_gradient: bool = False) -> Output:
+    def read_output(self, module: Model, batch_index: int, *, with_gradient: bool = False) -> ModelOutput:
         """Run a module on the batch with this number, and return its main output as rows, without padding tokens.
 
-        If `self.probe` is set, the output of that layer is returned in the place of the model's.
+        If `self.output_layer_override` is set, the output of that layer is returned in the place of the model's.
         """
-        args, kwargs = self.bind(module, batch)
-        parameter_names = {id(parameter): name for name, parameter in module.named_parameters()} if self.probe else {}
+        args, kwargs = self.make_call_arguments(module, batch_index)
+        parameter_names = (
+            {id(parameter): name for name, parameter in module.named_parameters()} if self.output_layer_override else {}
+        )
         probe_outputs = []  # the outputs of the layer that stands for the model, if there is one
 
         def observe(function: Callable, args: tuple, kwargs: dict) -> object:
             """Make a call of PyTorch, and keep its result if it is that of the probed layer."""
             result = function(*args, **kwargs)
             if parameter_names and any(
-                product.layer == self.probe for product in find_products(function, args, kwargs, parameter_names)
+                product.layer == self.output_layer_override
+                for product in find_layer_calls(function, args, kwargs, parameter_names)
             ):
-                probe_outputs.append(next(iter(arrays_in(result).values())).clone())
+                probe_outputs.append(next(iter(arrays_by_path(result).values())).clone())
             return result
 
         # Operations are intercepted also without a probe, so that the module takes the same path as when its graph was
         # recorded.
-        with intercept(observe):
-            result = self.call(module, args, kwargs, with_gradient=with_gradient)
-        is_token = find_tokens(self.name_inputs(args, kwargs), in_decoder=self.has_decoder)
-        return self._interpret(probe_outputs[0] if probe_outputs else result, is_token)
+        with intercept_torch_calls(observe):
+            result = self.call_seeded(module, args, kwargs, with_gradient=with_gradient)
+        is_token = find_token_mask(self.get_arguments_by_name(args, kwargs), in_decoder=self.has_decoder)
+        return self._interpret_output(probe_outputs[0] if probe_outputs else result, is_token)
 
-    def flatten(self, tensor: Tensor, is_token: Tensor | None, *, is_sequence_first: bool = False) -> Tensor:
+    def flatten_to_token_rows(
+        self, tensor: Tensor, is_token: Tensor | None, *, is_sequence_first: bool = False
+    ) -> Tensor:
         """Return the vectors along the last axis as rows. Where each position has one, padding is left out.
 
-        `is_token` is a table of examples by positions, from `find_tokens`.
+        `is_token` is a table of examples by positions, from `find_token_mask`.
         """
         rows = tensor.reshape(-1, tensor.shape[-1])
         if is_token is None or is_token.ndim != 2 or math.prod(is_token.shape) != len(rows):
@@ -117,9 +126,9 @@ class Runner:
             tensor = tensor.reshape(-1, 1)
         elif tensor.ndim > 3:  # feature maps have their channels first
             tensor = tensor.movedim(1, -1)
-        return widen(pytorch(), self.flatten(tensor, is_token).clone())
+        return promote_to_float32(import_torch(), self.flatten_to_token_rows(tensor, is_token).clone())
 
-    def _interpret(self, result: object, is_token: Tensor | None) -> Output:
+    def _interpret_output(self, result: object, is_token: Tensor | None) -> ModelOutput:
         """Turn a model's result into rows of its main tensor, and tell if they are logits, embeddings or values.
 
         The kind is told from the names that Transformers gives its outputs. `is_token` is False for padding, which is
@@ -129,18 +138,22 @@ class Runner:
         fields = result if isinstance(result, Mapping) else {}
         logits = getattr(result, "logits", fields.get("logits"))
         sentence_embeddings = fields.get("sentence_embedding")
-        candidates: list[Tensor] = [logits, sentence_embeddings, *arrays_in(result).values()]
+        candidates: list[Tensor] = [logits, sentence_embeddings, *arrays_by_path(result).values()]
         tensors = [candidate for candidate in candidates if is_tensor(candidate) and candidate.is_floating_point()]
         if not tensors:
-            raise InputError("model", f"one that returns {type(result).__name__}", "floating tensors as outputs")
+            raise InputError(
+                "model", got=f"one that returns {type(result).__name__}", expected="floating tensors as outputs"
+            )
         main_tensor = next((tensor for tensor in tensors if tensor.ndim), tensors[0])
         rows = self.flatten_features(main_tensor, is_token)
 
         # Embeddings also come with one vector for each example, which for hidden states is their mean.
         if main_tensor is sentence_embeddings:
-            return Output(rows, Role.EMBEDDINGS, rows)
+            return ModelOutput(rows, OutputRole.EMBEDDINGS, rows)
         if main_tensor is fields.get("last_hidden_state"):
-            return Output(rows, Role.EMBEDDINGS, _pool(widen(pytorch(), main_tensor), is_token))
+            return ModelOutput(
+                rows, OutputRole.EMBEDDINGS, _mean_pool(promote_to_float32(import_torch(), main_tensor), is_token)
+            )
 
         is_regression = rows.shape[1] == 1 or getattr(self._config, "problem_type", None) == "regression"
         has_logits = main_tensor is logits and not is_regression
@@ -148,12 +161,12 @@ class Runner:
             rows = rows - rows.mean(1, keepdim=True)
 
         # The shape (examples, tokens, vocabulary) identifies a language model.
-        if main_tensor.ndim == 3 and rows.shape[1] == self.vocabulary:
-            return Output(rows, Role.TOKENS)
-        return Output(rows, Role.CLASSES if has_logits else Role.VALUES)
+        if main_tensor.ndim == 3 and rows.shape[1] == self.vocabulary_size:
+            return ModelOutput(rows, OutputRole.TOKENS)
+        return ModelOutput(rows, OutputRole.CLASSES if has_logits else OutputRole.VALUES)
 
 
-def find_tokens(inputs: Mapping[str, Tensor], *, in_decoder: bool) -> Tensor | None:
+def find_token_mask(inputs: Mapping[str, Tensor], *, in_decoder: bool) -> Tensor | None:
     """Return a table of examples by positions, False for padding, from the masks of Transformers and of PyTorch."""
     attention = inputs.get("decoder_attention_mask" if in_decoder else "attention_mask")
     padding = inputs.get("tgt_key_padding_mask" if in_decoder else "src_key_padding_mask")
@@ -166,7 +179,7 @@ def find_tokens(inputs: Mapping[str, Tensor], *, in_decoder: bool) -> Tensor | N
     return None
 
 
-def _pool(features: Tensor, is_token: Tensor | None) -> Tensor:
+def _mean_pool(features: Tensor, is_token: Tensor | None) -> Tensor:
     """Return for each example the mean of its features over the real tokens, or over the pixels."""
     if features.ndim < 3:
         return features

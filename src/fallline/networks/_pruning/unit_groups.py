@@ -16,16 +16,16 @@ import numpy as np
 import scipy
 
 from ...core.errors import InputError
-from .network import SUMS, Arrays, Graph, Layer, Network, Tensor
+from .network import ADDITION_OPS, ArraysByName, Graph, Layer, Network, Tensor
 
 WIDTH_MULTIPLE = 8  # fast matrix products need such widths, and the kernels for stacked experts accept no others
 
 # Operations that mix channels. The forward pass would reject them too, but at the cost of a pass for each group.
-_MIXING = re.compile("attention|softmax|mm$|matmul|einsum|dot_general|(layer|group|rms)_norm")
-_AFFINE = ("batch_norm", "dropout", "pad")
+_CHANNEL_MIXING_PATTERN = re.compile("attention|softmax|mm$|matmul|einsum|dot_general|(layer|group|rms)_norm")
+_AFFINE_OPS = ("batch_norm", "dropout", "pad")
 
 
-class Member(NamedTuple):
+class UnitAxis(NamedTuple):
     """An axis of an array. Row j of `positions` has those along it that belong to unit j."""
 
     array: str
@@ -35,17 +35,17 @@ class Member(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class UnitGroup:
-    """`count` units, which the `producers` write and the `consumers` read. The consumers' `members` come last."""
+    """`num_units` units, which the `producers` write and the `consumers` read. The consumers' `members` come last."""
 
-    count: int
+    num_units: int
     producers: tuple[Layer, ...]
     consumers: tuple[Layer, ...]
-    members: tuple[Member, ...]
+    members: tuple[UnitAxis, ...]
     has_activation: bool
 
     @property
-    def experts(self) -> int:
-        """The number of stacked experts, each of which has `count` units of its own; 0 for an ordinary group."""
+    def num_experts(self) -> int:
+        """The number of stacked experts, each of which has `num_units` units of its own; 0 for an ordinary group."""
         return self.consumers[0].experts
 
     def split_experts(self) -> list[UnitGroup]:
@@ -53,21 +53,21 @@ class UnitGroup:
         by_expert = zip(*(layer.split_experts() for layer in self.consumers), strict=True)
         return [dataclasses.replace(self, consumers=consumers) for consumers in by_expert]
 
-    def find_columns(self, consumer: Layer, width: int) -> np.ndarray:
+    def find_unit_columns(self, consumer: Layer, width: int) -> np.ndarray:
         """Return a matrix whose row j has the columns that unit j feeds in the weight matrix of the layer `consumer`.
 
         That matrix has `width` columns. For a convolution they are all input channels for each position of the kernel
         in turn, so a unit has its channels once for each position.
         """
-        input_axis = (consumer.weight, consumer.inputs[-1])
+        input_axis = (consumer.weight, consumer.input_axes[-1])
         channels = next(member.positions for member in self.members if (member.array, member.axis) == input_axis)
         kernel_offsets = np.arange(0, width, channels.size)
-        return (channels[:, :, None] + kernel_offsets).reshape(self.count, -1)
+        return (channels[:, :, None] + kernel_offsets).reshape(self.num_units, -1)
 
-    def count_kept(self, sparsity: float) -> int:
+    def count_kept_units(self, sparsity: float) -> int:
         """Return the number of units that are left at a sparsity: at least one."""
-        count = max(1, self.count - round(sparsity * self.count))
-        if self.experts and self.count % WIDTH_MULTIPLE == 0:
+        count = max(1, self.num_units - round(sparsity * self.num_units))
+        if self.num_experts and self.num_units % WIDTH_MULTIPLE == 0:
             return max(1, round(count / WIDTH_MULTIPLE)) * WIDTH_MULTIPLE
         return count
 
@@ -86,38 +86,40 @@ def find_unit_groups(network: Network) -> list[UnitGroup]:
         # as a depthwise one, stays inside its component like any other operation.
         if node.layer and node.layer.groups == 1:
             readers.setdefault(node.inputs[0], []).append(node.layer)
-            components.merge(number, graph.uses[node.layer][0])
+            components.merge(number, graph.nodes_by_layer[node.layer][0])
         else:
             for operand in node.inputs:
-                # An operand without `sources` comes from no layer: inputs and constants connect nothing.
-                if graph.nodes[operand].sources:
+                # An operand without `upstream_layer_nodes` comes from no layer: inputs and constants connect nothing.
+                if graph.nodes[operand].upstream_layer_nodes:
                     components.merge(number, operand)
 
     groups = []
     for component in map(sorted, components.subsets()):
         consumers = list(dict.fromkeys(layer for number in component for layer in readers.get(number, ())))
-        consumers.sort(key=graph.uses.__getitem__)
-        group = _propose(network, component, consumers) if consumers else None
+        consumers.sort(key=graph.nodes_by_layer.__getitem__)
+        group = _propose_unit_group(network, component, consumers) if consumers else None
         if group is not None:
             groups.append(group)
-    groups.sort(key=lambda group: graph.uses[group.consumers[0]])
-    return _confirm(network, groups)
+    groups.sort(key=lambda group: graph.nodes_by_layer[group.consumers[0]])
+    return _filter_removable_groups(network, groups)
 
 
-def remove_units(network: Network, changed: Arrays, kept: Mapping[UnitGroup, np.ndarray]) -> dict[str, Tensor]:
-    """Return the `changed` arrays, together with the arrays of the groups in `kept` cut down to the kept units.
+def remove_units(
+    network: Network, changed_arrays: ArraysByName, kept_units: Mapping[UnitGroup, np.ndarray]
+) -> dict[str, Tensor]:
+    """Return the `changed_arrays` arrays, together with the arrays of the groups in `kept_units` cut down to the kept units.
 
-    `kept` has the numbers of the units for each group; for stacked experts, a row of them for each expert. Arrays that
-    are not in `changed` are taken from the network. Groups that share an array must keep the same units.
+    `kept_units` has the numbers of the units for each group; for stacked experts, a row of them for each expert. Arrays that
+    are not in `changed_arrays` are taken from the network. Groups that share an array must keep the same units.
     """
     kept_positions = {}  # the positions that stay, by the name of an array and one of its axes
 
     # Row j of a member's `positions` has the indices of unit j along the axis of the named array.
-    for group, units in kept.items():
+    for group, units in kept_units.items():
         for name, axis, positions in group.members:
             kept_positions[name, axis] = np.sort(positions[units].reshape(*units.shape[:-1], -1))
 
-    arrays = dict(changed)
+    arrays = dict(changed_arrays)
     for (name, axis), positions in kept_positions.items():
         array = arrays.get(name, network.arrays[name])
         if positions.ndim == 1:
@@ -129,28 +131,28 @@ def remove_units(network: Network, changed: Arrays, kept: Mapping[UnitGroup, np.
     return arrays
 
 
-def silence_units(network: Network, kept: Mapping[UnitGroup, np.ndarray]) -> dict[str, Tensor]:
-    """Return the weights of the groups' consumers, with zeros for all but the `kept` units."""
+def zero_outgoing_weights(network: Network, kept_units: Mapping[UnitGroup, np.ndarray]) -> dict[str, Tensor]:
+    """Return the weights of the groups' consumers, with zeros for all but the `kept_units` units."""
     arrays = {}
-    for group, units in kept.items():
+    for group, units in kept_units.items():
         for name, axis, positions in group.members[-len(group.consumers) :]:
             arrays[name] = network.xp.asarray(network.arrays[name], copy=True)
             network.xp.moveaxis(arrays[name], axis, 0)[np.delete(positions, units, axis=0).ravel()] = 0
     return arrays
 
 
-def are_close(network: Network, actual: Tensor, expected: Tensor) -> bool:
+def are_outputs_close(network: Network, actual: Tensor, expected: Tensor) -> bool:
     """Whether two outputs agree to half of the model's digits."""
     if actual.shape != expected.shape:
         return False
-    return float(((actual - expected) ** 2).sum()) <= network.epsilon * float((expected**2).sum())
+    return float(((actual - expected) ** 2).sum()) <= network.machine_epsilon * float((expected**2).sum())
 
 
 def _take(array: Tensor, axis: int, positions: np.ndarray) -> Tensor:
     return array[(slice(None),) * axis + (positions,)]
 
 
-def _propose(network: Network, component: Sequence[int], consumers: Sequence[Layer]) -> UnitGroup | None:
+def _propose_unit_group(network: Network, component: Sequence[int], consumers: Sequence[Layer]) -> UnitGroup | None:
     """Describe the hidden units in a connected component of the graph, or return None if it has no removable ones.
 
     `component` has the numbers of its nodes. The producers are the layers in it, and the `consumers` are the layers
@@ -163,8 +165,8 @@ def _propose(network: Network, component: Sequence[int], consumers: Sequence[Lay
         return None
 
     # An axis is a pair (name of an array, axis). The shortest has one entry for each unit; others may have several.
-    output_axes = [(layer.weight, layer.outputs[0]) for layer in producers]
-    input_axes = [(layer.weight, layer.inputs[-1]) for layer in consumers]
+    output_axes = [(layer.weight, layer.output_axes[0]) for layer in producers]
+    input_axes = [(layer.weight, layer.input_axes[-1]) for layer in consumers]
     widths = [network.arrays[name].shape[axis] for name, axis in output_axes + input_axes]
     unit_count = min(widths)
     divides_all_widths = not any(width % unit_count for width in widths)
@@ -173,7 +175,7 @@ def _propose(network: Network, component: Sequence[int], consumers: Sequence[Lay
         return None
 
     # Biases, normalizations and slopes are vectors, possibly with further axes of length 1.
-    for name in graph.find_side_arrays(component) + [layer.bias for layer in producers if layer.bias]:
+    for name in graph.find_non_layer_arrays(component) + [layer.bias for layer in producers if layer.bias]:
         shape = tuple(network.arrays[name].shape)
         length = math.prod(shape)
         if length in widths and length in shape:
@@ -181,14 +183,14 @@ def _propose(network: Network, component: Sequence[int], consumers: Sequence[Lay
 
     # Arrange the indices of each axis with a row for each unit. A fused gate lists all units and then all again (order
     # "F"). A flattened feature map with its channels first has the pixels of a unit together (order "C").
-    has_channels_first = len(producers[0].inputs) > 1 and producers[0].outputs == (0,)
+    has_channels_first = len(producers[0].input_axes) > 1 and producers[0].output_axes == (0,)
     members = []
     for name, axis in dict.fromkeys(output_axes + input_axes):
         positions = np.arange(network.arrays[name].shape[axis])
         order = "C" if has_channels_first and (name, axis) in input_axes else "F"
-        members.append(Member(name, axis, positions.reshape(unit_count, -1, order=order)))
+        members.append(UnitAxis(name, axis, positions.reshape(unit_count, -1, order=order)))
 
-    has_activation = any(not node.layer and node.operation not in _AFFINE for node in nodes)
+    has_activation = any(not node.layer and node.operation not in _AFFINE_OPS for node in nodes)
     return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(members), has_activation)
 
 
@@ -202,42 +204,46 @@ def _is_channelwise(
     # More consumers than ungrouped producers mean that the network branches here. A gate, as in squeeze-and-excitation,
     # has several of both.
     has_branch = len(consumers) > sum(layer.groups == 1 for layer in producers)
-    is_output = not set(component).isdisjoint(graph.outputs)
+    is_output = not set(component).isdisjoint(graph.output_nodes)
 
     # The units cannot be located in a layer that is a part of a fused matrix, or has several output axes.
     layers = (*producers, *consumers)
-    is_packed = any(layer.part or len(layer.outputs) != 1 for layer in layers)
+    is_packed = any(layer.part or len(layer.output_axes) != 1 for layer in layers)
     if has_branch or is_output or is_packed or len({layer.experts for layer in layers}) > 1:
         return False
 
     for node in (graph.nodes[number] for number in component if not graph.nodes[number].layer):
         operands = [graph.nodes[number] for number in node.inputs]
 
-        # A residual sum adds values with different `sources`, the nearest layers before them. A bias is an array
+        # A residual sum adds values with different `upstream_layer_nodes`, the nearest layers before them. A bias is an array
         # without inputs, and does not count.
-        operand_sources = {operand.sources for operand in operands if operand.inputs or not operand.arrays}
-        is_residual_sum = node.operation in SUMS and len(operand_sources) > 1
-        if is_residual_sum or _MIXING.search(node.operation):
+        operand_sources = {
+            operand.upstream_layer_nodes for operand in operands if operand.inputs or not operand.array_names
+        }
+        is_residual_sum = node.operation in ADDITION_OPS and len(operand_sources) > 1
+        if is_residual_sum or _CHANNEL_MIXING_PATTERN.search(node.operation):
             return False
     return True
 
 
-def _confirm(network: Network, groups: list[UnitGroup]) -> list[UnitGroup]:
+def _filter_removable_groups(network: Network, groups: list[UnitGroup]) -> list[UnitGroup]:
     """Return the groups that pass `_is_removable`. One pass tests them all, and bisection finds those that fail."""
     if not groups or _is_removable(network, groups):
         return groups
     if len(groups) == 1:
         return []
     half = len(groups) // 2
-    return _confirm(network, groups[:half]) + _confirm(network, groups[half:])
+    return _filter_removable_groups(network, groups[:half]) + _filter_removable_groups(network, groups[half:])
 
 
 def _is_removable(network: Network, groups: Sequence[UnitGroup]) -> bool:
     """Whether removing a random quarter of the units does the same as setting their outgoing weights to 0."""
     generator = np.random.default_rng(0)
-    kept = {group: generator.permutation(group.count)[: group.count * 3 // 4] for group in groups}
+    kept = {group: generator.permutation(group.num_units)[: group.num_units * 3 // 4] for group in groups}
     try:
-        output = network.make_reader(remove_units(network, {}, kept))(0)
+        output = network.make_output_function(remove_units(network, {}, kept))(0)
     except (InputError, IndexError):  # the model's code relies on the number of units
         return False
-    return are_close(network, output.rows, network.make_reader(silence_units(network, kept))(0).rows)
+    return are_outputs_close(
+        network, output.rows, network.make_output_function(zero_outgoing_weights(network, kept))(0).rows
+    )

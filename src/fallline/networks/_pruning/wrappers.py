@@ -11,26 +11,28 @@ import os
 import re
 from collections.abc import Callable
 
-from ...core.errors import InputError, in_one_line, warn
+from ...core.errors import InputError, summarize_error, warn_user
 from ...core.models._torch_copy import copy_module
-from ...core.models.tensors import pytorch
-from ...core.models.torch_state import random_state_kept
+from ...core.models.tensors import import_torch
+from ...core.models.torch_state import preserving_random_state
 from .network import Model, Tensor
 from .result import PrunedModel
 
-_PACKED = 2**24  # no table of indices has such an entry, but weights that are packed into 32 bits do
+_PACKED_WEIGHT_THRESHOLD = 2**24  # no table of indices has such an entry, but weights that are packed into 32 bits do
 _PEFT_PREFIX = "base_model.model."
-_ADAPTER_LEVELS = re.compile(r"\.(base_layer|modules_to_save\.[^.]+)(?=\.)")  # what PEFT inserts into a weight's path
+_ADAPTER_PATH_PATTERN = re.compile(
+    r"\.(base_layer|modules_to_save\.[^.]+)(?=\.)"
+)  # what PEFT inserts into a weight's path
 
 
-def unwrap(module: Model) -> Model:
+def strip_module_wrappers(module: Model) -> Model:
     """Return the module inside the wrappers of `torch.compile` and of data parallelism."""
-    torch = pytorch()
+    torch = import_torch()
     if isinstance(module, torch.jit.ScriptModule):
-        raise InputError("model", "a TorchScript module", "the module from which it was made")
+        raise InputError("model", got="a TorchScript module", expected="the module from which it was made")
     if isinstance(module, torch.nn.DataParallel | torch.nn.parallel.DistributedDataParallel):
-        return unwrap(module.module)
-    return unwrap(module._orig_mod) if hasattr(module, "_orig_mod") else module
+        return strip_module_wrappers(module.module)
+    return strip_module_wrappers(module._orig_mod) if hasattr(module, "_orig_mod") else module
 
 
 def check_plain_weights(module: Model) -> None:
@@ -39,15 +41,15 @@ def check_plain_weights(module: Model) -> None:
         name = prefix or type(part).__name__
         if getattr(getattr(part, "_hf_hook", None), "offload", False):
             expected = "a model whose weights are all in memory: load it without `device_map`"
-            raise InputError("model", f"one whose weights are offloaded, as in {name}", expected)
+            raise InputError("model", got=f"one whose weights are offloaded, as in {name}", expected=expected)
         if _is_quantized(part):
             expected = "floating-point weights: prune the original model, and quantize the result"
-            raise InputError("model", f"one that is quantized, as in {name}", expected)
+            raise InputError("model", got=f"one that is quantized, as in {name}", expected=expected)
 
 
 def _is_quantized(layer: Model) -> bool:
     """Whether a module is quantized: it is marked as such, or its own weights are integers, 8-bit numbers or packed."""
-    torch = pytorch()
+    torch = import_torch()
 
     # PyTorch's quantized layers and the quantized models of Transformers have these attributes.
     if hasattr(layer, "_packed_params") or getattr(layer, "hf_quantizer", None) is not None:
@@ -61,7 +63,7 @@ def _is_quantized(layer: Model) -> bool:
 
     def is_quantized_buffer(tensor: Tensor) -> bool:
         """Whether a buffer holds integers too large to be a mask (8 bits) or a table of indices (32 bits)."""
-        largest_ordinary = {torch.int8: 1, torch.uint8: 1, torch.int32: _PACKED}.get(tensor.dtype)
+        largest_ordinary = {torch.int8: 1, torch.uint8: 1, torch.int32: _PACKED_WEIGHT_THRESHOLD}.get(tensor.dtype)
         return largest_ordinary is not None and int(tensor.max()) > largest_ordinary
 
     # The weights are matrices among the layer's parameters, or else among its buffers.
@@ -103,19 +105,21 @@ def prune_with_adapters(
     if is_peft_model and module.active_peft_config.is_prompt_learning:
         result = prune(module, where)
         note = "`save_pretrained` stores the learned prompt alone: save `get_base_model()` too, which is the pruned one"
-        warn(note)
+        warn_user(note)
         return dataclasses.replace(result, warnings=(*result.warnings, note))
 
     prefix = _PEFT_PREFIX if is_peft_model else ""
 
     # Merging removes PEFT's levels from the paths of the weights, but `where` and the result use the old paths.
-    old_paths = {_ADAPTER_LEVELS.sub("", name).removeprefix(prefix): name for name, _ in module.named_parameters()}
+    old_paths = {
+        _ADAPTER_PATH_PATTERN.sub("", name).removeprefix(prefix): name for name, _ in module.named_parameters()
+    }
 
     def select_by_old_path(name: str) -> bool:
         return where is None or where(old_paths.get(name, name))
 
     result = prune(merge_adapters(module), None if where is None else select_by_old_path)
-    return _add_idle_adapters(result, module, old_paths) if is_peft_model else result
+    return _add_identity_adapters(result, module, old_paths) if is_peft_model else result
 
 
 def merge_adapters(module: Model) -> Model:
@@ -125,8 +129,8 @@ def merge_adapters(module: Model) -> Model:
         _untie_adapted_weights(merged)
         _merge_layers(merged)
     except (NotImplementedError, ValueError, AttributeError, TypeError) as error:
-        got = f"one whose adapters cannot be merged ({in_one_line(error)})"
-        raise InputError("model", got, "adapters such as LoRA, or the base model") from error
+        got = f"one whose adapters cannot be merged ({summarize_error(error)})"
+        raise InputError("model", got, expected="adapters such as LoRA, or the base model") from error
     return merged
 
 
@@ -136,7 +140,7 @@ def _untie_adapted_weights(module: Model) -> None:
     for layer in module.modules():
         base = layer.get_base_layer() if hasattr(type(layer), "get_base_layer") else None
         if base is not None and uses[id(getattr(base, "weight", None))] > 1:
-            base.weight = pytorch().nn.Parameter(base.weight.detach().clone(), base.weight.requires_grad)
+            base.weight = import_torch().nn.Parameter(base.weight.detach().clone(), base.weight.requires_grad)
             for part in module.modules():
                 if getattr(getattr(part, "config", None), "tie_word_embeddings", False):
                     part.config.tie_word_embeddings = False
@@ -165,7 +169,7 @@ def _merge_layer(layer: Model) -> Model:
     return layer.base_layer
 
 
-def _add_idle_adapters(result: PrunedModel, original: Model, old_paths: dict[str, str]) -> PrunedModel:
+def _add_identity_adapters(result: PrunedModel, original: Model, old_paths: dict[str, str]) -> PrunedModel:
     """Wrap the pruned base model in new adapters like those of the `original` PEFT model, which have no effect yet.
 
     Return the result with the wrapped model, and with its masks, layers and removed blocks named by their paths in the
@@ -180,7 +184,7 @@ def _add_idle_adapters(result: PrunedModel, original: Model, old_paths: dict[str
     for name in vars(config):
         if name in ("init_lora_weights", "init_weights", "init_ia3_weights"):  # True means without effect
             setattr(config, name, True)
-    with random_state_kept(0):
+    with preserving_random_state(0):
         model = peft.get_peft_model(result.model, config, original.active_adapters[0])
     model.train(original.training)
 
@@ -190,7 +194,7 @@ def _add_idle_adapters(result: PrunedModel, original: Model, old_paths: dict[str
     # The new adapters' parameters are not pruned.
     mask = {}
     for name, parameter in model.named_parameters():
-        mask[name] = masks_by_id.get(id(parameter), pytorch().ones(parameter.shape, dtype=bool).numpy())
+        mask[name] = masks_by_id.get(id(parameter), import_torch().ones(parameter.shape, dtype=bool).numpy())
     layers = tuple(layer._replace(name=old_paths.get(layer.name, layer.name)) for layer in result.layers)
     removed = tuple(_PEFT_PREFIX + path for path in result.removed)
     return dataclasses.replace(result, model=model, mask=mask, layers=layers, removed=removed)

@@ -17,8 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike
 
-from ...core.arrays.memory import check_allocation
-from ...core.errors import InputError, check_count, check_positive, guard
+from ...core.arrays.memory import check_fits_in_memory
+from ...core.errors import InputError, call_or_raise_input_error, check_count, check_positive
 from ...parts.dense import DenseNetwork
 from .constructions import affine_map, after, beside, composed, pass_on, relu_layers
 
@@ -110,9 +110,9 @@ def hat_network(
     check_count("accuracy", accuracy, 1)
     check_positive("smoothness", smoothness)
     if smoothness > _MAX_SMOOTHNESS:
-        raise InputError("smoothness", smoothness, f"at most {_MAX_SMOOTHNESS}")
+        raise InputError("smoothness", got=smoothness, expected=f"at most {_MAX_SMOOTHNESS}")
     degree = math.ceil(smoothness) - 1
-    _check_size(dimension, intervals, degree, accuracy)
+    _check_network_size(dimension, intervals, degree, accuracy)
 
     grid_indices = np.array(list(itertools.product(range(intervals + 1), repeat=dimension)))
     grid = grid_indices / intervals
@@ -142,7 +142,7 @@ def _list_monomials(dimension: int, degree: int) -> list[_Monomial]:
     return [term for k in range(degree + 1) for term in itertools.combinations_with_replacement(variables, k)]
 
 
-def _check_size(dimension: int, intervals: int, degree: int, accuracy: int) -> None:
+def _check_network_size(dimension: int, intervals: int, degree: int, accuracy: int) -> None:
     """Raise `InputError` if the grid of `hat_network` has too many points, or its network would not fit into memory.
 
     The grid has so many `intervals` along each axis, and `degree` is that of the Taylor polynomials. The size is
@@ -150,7 +150,7 @@ def _check_size(dimension: int, intervals: int, degree: int, accuracy: int) -> N
     """
     point_count = (intervals + 1) ** dimension
     if point_count > _MAX_GRID_POINTS:
-        raise InputError("intervals", f"a grid of {point_count:,} points", f"at most {_MAX_GRID_POINTS:,}")
+        raise InputError("intervals", got=f"a grid of {point_count:,} points", expected=f"at most {_MAX_GRID_POINTS:,}")
 
     # A hat multiplies one factor for each axis, and is itself multiplied by its polynomial unless that is constant.
     products_per_point = dimension if degree > 0 else dimension - 1
@@ -161,7 +161,7 @@ def _check_size(dimension: int, intervals: int, degree: int, accuracy: int) -> N
 
     layer_count = accuracy + 3
     nbytes = 8.0 * layer_count * (_PRODUCT_WIDTH * product_count) ** 2  # dense layers of float64
-    check_allocation("intervals", f"a network of {product_count:,} products", nbytes, "take fewer")
+    check_fits_in_memory("intervals", f"a network of {product_count:,} products", nbytes, "take fewer")
 
 
 def _blend_polynomials(
@@ -237,9 +237,13 @@ def _expand_taylor_polynomials(
 def _evaluate_on_grid(fn: _Function, grid: np.ndarray) -> np.ndarray:
     """Evaluate the user's function at each point in float64, and require one finite number for each."""
     with jax.enable_x64(True):
-        values = guard("fn", _name_of(fn), lambda: np.array([np.asarray(fn(point), np.float64) for point in grid]))
+        values = call_or_raise_input_error(
+            "fn", _get_function_name(fn), lambda: np.array([np.asarray(fn(point), np.float64) for point in grid])
+        )
     if values.shape != (len(grid),) or not np.isfinite(values).all():
-        raise InputError("fn", f"values of shape {values.shape[1:]}", "a function that returns one finite number")
+        raise InputError(
+            "fn", got=f"values of shape {values.shape[1:]}", expected="a function that returns one finite number"
+        )
     return values
 
 
@@ -258,13 +262,15 @@ def _differentiate_on_grid(fn: _Function, grid: np.ndarray, degree: int) -> list
             evaluate_all_orders = jax.jit(jax.vmap(lambda x: [derivative(x) for derivative in functions[1:]]))
             return [np.asarray(derivative) for derivative in evaluate_all_orders(grid)]
 
-    # `guard` reports a failure of the user's function as an error about the argument `fn`.
-    derivatives = guard("fn", f"{_name_of(fn)}, which JAX has to differentiate", differentiate)
+    # `call_or_raise_input_error` reports a failure of the user's function as an error about the argument `fn`.
+    derivatives = call_or_raise_input_error(
+        "fn", f"{_get_function_name(fn)}, which JAX has to differentiate", differentiate
+    )
     if not all(np.isfinite(derivative).all() for derivative in derivatives):
         expected = f"a function with finite derivatives up to the order {degree} on the grid"
-        raise InputError("fn", _name_of(fn), expected)
+        raise InputError("fn", got=_get_function_name(fn), expected=expected)
     return derivatives
 
 
-def _name_of(fn: _Function) -> str:
+def _get_function_name(fn: _Function) -> str:
     return getattr(fn, "__name__", repr(fn))

@@ -36,7 +36,7 @@ def affine_map(matrix: npt.ArrayLike, shift: npt.ArrayLike = 0.0) -> DenseNetwor
 def after(outer: DenseNetwork, inner: DenseNetwork) -> DenseNetwork:
     """Compose two networks to outer ∘ inner. The last layer of `inner` and the first of `outer` are merged."""
     merged_weights = outer.weights[0] @ inner.weights[-1]
-    merged_bias = outer.weights[0] @ _bias(inner, -1) + _bias(outer, 0)
+    merged_bias = outer.weights[0] @ _get_bias(inner, -1) + _get_bias(outer, 0)
     weights = [*inner.weights[:-1], merged_weights, *outer.weights[1:]]
     biases = [*inner.biases[:-1], merged_bias, *outer.biases[1:]]
     return relu_layers(weights, cast(list[Array], biases))
@@ -66,11 +66,11 @@ def beside(networks: Sequence[DenseNetwork]) -> DenseNetwork:
     weights = [np.concatenate([network.weights[0] for network in padded_networks])]
     for layer in range(1, depth):
         weights.append(np.asarray(block_diag(*(network.weights[layer] for network in padded_networks))))
-    biases = [np.concatenate([_bias(network, layer) for network in padded_networks]) for layer in range(depth)]
+    biases = [np.concatenate([_get_bias(network, layer) for network in padded_networks]) for layer in range(depth)]
     return relu_layers(weights, biases)
 
 
-def _bias(network: DenseNetwork, layer: int) -> Float[np.ndarray, " out"]:
+def _get_bias(network: DenseNetwork, layer: int) -> Float[np.ndarray, " out"]:
     bias = network.biases[layer]
     return np.zeros(len(network.weights[layer])) if bias is None else np.asarray(bias)
 

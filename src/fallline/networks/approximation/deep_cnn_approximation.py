@@ -39,8 +39,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Complex, Float, PyTree
 
-from ...core.errors import InputError, check_count, check_positive, guard
-from ...core.running.setup import check_key
+from ...core.errors import InputError, call_or_raise_input_error, check_count, check_positive
+from ...core.running.setup import as_random_key
 from ...parts.dense import DenseNetwork, as_network, dense_network
 from ...parts.layers import dense_layers
 
@@ -48,7 +48,7 @@ __all__ = ["ConvolutionalTwin", "ExpandingConvNet", "ridge_network", "shallow_to
 
 _MAX_RELATIVE_ERROR = 1e-6  # in 64 bits; a larger one shows that the long filter was not factored accurately
 _MAX_FLOAT32_DIFFERENCE = 1e-3  # above it the user is advised to use 64 bits
-_TEST_POINTS = 256  # at which the two networks are compared
+_NUM_TEST_POINTS = 256  # at which the two networks are compared
 _LEAST_SQUARES_CUTOFF = 1e-7  # relative singular values below the precision of the float32 features are noise
 _TINY = 1e-300  # keeps the logarithm of a zero distance finite
 
@@ -132,12 +132,14 @@ def shallow_to_cnn(model: PyTree, filter_length: int = 4, radius: float = 1.0) -
         # The construction factors a long filter by its roots, which may be inaccurate. So the two networks are compared
         # at random points.
         dimension = shallow.weights[0].shape[1]
-        points = radius * np.random.default_rng(0).uniform(-1, 1, (_TEST_POINTS, dimension))
+        points = radius * np.random.default_rng(0).uniform(-1, 1, (_NUM_TEST_POINTS, dimension))
         output_scale = float(jnp.max(jnp.abs(shallow(points)))) or 1.0
         error = _max_difference(deep, shallow, points) / output_scale
         if not error <= _MAX_RELATIVE_ERROR:
             got = f"{shallow.weights[0].size} weights in the hidden layer, which give an error of {error:.1e}"
-            raise InputError("model", got, "fewer units or inputs: the long filter cannot be factored so exactly")
+            raise InputError(
+                "model", got, expected="fewer units or inputs: the long filter cannot be factored so exactly"
+            )
 
     # Outside the context, convert the result to the precision that JAX is set to, and measure what that costs.
     deep = jax.tree.map(lambda leaf: jnp.asarray(np.asarray(leaf)), deep)
@@ -157,7 +159,7 @@ def ridge_network(
     check_count("dimension", dimension, 1)
     check_count("units", units, 1)
     check_positive("radius", radius)
-    direction_key, threshold_key, point_key = jax.random.split(check_key(key, "ridge_network"), 3)
+    direction_key, threshold_key, point_key = jax.random.split(as_random_key(key, "ridge_network"), 3)
 
     # With directions of 1-norm 1, every threshold lies within the range of its unit's input.
     directions = jax.random.normal(direction_key, (units, dimension))
@@ -166,9 +168,11 @@ def ridge_network(
 
     point_count = 20 * units + 100  # far more than unknowns, so that least squares does not overfit
     points = jax.random.uniform(point_key, (point_count, dimension), minval=-radius, maxval=radius)
-    values = guard("fn", getattr(fn, "__name__", "a function"), lambda: jax.vmap(fn)(points))
+    values = call_or_raise_input_error("fn", getattr(fn, "__name__", "a function"), lambda: jax.vmap(fn)(points))
     if jnp.shape(values) != (len(points),):
-        raise InputError("fn", f"an array of shape {jnp.shape(values)[1:]}", "a function that returns one number")
+        raise InputError(
+            "fn", got=f"an array of shape {jnp.shape(values)[1:]}", expected="a function that returns one number"
+        )
 
     # Fit the output weights by least squares. The column of ones makes the solution's last entry the output's bias.
     hidden = jax.nn.relu(points @ directions.T - thresholds)
@@ -185,7 +189,7 @@ def _read_shallow_network(model: PyTree) -> DenseNetwork:
         network = dense_layers(network, _find_example_input(network))
     if network.activations != ("relu", "identity"):
         got = f"layers with the activations {', '.join(network.activations)}"
-        raise InputError("model", got, "one hidden layer of ReLUs, and outputs without activation")
+        raise InputError("model", got, expected="one hidden layer of ReLUs, and outputs without activation")
     return network
 
 
@@ -197,7 +201,7 @@ def _find_example_input(model: PyTree) -> Array:
             jax.eval_shape(lambda length=length: model(jnp.zeros(length)))
             return jnp.zeros(length)
     expected = "[(weights, bias), (weights, bias)], or a model that takes a vector"
-    raise InputError("model", type(model).__name__, expected)
+    raise InputError("model", got=type(model).__name__, expected=expected)
 
 
 def _max_difference(deep: ExpandingConvNet, shallow: DenseNetwork, points: np.ndarray) -> float:

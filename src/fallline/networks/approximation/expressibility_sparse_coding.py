@@ -69,7 +69,9 @@ def piecewise_linear_network(
     positions = _as_increasing("knots", knots)
     heights = as_float64("values", values, "a number for each knot", ndim=1)
     if heights.shape != positions.shape:
-        raise InputError("values", trees.describe(heights), f"{len(positions)} numbers, one for each knot")
+        raise InputError(
+            "values", got=trees.describe_array(heights), expected=f"{len(positions)} numbers, one for each knot"
+        )
     slopes = np.concatenate([[left_slope], np.diff(heights) / np.diff(positions), [right_slope]])
 
     # With the knots x₀, x₁, … the units are max(x₀ − x, 0) and each max(x − xᵢ, 0). The first two give the slopes on
@@ -85,7 +87,9 @@ def max_network(slopes: npt.ArrayLike, shifts: npt.ArrayLike) -> DenseNetwork:
     matrix = np.asarray(as_floats("slopes", slopes, "an array with the slopes of one function in each row", ndim=2))
     offsets = np.asarray(as_floats("shifts", shifts, "a number for each row of `slopes`", ndim=1))
     if len(offsets) != len(matrix):
-        raise InputError("shifts", trees.describe(offsets), f"{len(matrix)} numbers, one for each row of `slopes`")
+        raise InputError(
+            "shifts", got=trees.describe_array(offsets), expected=f"{len(matrix)} numbers, one for each row of `slopes`"
+        )
 
     stages = [affine_map(matrix, offsets)]
     count = len(matrix)
@@ -120,7 +124,7 @@ def zigzag_network(width: int = 2, depth: int = 3, breakpoints: npt.ArrayLike | 
     check_count("depth", depth, 1)
     turns = np.arange(1, width) / width if breakpoints is None else _as_increasing("breakpoints", breakpoints)
     if len(turns) != width - 1 or turns[0] <= 0 or turns[-1] >= 1:
-        raise InputError("breakpoints", turns, f"{width - 1} numbers between 0 and 1")
+        raise InputError("breakpoints", got=turns, expected=f"{width - 1} numbers between 0 and 1")
 
     # One layer goes up to 1 and down to 0 in turn. At each knot a unit turns on, and changes the slope.
     knots = np.concatenate([[0.0], turns, [1.0]])
@@ -150,14 +154,14 @@ def least_units(width: int, depth: int, layers: int) -> float:
     check_count("depth", depth, 1)
     check_count("layers", layers, 1)
     if layers > depth:
-        raise InputError("layers", layers, f"at most {depth}, the depth of the zigzag")
+        raise InputError("layers", got=layers, expected=f"at most {depth}, the depth of the zigzag")
     return layers * width ** (depth / layers) / 2 - 1
 
 
 def _as_increasing(name: str, numbers: npt.ArrayLike) -> Float[np.ndarray, " n"]:
     values = as_float64(name, numbers, "increasing numbers", ndim=1)
     if (np.diff(values) <= 0).any():
-        raise InputError(name, values, "increasing numbers")
+        raise InputError(name, got=values, expected="increasing numbers")
     return values
 
 
@@ -188,7 +192,7 @@ def dictionary_criticality(
     W = jnp.asarray(as_floats("dictionary", dictionary, "an array with one atom in each row", ndim=2))
     Y = jnp.asarray(as_floats("signals", signals, "an array with one signal in each row", ndim=2))
     if Y.shape[1] != W.shape[1]:
-        raise InputError("signals", trees.describe(Y), f"{W.shape[1]} columns, as the dictionary")
+        raise InputError("signals", got=trees.describe_array(Y), expected=f"{W.shape[1]} columns, as the dictionary")
 
     def reconstruction_loss(W: Array) -> Array:
         reconstructions = jax.nn.relu(Y @ W.T - threshold) @ W
@@ -205,7 +209,9 @@ def dictionary_criticality(
     else:
         true_support = np.asarray(as_floats("codes", codes, "the coefficients of each signal", ndim=2)) != 0
         if true_support.shape != support.shape:
-            raise InputError("codes", f"shape {true_support.shape}", f"{support.shape}: a row for each signal")
+            raise InputError(
+                "codes", got=f"shape {true_support.shape}", expected=f"{support.shape}: a row for each signal"
+            )
         usage_rate = true_support.mean()
 
         # A signal counts as recovered only if its whole support is right.

@@ -63,10 +63,12 @@ def linear_pieces(model: PyTree, x0: npt.ArrayLike, x1: npt.ArrayLike) -> Linear
         start = np.asarray(inputs.as_floats("x0", x0, "an input of the model"))
         end = np.asarray(inputs.as_floats("x1", x1, "an input of the model"))
         if start.shape != end.shape:
-            raise InputError("x1", trees.describe(end), f"an input like x0, {trees.describe(start)}")
+            raise InputError(
+                "x1", got=trees.describe_array(end), expected=f"an input like x0, {trees.describe_array(start)}"
+            )
 
         # `evaluate(times)` gives the inputs of each layer of ReLUs, and last the outputs, with a row for each time t.
-        params, rebuild = inputs.split(as_network(model), name="model")
+        params, rebuild = inputs.split_parameters(as_network(model), name="model")
         params, start, end = jax.tree.map(lambda leaf: jnp.asarray(leaf, jnp.float64), (params, start, end))
         evaluate = functools.partial(_evaluate_layers, params, rebuild, start, end - start)
 
@@ -128,7 +130,9 @@ def _trace_layers(
         layers = cut(rebuild(params), start + t * direction)
         other_activations = sorted(set(layers.names) - {"relu"})
         if other_activations:
-            raise InputError("model", f"a network with {', '.join(other_activations)}", "ReLUs between its layers")
+            raise InputError(
+                "model", got=f"a network with {', '.join(other_activations)}", expected="ReLUs between its layers"
+            )
         return [jnp.ravel(values) for values in (*layers.before, layers.result)]
 
     return jax.vmap(evaluate_at)(times)

@@ -50,14 +50,14 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..._deprecated import renamed_keywords
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64
-from ...core.arrays.memory import check_allocation
-from ...core.compilation.compiling import sized
+from ...core.arrays.memory import check_fits_in_memory
+from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.errors import InputError, check_count
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._host_loop import iterate
-from ...core.running._job import driver
-from ...core.running.setup import check_key
+from ...core.running._host_loop import run_host_loop
+from ...core.running._job import accepts_run_options
+from ...core.running.setup import as_random_key
 from ...parts.dense import DenseNetwork, as_network, dense_network, model_named
 from ...parts.endings import ended
 from ...parts.generators import generator
@@ -70,12 +70,12 @@ __all__ = ["Architecture", "SparseRegression", "architecture", "composition_rate
 _DEFAULT_WIDTH = 40  # of the two hidden layers
 _THEOREM_FACTORS = (1, 2, 4, 8)  # the theorem leaves the factor of its number of weights open, so these are tried
 _DEFAULT_DENSITIES = (1.0, 0.3, 0.1, 0.05)  # the fractions of nonzero weights that are tried
-_FOLDS = 5  # one of so many examples is held out
+_HELD_OUT_EVERY = 5  # one of so many examples is held out
 _LEARNING_RATE = 5e-3
 _BATCH_SIZE = 512
 _STEPS_PER_CHUNK = 100  # between two looks at progress and Ctrl-C
 _PRUNING_INTERVAL = 10  # steps; choosing the largest weights costs more than a step
-_MIN_LEVELS = 100  # so many numbers of the run's precision must lie within the range of a column
+_MIN_REPRESENTABLE_VALUES = 100  # so many numbers of the run's precision must lie within the range of a column
 _OUTLIER_DISTANCE = 20.0  # in robust standard deviations; a value farther out does not widen its column's range
 _BYTES_PER_WEIGHT = 32.0  # for the weight, its gradient, Adam's moments, and their copies
 
@@ -101,9 +101,11 @@ def composition_rate(examples: int, inputs: Sequence[float], smoothness: Sequenc
     dimensions = _as_positive_list("inputs", inputs)
     exponents = _as_positive_list("smoothness", smoothness)
     if len(dimensions) != len(exponents):
-        raise InputError("smoothness", f"{len(exponents)} numbers", f"one for each of the {len(dimensions)} functions")
+        raise InputError(
+            "smoothness", got=f"{len(exponents)} numbers", expected=f"one for each of the {len(dimensions)} functions"
+        )
     if min(dimensions) < 1:
-        raise InputError("inputs", f"{min(dimensions):g}", "at least 1 variable for each function")
+        raise InputError("inputs", got=f"{min(dimensions):g}", expected="at least 1 variable for each function")
 
     # Each function of the composition has its own rate, and the slowest decides.
     rates = []
@@ -133,7 +135,7 @@ def architecture(examples: int, inputs: Sequence[float], smoothness: Sequence[fl
 def _as_positive_list(argument: str, values: Sequence[float]) -> list[float]:
     array = as_float64(argument, values, "a list of positive numbers", ndim=1)
     if array.min() <= 0:
-        raise InputError(argument, f"{array.min():g}", "positive numbers")
+        raise InputError(argument, got=f"{array.min():g}", expected="positive numbers")
     return array.tolist()
 
 
@@ -175,7 +177,7 @@ class SparseRegression(Result):
         rows = as_float64("X", X, "an array with one example in each row", ndim=2)
         input_count = self.network.weights[0].shape[1]
         if rows.shape[1] != input_count:
-            raise InputError("X", trees.describe(rows), f"{input_count} columns")
+            raise InputError("X", got=trees.describe_array(rows), expected=f"{input_count} columns")
         return np.clip(_predict(self.network, rows), -self.bound, self.bound)
 
     def __str__(self) -> str:
@@ -188,7 +190,7 @@ class SparseRegression(Result):
 
 @renamed_keywords(start="x0")
 @model_named("x0")
-@driver
+@accepts_run_options
 def sparse_relu(
     X: npt.ArrayLike,
     y: npt.ArrayLike,
@@ -240,11 +242,11 @@ def sparse_relu(
 
     # The training sees inputs in [0, 1] and standardized targets. The first key shuffles the data, and each other one
     # draws an initial network. `output_factors` undo the scaling of a user's network to weights within ±1.
-    scaling = _Scaling.of(rows, targets)
-    keys = jax.random.split(check_key(key, "sparse_relu"), starts + 1)
+    scaling = _Scaling.from_data(rows, targets)
+    keys = jax.random.split(as_random_key(key, "sparse_relu"), starts + 1)
     networks, output_factors = _make_initial_networks(user_network, layer_sizes, scaling, rows, targets, keys[1:])
     order = generator(keys[0], "sparse_relu").permutation(len(rows))
-    held_out, training = np.split(order, [len(rows) // _FOLDS])
+    held_out, training = np.split(order, [len(rows) // _HELD_OUT_EVERY])
 
     # All initial networks are trained for all numbers of nonzero weights at once, stacked on a leading axis.
     run_nonzeros = np.repeat(nonzero_counts, starts)
@@ -256,24 +258,26 @@ def sparse_relu(
         targets=jnp.asarray(scaling.scale_targets(targets)[training]),
         key=keys[0],
     )
-    trained, status = _train_all(networks * len(nonzero_counts), task, int(steps))
+    trained, status = _train_all_networks(networks * len(nonzero_counts), task, int(steps))
 
     # Convert each trained network back to the units of the data, and keep the one with the least held-out error.
     runs = [
-        _evaluate_run(network, int(count), factor, scaling, rows, targets, held_out)
+        _evaluate_candidate(network, int(count), factor, scaling, rows, targets, held_out)
         for network, count, factor in zip(trained, run_nonzeros, run_factors, strict=True)
     ]
-    best = min(runs, key=lambda run: run.error)
+    best = min(runs, key=lambda run: run.held_out_error)
 
     # An Equinox or Flax model gets the new weights written into a copy of itself.
     is_plain_network = x0 is None or isinstance(x0, list | tuple)
     return SparseRegression(
         model=best.network if is_plain_network else with_layers(x0, rows[0], best.network),
-        nonzeros=best.nonzeros,
+        nonzeros=best.num_nonzeros,
         weights=weight_count,
         bound=float(np.max(np.abs(targets))),
-        error=best.error,
-        tried=tuple((count, min(run.error for run in runs if run.max_nonzeros == count)) for count in nonzero_counts),
+        error=best.held_out_error,
+        tried=tuple(
+            (count, min(run.held_out_error for run in runs if run.max_nonzeros == count)) for count in nonzero_counts
+        ),
         network=best.network,
         status=status,
     )
@@ -283,15 +287,15 @@ def _read_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[np.ndarray, np.n
     """Convert inputs and targets to float64, and check that JAX's precision can tell their values apart."""
     rows = as_float64("X", X, "an array with one example in each row", ndim=2)
     targets = as_float64("y", y, "a number for each example", ndim=1)
-    if len(targets) != len(rows) or len(rows) < _FOLDS:
-        expected = f"one number for each of the {len(rows)} rows of X, at least {_FOLDS}"
-        raise InputError("y", trees.describe(targets), expected)
-    _check_resolved("X", rows)
-    _check_resolved("y", targets[:, None])
+    if len(targets) != len(rows) or len(rows) < _HELD_OUT_EVERY:
+        expected = f"one number for each of the {len(rows)} rows of X, at least {_HELD_OUT_EVERY}"
+        raise InputError("y", got=trees.describe_array(targets), expected=expected)
+    _check_representable("X", rows)
+    _check_representable("y", targets[:, None])
     return rows, targets
 
 
-def _check_resolved(argument: str, columns: np.ndarray) -> None:
+def _check_representable(argument: str, columns: np.ndarray) -> None:
     """Raise `InputError` for a column that would overflow or lose its variation in JAX's precision.
 
     `argument` is the name of the user's array in the message. A constant column is accepted.
@@ -303,8 +307,8 @@ def _check_resolved(argument: str, columns: np.ndarray) -> None:
     magnitudes = np.abs(columns).max(0)
     ranges = np.ptp(columns, axis=0)
 
-    # A range must span at least `_MIN_LEVELS` representable numbers, and its reciprocal must not be too large.
-    min_ranges = np.maximum(_MIN_LEVELS * precision.eps * magnitudes, 1 / max_magnitude)
+    # A range must span at least `_MIN_REPRESENTABLE_VALUES` representable numbers, and its reciprocal must not be too large.
+    min_ranges = np.maximum(_MIN_REPRESENTABLE_VALUES * precision.eps * magnitudes, 1 / max_magnitude)
     is_unresolved = (magnitudes > max_magnitude) | ((ranges > 0) & (ranges < min_ranges))
     if not is_unresolved.any():
         return
@@ -315,7 +319,7 @@ def _check_resolved(argument: str, columns: np.ndarray) -> None:
     if columns.shape[1] > 1:
         got += f" in column {column}"
     raise InputError(
-        argument, got, f"numbers that {precision.bits} bits tell apart: subtract their mean and scale them"
+        argument, got, expected=f"numbers that {precision.bits} bits tell apart: subtract their mean and scale them"
     )
 
 
@@ -338,7 +342,7 @@ def _choose_nonzero_counts(nonzeros: int | None, x0: PyTree | Architecture | Non
     if nonzeros is not None:
         check_count("nonzeros", nonzeros, 1)
         if nonzeros > weight_count:
-            raise InputError("nonzeros", nonzeros, f"at most {weight_count}, the number of weights")
+            raise InputError("nonzeros", got=nonzeros, expected=f"at most {weight_count}, the number of weights")
         return [nonzeros]
 
     if isinstance(x0, Architecture):
@@ -350,8 +354,8 @@ def _choose_nonzero_counts(nonzeros: int | None, x0: PyTree | Architecture | Non
 
 def _check_memory(weight_count: int, sparsity_count: int, starts: int) -> None:
     bytes_per_start = _BYTES_PER_WEIGHT * weight_count * sparsity_count
-    check_allocation("x0", f"a network of {weight_count:,} weights", bytes_per_start, "take a narrower one")
-    check_allocation("starts", starts, bytes_per_start * starts, "take fewer")
+    check_fits_in_memory("x0", f"a network of {weight_count:,} weights", bytes_per_start, "take a narrower one")
+    check_fits_in_memory("starts", starts, bytes_per_start * starts, "take fewer")
 
 
 class _Scaling(NamedTuple):
@@ -363,7 +367,7 @@ class _Scaling(NamedTuple):
     target_deviation: float
 
     @staticmethod
-    def of(rows: np.ndarray, targets: np.ndarray) -> _Scaling:
+    def from_data(rows: np.ndarray, targets: np.ndarray) -> _Scaling:
         """Measure the ranges of the columns without their outliers, and the moments of the targets."""
         scales = column_scales(rows)
         is_typical = np.abs(scales.standardize(rows)) <= _OUTLIER_DISTANCE
@@ -422,16 +426,16 @@ def _predict(network: DenseNetwork, rows: np.ndarray) -> np.ndarray:
     return np.asarray(network(jnp.asarray(rows)))[:, 0]
 
 
-class _Run(NamedTuple):
+class _TrainedCandidate(NamedTuple):
     """A trained network in the units of the data, its held-out error, and its allowed and actual nonzero weights."""
 
     network: DenseNetwork
-    error: float
+    held_out_error: float
     max_nonzeros: int
-    nonzeros: int
+    num_nonzeros: int
 
 
-def _evaluate_run(
+def _evaluate_candidate(
     network: DenseNetwork,
     max_nonzeros: int,
     output_factor: float,
@@ -439,7 +443,7 @@ def _evaluate_run(
     rows: np.ndarray,
     targets: np.ndarray,
     held_out: np.ndarray,
-) -> _Run:
+) -> _TrainedCandidate:
     """Convert a network that was trained on scaled data to the original units, and measure its held-out error.
 
     The error is the mean squared error on the rows with the indices `held_out`, relative to their variance.
@@ -458,7 +462,7 @@ def _evaluate_run(
         offset=scaling.target_mean,
     )
     if not scaling.target_deviation:  # a constant is fitted exactly
-        return _Run(network, 0.0, max_nonzeros, nonzeros)
+        return _TrainedCandidate(network, 0.0, max_nonzeros, nonzeros)
 
     # Held-out targets that are all equal have no variance. Then their squared distance from the mean of all targets
     # takes its place, or if that is 0, the variance of all targets.
@@ -471,7 +475,7 @@ def _evaluate_run(
     # Predictions are clipped to the largest magnitude of a target, as in the result's `predict`.
     bound = float(np.max(np.abs(targets)))
     errors = np.clip(_predict(network, rows[held_out]), -bound, bound) - test_targets
-    return _Run(network, float(np.mean(errors**2) / variance), max_nonzeros, nonzeros)
+    return _TrainedCandidate(network, float(np.mean(errors**2) / variance), max_nonzeros, nonzeros)
 
 
 class _Task(NamedTuple):
@@ -488,7 +492,7 @@ _TrainingState = tuple[DenseNetwork, optax.OptState]
 """All networks stacked on a leading axis, and their states of Adam."""
 
 
-def _train_all(networks: list[DenseNetwork], task: _Task, steps: int) -> tuple[list[DenseNetwork], Status]:
+def _train_all_networks(networks: list[DenseNetwork], task: _Task, steps: int) -> tuple[list[DenseNetwork], Status]:
     """Train the networks side by side, in chunks between which the host loop shows progress and handles Ctrl-C."""
 
     def run_chunk(state: _TrainingState, stop: int) -> _TrainingState:
@@ -497,14 +501,14 @@ def _train_all(networks: list[DenseNetwork], task: _Task, steps: int) -> tuple[l
 
     stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *networks)
     adam_states = jax.vmap(optax.scale_by_adam().init)(stacked)
-    loop = iterate("sparse_relu", (stacked, adam_states), run_chunk, steps, chunk=_STEPS_PER_CHUNK)
+    loop = run_host_loop("sparse_relu", (stacked, adam_states), run_chunk, steps, chunk=_STEPS_PER_CHUNK)
 
     stacked, _ = loop.state
     trained = [jax.tree.map(operator.itemgetter(index), stacked) for index in range(len(networks))]
-    return trained, ended("sparse_relu", loop.stopped or Ending.STEP_LIMIT, loop.step)
+    return trained, ended("sparse_relu", loop.stop_reason or Ending.STEP_LIMIT, loop.step)
 
 
-@sized
+@jit_adaptive_effort
 def _take_steps(state: _TrainingState, task: _Task, step_numbers: Int[Array, " 3"]) -> _TrainingState:
     """Take steps of Adam for all networks, clip their weights to [−1, 1], and every few steps prune the smallest.
 
@@ -538,7 +542,7 @@ def _take_steps(state: _TrainingState, task: _Task, step_numbers: Int[Array, " 3
         )
 
         def prune_all() -> DenseNetwork:
-            return jax.vmap(_prune, (0, 0, None, None))(networks, task.nonzeros, t + 1, total_steps)
+            return jax.vmap(_prune_on_cubic_schedule, (0, 0, None, None))(networks, task.nonzeros, t + 1, total_steps)
 
         is_pruning_due = (t % _PRUNING_INTERVAL == 0) | (t == total_steps - 1)
         return jax.lax.cond(is_pruning_due, prune_all, lambda: networks), adam_states
@@ -546,7 +550,7 @@ def _take_steps(state: _TrainingState, task: _Task, step_numbers: Int[Array, " 3
     return jax.lax.fori_loop(start, stop, step, state)
 
 
-def _prune(network: DenseNetwork, final_count: Array, t: Array, total_steps: Array) -> DenseNetwork:
+def _prune_on_cubic_schedule(network: DenseNetwork, final_count: Array, t: Array, total_steps: Array) -> DenseNetwork:
     """Keep the largest weights after step t. Their number falls cubically to `final_count` in half of the steps."""
     remaining_fraction = (1 - jnp.minimum(1, 2 * t / total_steps)) ** 3
     count = final_count + (trees.flat_size(network) - final_count) * remaining_fraction
@@ -580,19 +584,19 @@ def _read_network(model: PyTree, rows: np.ndarray) -> DenseNetwork:
 
     input_count = network.weights[0].shape[1]
     if input_count != rows.shape[1]:
-        raise InputError("x0", f"a network for {input_count} inputs", f"{rows.shape[1]} inputs")
+        raise InputError("x0", got=f"a network for {input_count} inputs", expected=f"{rows.shape[1]} inputs")
     output_count = len(network.weights[-1])
     *hidden_activations, output_activation = network.activations
     if output_count != 1 or not set(hidden_activations) <= {"relu"} or output_activation != "identity":
-        raise InputError("x0", f"{output_count} outputs, {network.activations}", "ReLUs and one output")
+        raise InputError("x0", got=f"{output_count} outputs, {network.activations}", expected="ReLUs and one output")
 
     # The result will be written back into a copy of an Equinox or Flax model, so that needs biases and enough
     # precision.
     if not is_list:
         if not all(has_biases(model, example)):
-            raise InputError("x0", "a layer without a bias", "biases in all layers")
+            raise InputError("x0", got="a layer without a bias", expected="biases in all layers")
         if any(eqx.is_inexact_array(leaf) and leaf.dtype.itemsize < 4 for leaf in jax.tree.leaves(model)):
-            raise InputError("x0", "weights of fewer than 32 bits", "float32 or float64")
+            raise InputError("x0", got="weights of fewer than 32 bits", expected="float32 or float64")
     return jax.tree.map(lambda leaf: leaf.astype(example.dtype), network)
 
 

@@ -55,7 +55,7 @@ def list_patterns(inputs: _Rows, most: int = 10_000) -> Bool[np.ndarray, "p n"]:
     if count > most:
         count_text = f"{count:,}" if count < _MAX_PRINTED_COUNT else f"about 10^{round(math.log10(count))}"
         got = f"{len(inputs)} examples with up to {count_text} activation patterns"
-        raise InputError("patterns", got, f"at most {most:,} to list")
+        raise InputError("patterns", got, expected=f"at most {most:,} to list")
 
     # A cell is a region of units with the same signs of uᵀx_k. The enumeration needs at least two dimensions.
     rows = _normalize_examples(inputs)

@@ -21,28 +21,28 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ...core.compilation.compiling import QuickProgram
-from ...core.errors import is_transformed
-from ...core.running._host_loop import iterate
+from ...core.compilation.compiling import QuickCompileJit
+from ...core.errors import is_inside_jax_transform
+from ...core.running._host_loop import run_host_loop
 from ...parts._number_types import Count, Scalar
 
-__all__ = ["Split", "admm", "compiled", "in_rounds"]
+__all__ = ["Split", "admm", "run_admm_in_chunks", "size_aware_jit"]
 
 _STEPS_PER_ROUND = 50  # steps with the same ρ, which share one factorization
 _OVER_RELAXATION = 1.6  # factors between 1.5 and 1.8 usually speed ADMM up
-_MAX_WEIGHT_CHANGE = 2  # the factor by which ρ may grow or shrink after a round
+_MAX_RHO_CHANGE = 2  # the factor by which ρ may grow or shrink after a round
 _TOLERANCE = 1e-12  # for the relative residuals; smaller ones are rounding errors of float64
 _TINY = 1e-200  # added to denominators that may be zero
-_MAX_QUICK_SIZE = 1500  # numbers in the arguments, up to which compiling takes longer than running
+_MAX_QUICK_COMPILE_SIZE = 1500  # numbers in the arguments, up to which compiling takes longer than running
 _MULTIPLICATIONS_PER_CHUNK = 2**29  # between two looks at the progress and at Ctrl-C
 
 Blocks = tuple[Array, ...]
 """An array for each term g_i."""
 
-Weights = tuple[Scalar, ...]
+PenaltyWeights = tuple[Scalar, ...]
 """The weight ρ_i of each term in the augmented Lagrangian."""
 
-Solve = Callable[[Blocks, PyTree], tuple[Blocks, PyTree]]
+LinearStep = Callable[[Blocks, PyTree], tuple[Blocks, PyTree]]
 """The update of u, as a function `(z − λ, memory) -> (K u, memory)`."""
 
 _Arguments = ParamSpec("_Arguments")
@@ -58,27 +58,27 @@ class Split(NamedTuple):
 
     copies: Blocks
     duals: Blocks
-    weights: Weights
+    weights: PenaltyWeights
     memory: PyTree
     taken: Count = 0
 
 
 def admm(
-    prepare: Callable[[Split], Solve],
-    prox: Callable[[Blocks, Weights], Blocks],
+    make_linear_step: Callable[[Split], LinearStep],
+    prox: Callable[[Blocks, PenaltyWeights], Blocks],
     start: Split,
     steps: Count,
-    between: Callable[[Split], Split] = lambda split: split,
+    after_round: Callable[[Split], Split] = lambda split: split,
     *,
-    resumed: Split | None = None,
+    resumed_state: Split | None = None,
 ) -> Split:
     """Run ADMM in rounds of 50 steps, until its residuals vanish or it has taken `steps` steps in all.
 
     **Arguments:**
-    - `prepare(split)` factorizes what depends on the weights ρ, and returns the update of u.
+    - `make_linear_step(split)` factorizes what depends on the weights ρ, and returns the update of u.
     - `prox(K u + λ, weights)` is the update of z.
-    - `between(split)` may change the state after each round.
-    - `resumed` is the state of an earlier run. It replaces `start` if it has taken any steps.
+    - `after_round(split)` may change the state after each round.
+    - `resumed_state` is the state of an earlier run. It replaces `start` if it has taken any steps.
     """
 
     def run_round(carry: tuple[Split, Array, Array]) -> tuple[Split, Array, Array]:
@@ -88,27 +88,27 @@ def admm(
         """
         split, steps_taken, _ = carry
         round_steps = jnp.minimum(_STEPS_PER_ROUND, steps - steps_taken)
-        split, residuals = _take_steps(prepare(split), prox, split, round_steps)
-        return between(_balance_weights(split, residuals)), steps_taken + round_steps, jnp.max(residuals)
+        split, residuals = _take_steps(make_linear_step(split), prox, split, round_steps)
+        return after_round(_balance_penalty_weights(split, residuals)), steps_taken + round_steps, jnp.max(residuals)
 
     def should_continue(carry: tuple[Split, Array, Array]) -> Array:
         _, steps_taken, max_residual = carry
         return (steps_taken < steps) & (max_residual > _TOLERANCE)
 
-    if resumed is not None:
-        has_started = resumed.taken > 0
-        start = jax.tree.map(lambda stored, fresh: jnp.where(has_started, stored, fresh), resumed, start)
+    if resumed_state is not None:
+        has_started = resumed_state.taken > 0
+        start = jax.tree.map(lambda stored, fresh: jnp.where(has_started, stored, fresh), resumed_state, start)
 
-    # The loop counts the steps beside the state, so that `between` need not keep them.
+    # The loop counts the steps beside the state, so that `after_round` need not keep them.
     carry = (start._replace(taken=0), jnp.asarray(start.taken, jnp.int32), jnp.asarray(jnp.inf))
     final, steps_taken, _ = jax.lax.while_loop(should_continue, run_round, carry)
     return final._replace(taken=steps_taken)
 
 
 def _take_steps(
-    solve: Solve, prox: Callable[[Blocks, Weights], Blocks], split: Split, steps: Array
+    solve: LinearStep, prox: Callable[[Blocks, PenaltyWeights], Blocks], state: Split, steps: Array
 ) -> tuple[Split, Float[Array, "terms 2"]]:
-    """Take so many over-relaxed `steps` of ADMM with fixed weights ρ_i, from the state `split`.
+    """Take so many over-relaxed `steps` of ADMM with fixed weights ρ_i, from the state `state`.
 
     The state has the `copies` z_i of the terms K_i u, and their scaled multipliers λ_i as `duals`. `solve(z − λ,
     memory)` updates u, and returns the K_i u with its new `memory`. `prox(points, ρ)` updates z. Return the new state,
@@ -125,23 +125,23 @@ def _take_steps(
             _OVER_RELAXATION * image + (1 - _OVER_RELAXATION) * z + dual
             for image, z, dual in zip(images, copies, duals, strict=True)
         )
-        new_copies = prox(relaxed_points, split.weights)
+        new_copies = prox(relaxed_points, state.weights)
         new_duals = tuple(point - z for point, z in zip(relaxed_points, new_copies, strict=True))
         residuals = jnp.stack(list(map(_relative_residuals, images, copies, new_copies, new_duals)))
         return new_copies, new_duals, memory, residuals
 
-    carry = (split.copies, split.duals, split.memory, jnp.ones((len(split.copies), 2)))
+    carry = (state.copies, state.duals, state.memory, jnp.ones((len(state.copies), 2)))
     copies, duals, memory, residuals = jax.lax.fori_loop(0, steps, step, carry)
-    return Split(copies, duals, split.weights, memory), residuals
+    return Split(copies, duals, state.weights, memory), residuals
 
 
-def _balance_weights(split: Split, residuals: Float[Array, "terms 2"]) -> Split:
+def _balance_penalty_weights(state: Split, residuals: Float[Array, "terms 2"]) -> Split:
     """Raise each ρ_i whose primal residual exceeds its dual one, lower the others, and rescale the λ_i to match."""
     primal_residuals, dual_residuals = (residuals + _TINY).T
-    factors = tuple(jnp.clip(jnp.sqrt(primal_residuals / dual_residuals), 1 / _MAX_WEIGHT_CHANGE, _MAX_WEIGHT_CHANGE))
-    weights = tuple(weight * factor for weight, factor in zip(split.weights, factors, strict=True))
-    duals = tuple(dual / factor for dual, factor in zip(split.duals, factors, strict=True))
-    return split._replace(duals=duals, weights=weights)
+    factors = tuple(jnp.clip(jnp.sqrt(primal_residuals / dual_residuals), 1 / _MAX_RHO_CHANGE, _MAX_RHO_CHANGE))
+    weights = tuple(weight * factor for weight, factor in zip(state.weights, factors, strict=True))
+    duals = tuple(dual / factor for dual, factor in zip(state.duals, factors, strict=True))
+    return state._replace(duals=duals, weights=weights)
 
 
 def _relative_residuals(image: Array, old_copy: Array, new_copy: Array, dual: Array) -> Array:
@@ -155,14 +155,16 @@ def _relative_residuals(image: Array, old_copy: Array, new_copy: Array, dual: Ar
     return jnp.stack([primal_residual, dual_residual])
 
 
-def in_rounds(label: str, fit: Callable[[Count, Split | None], PyTree], steps: int, work: int) -> PyTree:
+def run_admm_in_chunks(
+    label: str, fit: Callable[[Count, Split | None], PyTree], steps: int, multiplications_per_step: int
+) -> PyTree:
     """Run up to `steps` steps of ADMM in compiled chunks, between which progress, checkpoints and Ctrl-C are handled.
 
     `fit(limit, resumed)` runs `admm` from the state `resumed`, or from its start for None, up to step number `limit`.
-    Its result has the last state in the field `split`. One step takes about `work` multiplications, which sets the size
+    Its result has the last state in the field `split`. One step takes about `multiplications_per_step` multiplications, which sets the size
     of a chunk. `label` names the run in the progress display. Return the last result of `fit`.
     """
-    rounds_per_chunk = max(_MULTIPLICATIONS_PER_CHUNK // (_STEPS_PER_ROUND * work), 1)
+    rounds_per_chunk = max(_MULTIPLICATIONS_PER_CHUNK // (_STEPS_PER_ROUND * multiplications_per_step), 1)
     chunk_steps = _STEPS_PER_ROUND * rounds_per_chunk
 
     def make_zero_result() -> PyTree:
@@ -177,34 +179,34 @@ def in_rounds(label: str, fit: Callable[[Count, Split | None], PyTree], steps: i
 
     # If there are several chunks, the first resumes from zeros, so that all share one compiled program.
     start = None if steps <= chunk_steps else make_zero_result()
-    loop = iterate(
+    loop = run_host_loop(
         label,
         start,
         run_chunk,
         steps,
         chunk=chunk_steps,
         count=lambda result: 0 if result is None else int(result.split.taken),
-        point=lambda result: None if result is None else result.split.copies,
-        like=make_zero_result,
+        get_point=lambda result: None if result is None else result.split.copies,
+        template=make_zero_result,
     )
     return loop.state
 
 
-def compiled(*static: str) -> Callable[[Callable[_Arguments, _Result]], Callable[_Arguments, _Result]]:
+def size_aware_jit(*static: str) -> Callable[[Callable[_Arguments, _Result]], Callable[_Arguments, _Result]]:
     """Return a decorator like `jax.jit` with these `static` arguments, which compiles less thoroughly for small data.
 
-    For small positional arguments, compiling would take longer than running, so they get a `QuickProgram`, which
+    For small positional arguments, compiling would take longer than running, so they get a `QuickCompileJit`, which
     compiles sooner and runs slower. Inside a transformation of JAX the ordinary `jit` is used.
     """
 
     def decorate(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-        quick_program = QuickProgram(function, static)
+        quick_program = QuickCompileJit(function, static)
         optimized_program = jax.jit(function, static_argnames=static)
 
         @functools.wraps(function)
         def call(*args: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
             data_size = sum(np.size(leaf) for leaf in jax.tree.leaves(args))
-            if data_size <= _MAX_QUICK_SIZE and not is_transformed():
+            if data_size <= _MAX_QUICK_COMPILE_SIZE and not is_inside_jax_transform():
                 return quick_program(*args, **options)
             return optimized_program(*args, **options)
 

@@ -21,9 +21,15 @@ from jaxtyping import Array, Float
 
 from ...parts._number_types import Count, Scalar
 
-__all__ = ["LOSSES", "conjugates", "losses", "responder", "slopes"]
+__all__ = [
+    "LOSS_NAMES",
+    "evaluate_dual_terms",
+    "evaluate_loss_derivatives",
+    "evaluate_losses",
+    "make_loss_derivative_solver",
+]
 
-LOSSES = ("squares", "hinge", "logistic")
+LOSS_NAMES = ("squares", "hinge", "logistic")
 
 _NEWTON_STEPS = 12  # for one example of the logistic loss; they approach the root from one side
 
@@ -35,7 +41,7 @@ _Vector = Float[Array, " n"]
 
 
 @functools.partial(jax.jit, static_argnames="loss")
-def losses(loss: str, p: _Vector, y: _Vector) -> _Vector:
+def evaluate_losses(loss: str, p: _Vector, y: _Vector) -> _Vector:
     """Evaluate the loss ℓ of each prediction p for its target y."""
     if loss == "squares":
         return (p - y) ** 2 / 2
@@ -45,7 +51,7 @@ def losses(loss: str, p: _Vector, y: _Vector) -> _Vector:
 
 
 @functools.partial(jax.jit, static_argnames="loss")
-def slopes(loss: str, p: _Vector, y: _Vector) -> _Vector:
+def evaluate_loss_derivatives(loss: str, p: _Vector, y: _Vector) -> _Vector:
     """Evaluate the derivative θ of each loss by its prediction p. At the kink of the hinge it is 0."""
     if loss == "squares":
         return p - y
@@ -55,7 +61,7 @@ def slopes(loss: str, p: _Vector, y: _Vector) -> _Vector:
 
 
 @functools.partial(jax.jit, static_argnames="loss")
-def conjugates(loss: str, nu: _Vector, y: _Vector) -> _Vector:
+def evaluate_dual_terms(loss: str, nu: _Vector, y: _Vector) -> _Vector:
     """Evaluate each example's term −ℓ*(−ν) of the dual objective, where ℓ* is the convex conjugate of its loss."""
     if loss == "squares":
         return nu * y - nu**2 / 2
@@ -64,7 +70,9 @@ def conjugates(loss: str, nu: _Vector, y: _Vector) -> _Vector:
     return entr(y * nu) + entr(1 - y * nu)
 
 
-def responder(loss: str, kernel: Float[Array, "n n"], y: _Vector) -> Callable[[_Vector, _Vector], _Vector]:
+def make_loss_derivative_solver(
+    loss: str, kernel: Float[Array, "n n"], y: _Vector
+) -> Callable[[_Vector, _Vector], _Vector]:
     """Return a function `(p, guess)` that solves θ ∈ ∂ℓ(p − Kθ) for the loss's derivatives θ, where K is `kernel`.
 
     For squares this is a linear system, whose factor is computed once. Other losses use coordinate descent.
@@ -76,10 +84,10 @@ def responder(loss: str, kernel: Float[Array, "n n"], y: _Vector) -> Callable[[_
     return functools.partial(_run_coordinate_descent, loss, kernel, diagonal, y)
 
 
-class _Passes(NamedTuple):
+class _CoordinateDescentState(NamedTuple):
     """The state of coordinate descent: θ, the predictions p − Kθ, and how far the last and the first pass moved θ."""
 
-    passes: Count
+    num_passes: Count
     predictions: _Vector
     theta: _Vector
     last_change: Scalar
@@ -108,21 +116,23 @@ def _run_coordinate_descent(
         change = -y[k] * t - theta[k]
         return predictions - change * kernel[k], theta.at[k].add(change)
 
-    def run_pass(state: _Passes) -> _Passes:
+    def run_pass(state: _CoordinateDescentState) -> _CoordinateDescentState:
         predictions, theta = jax.lax.fori_loop(0, len(y), update_example, (state.predictions, state.theta))
         change = jnp.max(jnp.abs(theta - state.theta))
-        first_change = jnp.where(state.passes == 0, change, state.first_change)
-        return _Passes(state.passes + 1, predictions, theta, change, first_change)
+        first_change = jnp.where(state.num_passes == 0, change, state.first_change)
+        return _CoordinateDescentState(state.num_passes + 1, predictions, theta, change, first_change)
 
     # One pass is enough for the logistic loss. With the hinge, ADMM would then stall above the minimum.
     max_passes = _MAX_HINGE_PASSES if loss == "hinge" else 1
 
-    def should_continue(state: _Passes) -> Array | bool:
+    def should_continue(state: _CoordinateDescentState) -> Array | bool:
         """Go on until a pass changes θ much less than the first did."""
-        return (state.passes < max_passes) & (state.last_change > _PASS_TOLERANCE * state.first_change)
+        return (state.num_passes < max_passes) & (state.last_change > _PASS_TOLERANCE * state.first_change)
 
     # The initial changes 1 and 0 only make sure that the first pass runs.
-    start = _Passes(passes=0, predictions=p - kernel @ guess, theta=guess, last_change=1.0, first_change=0.0)
+    start = _CoordinateDescentState(
+        num_passes=0, predictions=p - kernel @ guess, theta=guess, last_change=1.0, first_change=0.0
+    )
     return jax.lax.while_loop(should_continue, run_pass, start).theta
 
 

@@ -45,11 +45,11 @@ import numpy.typing as npt
 from jaxtyping import Array, Float, PyTree
 
 from ..._deprecated import renamed_keywords
-from ...core.arrays.memory import check_allocation
+from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._job import driver, early_ending, stop_flags
+from ...core.running._job import accepts_run_options, stop_flags, termination_from_flags
 from ...core.running.options import WatchOptions, check_options
 from ...parts._number_types import Count
 from ...parts.dense import model_named
@@ -58,12 +58,19 @@ from ...parts.generators import generator
 from ...parts.scaling import column_scales, warn_if_unscaled
 from ._noise_penalty import choose_penalty
 from .activation_patterns import count_patterns, list_patterns, sample_patterns
-from .admm import Split, in_rounds
-from .convex_losses import slopes
-from .global_gap import find_gap
-from .pattern_program import Program, Units, fit_outputs, fit_patterns
-from .robust_program import fit_robust
-from .two_layers import TwoLayers, as_examples, check_patterns, objective, read_model, write_model
+from .admm import Split, run_admm_in_chunks
+from .convex_losses import evaluate_loss_derivatives
+from .global_gap import compute_value_and_dual_bound
+from .pattern_program import Program, Units, fit_output_weights, fit_with_fixed_patterns
+from .robust_program import fit_robust_network
+from .two_layers import (
+    TwoLayerNetwork,
+    check_patterns,
+    evaluate_objective_and_score,
+    read_inputs_and_targets,
+    read_two_layer_network,
+    write_weights_to_model,
+)
 
 __all__ = ["ConvexNetwork", "convex_relu"]
 
@@ -74,7 +81,7 @@ _DEFAULT_STEPS = 2000
 _REGRESSION_STEPS = 500  # further ones lower the value a little, which matters only beside a bound
 _RELATIVE_GAP_TOLERANCE = 0.05  # a value has converged if it exceeds its bound by at most this fraction of itself
 _NEGLIGIBLE_GAP = 1e-3  # relative to the loss of a constant; near a value of 0 the relative gap says nothing
-_EXPLAINED_MARGIN = 0.05  # explained fractions that differ by less count as about equal
+_EXPLAINED_FRACTION_TOLERANCE = 0.05  # explained fractions that differ by less count as about equal
 
 # The memory that a run needs: for each pair of examples, and for each example and unit.
 _BYTES_PER_PAIR = 24.0
@@ -120,7 +127,7 @@ class ConvexNetwork(Result):
 
     @property
     def status(self) -> Status:
-        early_stop = early_ending(self.interrupted, self.out_of_time)
+        early_stop = termination_from_flags(self.interrupted, self.out_of_time)
         if early_stop:
             return ended("convex_relu", early_stop, self.steps)
         if self.bound is None:
@@ -132,7 +139,7 @@ class ConvexNetwork(Result):
     @property
     def success(self) -> bool:
         if self.bound is None:
-            is_useful = self.explained > self.baseline or self.explained > 1 - _EXPLAINED_MARGIN
+            is_useful = self.explained > self.baseline or self.explained > 1 - _EXPLAINED_FRACTION_TOLERANCE
             return not self.interrupted and is_useful
         max_gap = max(_RELATIVE_GAP_TOLERANCE * self.value, _NEGLIGIBLE_GAP * self.constant_loss)
         return self.value - self.bound <= max_gap
@@ -154,7 +161,7 @@ class ConvexNetwork(Result):
 
 @renamed_keywords(start="x0")
 @model_named("x0")
-@driver
+@accepts_run_options
 def convex_relu(
     x: npt.ArrayLike,
     y: npt.ArrayLike,
@@ -209,18 +216,20 @@ def convex_relu(
 
     # With `units`, that many random units are drawn; otherwise activation patterns are.
     sample_size = units or (_DEFAULT_SAMPLED_PATTERNS if isinstance(patterns, str) else int(patterns))
-    task = _prepare_task(x, y, x0, loss, float(radius), standardize, "units" if units else "patterns", sample_size)
+    task = _prepare_setup(x, y, x0, loss, float(radius), standardize, "units" if units else "patterns", sample_size)
 
     # With all activation patterns the optimum can be proved. Otherwise a sample of them is used.
-    lists_patterns = patterns == "all" or (patterns == "auto" and count_patterns(task.columns) <= _MAX_LISTED_PATTERNS)
-    all_patterns = list_patterns(task.columns) if lists_patterns and not units else None
+    lists_patterns = patterns == "all" or (
+        patterns == "auto" and count_patterns(task.design_matrix) <= _MAX_LISTED_PATTERNS
+    )
+    all_patterns = list_patterns(task.design_matrix) if lists_patterns and not units else None
 
     # For a plain regression on sampled patterns, the default penalty follows the noise of the targets. `task.warnings`
     # is empty unless the columns are badly scaled.
     has_default_method = x0 is None and patterns == "auto" and not (lists_patterns or radius or units)
     is_scaled_regression = loss == "squares" and not task.warnings and np.ptp(task.targets) > 0
     if penalty is None and has_default_method and is_scaled_regression:
-        penalty = choose_penalty(task.rows, task.targets, rng)
+        penalty = choose_penalty(task.inputs, task.targets, rng)
         steps = steps or _REGRESSION_STEPS
     penalty = float(penalty or _DEFAULT_PENALTY)
 
@@ -230,8 +239,8 @@ def convex_relu(
             fit, program_size = _plan_output_fit(task, penalty, units, rng)
         else:
             fit, program_size = _plan_pattern_fit(task, penalty, all_patterns, sample_size, rng)
-        work_per_step = len(task.rows) * (program_size + len(task.rows))
-        solution = in_rounds("convex_relu", fit, int(steps or _DEFAULT_STEPS), work_per_step)
+        work_per_step = len(task.inputs) * (program_size + len(task.inputs))
+        solution = run_admm_in_chunks("convex_relu", fit, int(steps or _DEFAULT_STEPS), work_per_step)
     return _make_result(task, solution, penalty, all_patterns, rng)
 
 
@@ -248,36 +257,36 @@ def _check_settings(
     check_patterns(patterns)
     check_flag("standardize", standardize)
     if units and radius:
-        raise InputError("units", units, "0 with a radius: the robust program finds the units")
+        raise InputError("units", got=units, expected="0 with a radius: the robust program finds the units")
 
 
 @dataclasses.dataclass(frozen=True)
-class _Task:
-    """The data and the initial network of a training, for the inputs (x − `center`) / `scale`.
+class _TrainingSetup:
+    """The data and the initial network of a training, for the inputs (x − `input_center`) / `input_scale`.
 
-    `model` is the user's model, or None; then `start` has no units. `example` is one input in its original shape.
-    `columns` are the `rows` with a column of ones, if the units have biases.
+    `model` is the user's model, or None; then `initial_network` has no units. `example_input` is one input in its original shape.
+    `design_matrix` are the `inputs` with a column of ones, if the units have biases.
     """
 
     model: PyTree | None
-    example: np.ndarray
-    start: TwoLayers
-    rows: Float[np.ndarray, "n d"]
-    columns: Float[np.ndarray, "n columns"]
+    example_input: np.ndarray
+    initial_network: TwoLayerNetwork
+    inputs: Float[np.ndarray, "n d"]
+    design_matrix: Float[np.ndarray, "n columns"]
     targets: Float[np.ndarray, " n"]
-    center: Float[np.ndarray, " d"]
-    scale: Float[np.ndarray, " d"]
+    input_center: Float[np.ndarray, " d"]
+    input_scale: Float[np.ndarray, " d"]
     loss: str
     radius: float
     is_standardized: bool
     warnings: tuple[str, ...]
 
 
-_Fit = Callable[[Count, Split | None], Units]
+_AdmmRunner = Callable[[Count, Split | None], Units]
 """A function `(limit, resumed)` that runs ADMM on one of the convex programs, up to the step `limit`."""
 
 
-def _prepare_task(
+def _prepare_setup(
     x: npt.ArrayLike,
     y: npt.ArrayLike,
     model: PyTree | None,
@@ -286,7 +295,7 @@ def _prepare_task(
     standardize: bool,
     sample_argument: str,
     sample_size: int,
-) -> _Task:
+) -> _TrainingSetup:
     """Read the data and the initial `model`, check that memory suffices, and standardize the inputs if asked to.
 
     Without a model, the initial network has no units, but has biases in both layers. `sample_size` is the number of
@@ -294,19 +303,21 @@ def _prepare_task(
     those of `convex_relu`.
     """
     with jax.enable_x64(True):
-        examples, targets = as_examples(x, y, loss)
+        examples, targets = read_inputs_and_targets(x, y, loss)
     rows = examples.reshape(len(examples), -1)
     n, d = rows.shape
-    check_allocation("x", f"{n:,} examples", _BYTES_PER_PAIR * n**2, "train on a part of them")
-    check_allocation(sample_argument, sample_size, _BYTES_PER_ACTIVATION * sample_size * n, "draw fewer")
+    check_fits_in_memory("x", f"{n:,} examples", _BYTES_PER_PAIR * n**2, "train on a part of them")
+    check_fits_in_memory(sample_argument, sample_size, _BYTES_PER_ACTIVATION * sample_size * n, "draw fewer")
 
     if model is None:
-        initial_network = TwoLayers(units=np.zeros((0, d + 1)), outputs=np.zeros(0), offset=0.0, biased=(True, True))
+        initial_network = TwoLayerNetwork(
+            units=np.zeros((0, d + 1)), output_weights=np.zeros(0), output_bias=0.0, has_biases=(True, True)
+        )
     else:
-        model, initial_network = read_model(model, examples[0])
+        model, initial_network = read_two_layer_network(model, examples[0])
 
-    # `biased` is the pair (hidden layer has biases, output has a bias).
-    has_hidden_biases = initial_network.biased[0]
+    # `has_biases` is the pair (hidden layer has biases, output has a bias).
+    has_hidden_biases = initial_network.has_biases[0]
 
     center = np.zeros(d)
     scale = np.ones(d)
@@ -318,19 +329,19 @@ def _prepare_task(
         rows = (rows - center) / scale
 
         # Rewrite the network so that it gives the same outputs on the standardized rows.
-        initial_network = initial_network.of_rows(-center / scale, 1 / scale)
+        initial_network = initial_network.absorb_standardization(-center / scale, 1 / scale)
     else:
         warnings = warn_if_unscaled("x", x, origin_matters=has_hidden_biases)
 
-    return _Task(
+    return _TrainingSetup(
         model=model,
-        example=examples[0],
-        start=initial_network,
-        rows=rows,
-        columns=initial_network.columns(rows),
+        example_input=examples[0],
+        initial_network=initial_network,
+        inputs=rows,
+        design_matrix=initial_network.make_design_matrix(rows),
         targets=targets,
-        center=center,
-        scale=scale,
+        input_center=center,
+        input_scale=scale,
         loss=loss,
         radius=radius,
         is_standardized=standardize,
@@ -338,36 +349,40 @@ def _prepare_task(
     )
 
 
-def _make_program(task: _Task, penalty: float) -> tuple[Program, Array]:
+def _make_program(task: _TrainingSetup, penalty: float) -> tuple[Program, Array]:
     """Return the data of the convex program, and the derivatives of the loss at the initial network."""
-    has_offset = task.start.biased[1]
+    has_offset = task.initial_network.has_biases[1]
     program = Program(
-        inputs=jnp.asarray(task.columns),
+        inputs=jnp.asarray(task.design_matrix),
         targets=jnp.asarray(task.targets),
         penalty=penalty,
         freedom=1 / penalty if has_offset else 0.0,
     )
-    return program, slopes(task.loss, task.start(task.columns), task.targets)
+    return program, evaluate_loss_derivatives(task.loss, task.initial_network(task.design_matrix), task.targets)
 
 
-def _plan_output_fit(task: _Task, penalty: float, count: int, rng: np.random.Generator) -> tuple[_Fit, int]:
-    """Add `count` random units to the initial network, and set up the program for the output weights of all units.
+def _plan_output_fit(
+    task: _TrainingSetup, penalty: float, num_new_units: int, rng: np.random.Generator
+) -> tuple[_AdmmRunner, int]:
+    """Add `num_new_units` random units to the initial network, and set up the program for the output weights of all units.
 
     Also return the number of units, which measures the work per example.
     """
     program, theta = _make_program(task, penalty)
-    units = np.concatenate([task.start.units, rng.standard_normal((count, task.columns.shape[1]))])
+    units = np.concatenate(
+        [task.initial_network.units, rng.standard_normal((num_new_units, task.design_matrix.shape[1]))]
+    )
 
     # Move the norm of each unit into its output weight.
     norms = np.linalg.norm(units, axis=1)
-    outputs = np.pad(task.start.outputs, (0, count)) * norms
+    outputs = np.pad(task.initial_network.output_weights, (0, num_new_units)) * norms
     units = units / np.where(norms > 0, norms, 1)[:, None]
-    return functools.partial(fit_outputs, program, units, outputs, theta, loss=task.loss), len(units)
+    return functools.partial(fit_output_weights, program, units, outputs, theta, loss=task.loss), len(units)
 
 
 def _plan_pattern_fit(
-    task: _Task, penalty: float, all_patterns: np.ndarray | None, sample_size: int, rng: np.random.Generator
-) -> tuple[_Fit, int]:
+    task: _TrainingSetup, penalty: float, all_patterns: np.ndarray | None, sample_size: int, rng: np.random.Generator
+) -> tuple[_AdmmRunner, int]:
     """Set up the convex program whose units are the initial ones, plus one of each sign for every activation pattern.
 
     The patterns are `all_patterns`, or `sample_size` random ones if that is None. Return a function `fit(limit,
@@ -375,25 +390,27 @@ def _plan_pattern_fit(
     """
     program, loss_derivatives = _make_program(task, penalty)
     is_sampled = all_patterns is None
-    new_patterns = sample_patterns(task.columns, sample_size, rng) if all_patterns is None else all_patterns
+    new_patterns = sample_patterns(task.design_matrix, sample_size, rng) if all_patterns is None else all_patterns
 
     # Each unit gets a row of `patterns`: the initial units their own, and then the new ones, which start at 0, first
-    # with positive and then with negative output weights. `task.columns` are the inputs with the bias column.
-    initial_patterns = task.columns @ task.start.units.T >= 0
+    # with positive and then with negative output weights. `task.design_matrix` are the inputs with the bias column.
+    initial_patterns = task.design_matrix @ task.initial_network.units.T >= 0
     patterns = np.concatenate([initial_patterns, new_patterns.T, new_patterns.T], axis=1).T
-    initial_units = _add_zero_units(task.start, len(new_patterns))
+    initial_units = _add_zero_units(task.initial_network, len(new_patterns))
 
-    column_count = task.columns.shape[1]
+    column_count = task.design_matrix.shape[1]
     if task.radius:
-        is_input = np.arange(column_count) < task.rows.shape[1]  # the column of ones does not change
+        is_input = np.arange(column_count) < task.inputs.shape[1]  # the column of ones does not change
         radii = np.where(is_input, task.radius, 0.0)
-        fit = functools.partial(fit_robust, program, radii, patterns, initial_units, loss_derivatives, loss=task.loss)
+        fit = functools.partial(
+            fit_robust_network, program, radii, patterns, initial_units, loss_derivatives, loss=task.loss
+        )
     else:
         # On badly scaled inputs, whitening speeds up the last digits, which a bound needs. With sampled patterns,
         # which move during the run, it ends at a higher value.
         should_whiten = bool(task.warnings) and not is_sampled
         fit = functools.partial(
-            fit_patterns,
+            fit_with_fixed_patterns,
             program,
             patterns,
             initial_units,
@@ -405,14 +422,16 @@ def _plan_pattern_fit(
     return fit, len(patterns) * (column_count + 4)
 
 
-def _add_zero_units(network: TwoLayers, count: int) -> Units:
-    """Convert a network to the program's variables v_j = |a_j| u_j, and append `count` zero units of each sign."""
-    vectors = np.abs(network.outputs)[:, None] * network.units
-    signs = np.concatenate([np.where(network.outputs < 0, -1.0, 1.0), np.ones(count), -np.ones(count)])
-    return Units(jnp.pad(vectors, ((0, 2 * count), (0, 0))), jnp.asarray(signs), network.offset)
+def _add_zero_units(network: TwoLayerNetwork, num_new_units: int) -> Units:
+    """Convert a network to the program's variables v_j = |a_j| u_j, and append `num_new_units` zero units of each sign."""
+    vectors = np.abs(network.output_weights)[:, None] * network.units
+    signs = np.concatenate(
+        [np.where(network.output_weights < 0, -1.0, 1.0), np.ones(num_new_units), -np.ones(num_new_units)]
+    )
+    return Units(jnp.pad(vectors, ((0, 2 * num_new_units), (0, 0))), jnp.asarray(signs), network.output_bias)
 
 
-def _to_network(solution: Units, start: TwoLayers) -> TwoLayers:
+def _to_network(solution: Units, start: TwoLayerNetwork) -> TwoLayerNetwork:
     """Split each v_j into a unit and an output weight of equal norms. Drop zero units, down to the initial width."""
     vectors = np.asarray(solution.vectors)
     norms = np.linalg.norm(vectors, axis=1)
@@ -422,47 +441,53 @@ def _to_network(solution: Units, start: TwoLayers) -> TwoLayers:
     roots = np.sqrt(norms[strongest])
     units = vectors[strongest] / np.where(roots > 0, roots, 1)[:, None]
     outputs = np.asarray(solution.signs)[strongest] * roots
-    return TwoLayers(units, outputs, float(solution.offset), start.biased)
+    return TwoLayerNetwork(units, outputs, float(solution.offset), start.has_biases)
 
 
 def _make_result(
-    task: _Task, solution: Units, penalty: float, all_patterns: np.ndarray | None, rng: np.random.Generator
+    task: _TrainingSetup, solution: Units, penalty: float, all_patterns: np.ndarray | None, rng: np.random.Generator
 ) -> ConvexNetwork:
     """Turn the convex program's `solution` into the result: a model, its objective value, and a lower bound.
 
     The user's initial model is returned if the new one is no better. A bound on the value of all networks is computed
     only if `all_patterns` lists every activation pattern and the training is not robust.
     """
-    # `of_rows(center, scale)` composes a network with x ↦ (x − center) / scale: the model takes the original inputs,
+    # `absorb_standardization(input_center, input_scale)` composes a network with x ↦ (x − center) / scale: the model takes the original inputs,
     # and `network` the standardized ones. The network is read back from the model, so that it is judged with its
     # rounded weights.
-    model = write_model(task.model, task.example, _to_network(solution, task.start).of_rows(task.center, task.scale))
-    _, network = read_model(model, task.example, task.start.biased)
-    network = network.of_rows(-task.center / task.scale, 1 / task.scale)
+    model = write_weights_to_model(
+        task.model,
+        task.example_input,
+        _to_network(solution, task.initial_network).absorb_standardization(task.input_center, task.input_scale),
+    )
+    _, network = read_two_layer_network(model, task.example_input, task.initial_network.has_biases)
+    network = network.absorb_standardization(-task.input_center / task.input_scale, 1 / task.input_scale)
 
     initial_value = None
     bound = None
     with jax.enable_x64(True):
         # `explained` is R² for a regression, and the accuracy for a classification.
-        value, explained = objective(network, task.rows, task.targets, penalty, task.loss, task.radius)
+        value, explained = evaluate_objective_and_score(
+            network, task.inputs, task.targets, penalty, task.loss, task.radius
+        )
         if task.model is not None:
-            initial_value, initial_explained = objective(
-                task.start, task.rows, task.targets, penalty, task.loss, task.radius
+            initial_value, initial_explained = evaluate_objective_and_score(
+                task.initial_network, task.inputs, task.targets, penalty, task.loss, task.radius
             )
 
             # Written with `not`, the test also rejects a value that is NaN.
             if not value < initial_value:
                 model = task.model
-                network = task.start
+                network = task.initial_network
                 value = initial_value
                 explained = initial_explained
         if all_patterns is not None and not task.radius:
-            bound = find_gap(
-                network, task.rows, task.targets, penalty, task.loss, all_patterns, starts=0, rng=rng
+            bound = compute_value_and_dual_bound(
+                network, task.inputs, task.targets, penalty, task.loss, all_patterns, num_starts=0, rng=rng
             ).bound
 
-    baseline, constant_loss = _score_constant(task.targets, task.loss)
-    is_active = np.any(network.units != 0, axis=1) & (network.outputs != 0)
+    baseline, constant_loss = _score_constant_prediction(task.targets, task.loss)
+    is_active = np.any(network.units != 0, axis=1) & (network.output_weights != 0)
     return ConvexNetwork(
         model=model,
         value=value,
@@ -479,7 +504,7 @@ def _make_result(
     )
 
 
-def _score_constant(targets: np.ndarray, loss: str) -> tuple[float, float]:
+def _score_constant_prediction(targets: np.ndarray, loss: str) -> tuple[float, float]:
     """Return the fraction that the best constant explains, and about its total loss."""
     if loss == "squares":
         return 0.0, len(targets) * (float(np.var(targets)) / 2)
@@ -487,9 +512,9 @@ def _score_constant(targets: np.ndarray, loss: str) -> tuple[float, float]:
     return majority_fraction, len(targets) * (1 - majority_fraction)
 
 
-def _collect_warnings(task: _Task, explained: float, baseline: float) -> tuple[str, ...]:
+def _collect_warnings(task: _TrainingSetup, explained: float, baseline: float) -> tuple[str, ...]:
     """Return the warnings about the inputs' scale. One is added if the network is hardly better than a constant."""
-    is_nearly_constant = explained < baseline + _EXPLAINED_MARGIN
+    is_nearly_constant = explained < baseline + _EXPLAINED_FRACTION_TOLERANCE
     if is_nearly_constant and not task.is_standardized and not task.warnings:
         return ("x: in these units the penalty leaves little but a constant; lower it, or pass standardize=True",)
     return task.warnings

@@ -13,11 +13,11 @@ from jaxtyping import Bool, Float
 
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64
-from ...core.errors import InputError, check_count, warn
+from ...core.errors import InputError, check_count, warn_user
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._host_loop import HostLoop, View
-from ...core.running._job import driver
+from ...core.running._host_loop import HostLoop, ProgressView
+from ...core.running._job import accepts_run_options
 from ...parts.dense import DenseNetwork, dense_network
 from ...parts.endings import ended
 from ...parts.scaling import column_scales
@@ -30,7 +30,7 @@ _RIDGE = 1e-7  # for standardized columns; it makes weights unique that the data
 _LOSS_TOLERANCE = 1e-3  # sums of squares count as equal up to this fraction of that of the mean
 _MIN_PIVOT = 1e-12  # below it, a least-distance program counts as infeasible
 
-_Choice = tuple[Bool[np.ndarray, " n"], float]
+_PatternAndSign = tuple[Bool[np.ndarray, " n"], float]
 """The activation pattern of one unit, and the sign of its output weight."""
 
 
@@ -69,7 +69,7 @@ class ExactFit(Result):
         return self.summary(f"{claim} {self.loss:.6g} ({self.programs:,} convex programs)")
 
 
-@driver
+@accepts_run_options
 def exact_train(X: npt.ArrayLike, y: npt.ArrayLike, units: int = 2, *, progress: bool | str = "auto") -> ExactFit:
     """Minimize Σ (yⱼ − Σᵢ ± max(aᵢᵀxⱼ + bᵢ, 0))² over all networks with so many hidden units.
 
@@ -87,27 +87,27 @@ def exact_train(X: npt.ArrayLike, y: npt.ArrayLike, units: int = 2, *, progress:
     rows = np.column_stack([scales.standardize(x), np.ones(len(x))])
     search = _search_all_patterns(rows, targets, target_scale, units)
 
-    # Undo the standardization. The last column of `search.weights` has the biases.
-    hidden_weights = search.weights[:, :-1] / scales.scale
-    hidden_biases = search.weights[:, -1] - search.weights[:, :-1] @ (scales.center / scales.scale)
-    model = dense_network([(hidden_weights, hidden_biases), (np.array([search.signs]), np.zeros(1))])
+    # Undo the standardization. The last column of `search.best_weights` has the biases.
+    hidden_weights = search.best_weights[:, :-1] / scales.scale
+    hidden_biases = search.best_weights[:, -1] - search.best_weights[:, :-1] @ (scales.center / scales.scale)
+    model = dense_network([(hidden_weights, hidden_biases), (np.array([search.best_signs]), np.zeros(1))])
 
     # Rounding can spoil the proof of optimality in two ways: a convex program may report a lower loss than any network
     # reached, or the model may be worse than the search found once its weights are rounded.
     baseline = float(np.sum((targets - targets.mean()) ** 2))
     tolerance = _LOSS_TOLERANCE * (baseline or target_scale**2)
-    ending = search.ending
+    ending = search.termination
     warnings = []
-    if ending is Ending.CONVERGED and search.min_program_loss < search.loss - tolerance:
+    if ending is Ending.CONVERGED and search.min_program_loss < search.best_loss - tolerance:
         ending = Ending.UNCERTIFIED
         warnings.append("X, y: at these scales float64 does not solve all programs; center y, and leave out outliers")
-    model_loss = _measure_loss(model, search.signs, x, targets)
-    if model_loss > search.loss + tolerance:
+    model_loss = _measure_loss(model, search.best_signs, x, targets)
+    if model_loss > search.best_loss + tolerance:
         warnings.append(f"X, y: at the precision of its weights the model has a loss of {model_loss:.6g}; center them")
 
     for message in warnings:
-        warn(message)
-    return ExactFit(model, float(search.loss), search.programs, baseline, ending, tuple(warnings))
+        warn_user(message)
+    return ExactFit(model, float(search.best_loss), search.num_programs, baseline, ending, tuple(warnings))
 
 
 def _read_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[np.ndarray, np.ndarray]:
@@ -117,9 +117,11 @@ def _read_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[np.ndarray, np.n
         x = x[:, None]
     targets = as_float64("y", y, "a number for each example", ndim=1)
     if x.ndim != 2:
-        raise InputError("X", trees.describe(x), "an array with one example in each row")
+        raise InputError("X", got=trees.describe_array(x), expected="an array with one example in each row")
     if len(targets) != len(x):
-        raise InputError("y", trees.describe(targets), f"one number for each of the {len(x)} examples")
+        raise InputError(
+            "y", got=trees.describe_array(targets), expected=f"one number for each of the {len(x)} examples"
+        )
     return x, targets
 
 
@@ -130,18 +132,18 @@ def _measure_loss(model: DenseNetwork, signs: tuple[float, ...], x: np.ndarray, 
 
 
 @dataclasses.dataclass
-class _Search:
+class _PatternSearchState:
     """The best network so far, and the least value of any program, which is no lower unless a program failed."""
 
-    weights: Float[np.ndarray, "units d"]
-    signs: tuple[float, ...]
-    loss: float = np.inf
+    best_weights: Float[np.ndarray, "units d"]
+    best_signs: tuple[float, ...]
+    best_loss: float = np.inf
     min_program_loss: float = np.inf
-    programs: int = 0
-    ending: Ending = Ending.CONVERGED
+    num_programs: int = 0
+    termination: Ending = Ending.CONVERGED
 
 
-def _search_all_patterns(rows: np.ndarray, targets: np.ndarray, target_scale: float, units: int) -> _Search:
+def _search_all_patterns(rows: np.ndarray, targets: np.ndarray, target_scale: float, units: int) -> _PatternSearchState:
     """Solve a convex program for each way to give the `units` activation patterns and output signs; keep the best.
 
     An activation pattern says on which of the `rows` a ReLU is on. The programs see the targets divided by
@@ -154,30 +156,34 @@ def _search_all_patterns(rows: np.ndarray, targets: np.ndarray, target_scale: fl
     program_count = math.comb(len(choices) + units - 1, units)
     if program_count > _MAX_PROGRAMS:
         got = f"{units}, which take {program_count:,} convex programs"
-        raise InputError("units", got, f"at most {_MAX_PROGRAMS:,} programs")
+        raise InputError("units", got, expected=f"at most {_MAX_PROGRAMS:,} programs")
 
-    search = _Search(weights=np.zeros((units, rows.shape[1])), signs=(1.0,) * units)
-    with HostLoop("exact_train", program_count, lambda: View(search.programs, {"sum_of_squares": search.loss})) as loop:
+    search = _PatternSearchState(best_weights=np.zeros((units, rows.shape[1])), best_signs=(1.0,) * units)
+    with HostLoop(
+        "exact_train", program_count, lambda: ProgressView(search.num_programs, {"sum_of_squares": search.best_loss})
+    ) as loop:
         for unit_choices in itertools.combinations_with_replacement(choices, units):
             # The loss of the program and that of the resulting network agree, unless rounding spoiled the solve.
-            weights, network_loss, program_loss = _solve_program(rows, targets / target_scale, unit_choices)
-            search.programs += 1
+            weights, network_loss, program_loss = _solve_fixed_pattern_program(
+                rows, targets / target_scale, unit_choices
+            )
+            search.num_programs += 1
             search.min_program_loss = min(search.min_program_loss, program_loss * target_scale**2)
-            if network_loss * target_scale**2 < search.loss:
-                search.loss = network_loss * target_scale**2
-                search.signs = tuple(sign for _, sign in unit_choices)
-                search.weights = weights * target_scale
+            if network_loss * target_scale**2 < search.best_loss:
+                search.best_loss = network_loss * target_scale**2
+                search.best_signs = tuple(sign for _, sign in unit_choices)
+                search.best_weights = weights * target_scale
 
-            # `poll` shows the progress, and returns whether the run is to stop, as after Ctrl-C.
-            if loop.poll(is_last=search.programs == program_count):
+            # `report_and_check_stop` shows the progress, and returns whether the run is to stop, as after Ctrl-C.
+            if loop.report_and_check_stop(is_last=search.num_programs == program_count):
                 break
 
-    search.ending = loop.stopped or Ending.CONVERGED
+    search.termination = loop.stop_reason or Ending.CONVERGED
     return search
 
 
-def _solve_program(
-    rows: np.ndarray, targets: np.ndarray, choices: Sequence[_Choice]
+def _solve_fixed_pattern_program(
+    rows: np.ndarray, targets: np.ndarray, choices: Sequence[_PatternAndSign]
 ) -> tuple[Float[np.ndarray, "units d"], float, float]:
     """Fit the weights of units whose activation patterns and output signs are fixed by `choices`.
 

@@ -27,16 +27,22 @@ from jaxtyping import Array, Bool, Float, PyTree
 from scipy.linalg import null_space
 from scipy.optimize import nnls
 
-from ...core.arrays.memory import check_allocation
+from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import check_positive
 from ...parts.bounded_quadratic import bounded_quadratic
 from ...parts.generators import generator
 from ..unit_response import strongest_unit
 from .activation_patterns import count_patterns, list_patterns
-from .convex_losses import conjugates, slopes
-from .two_layers import TwoLayers, as_examples, check_patterns, objective, read_model
+from .convex_losses import evaluate_dual_terms, evaluate_loss_derivatives
+from .two_layers import (
+    TwoLayerNetwork,
+    check_patterns,
+    evaluate_objective_and_score,
+    read_inputs_and_targets,
+    read_two_layer_network,
+)
 
-__all__ = ["GlobalGap", "find_gap", "global_gap"]
+__all__ = ["GlobalGap", "compute_value_and_dual_bound", "global_gap"]
 
 _MAX_LISTED_PATTERNS = 10_000  # a proof may solve two least squares problems for each
 _DEFAULT_SEARCH_STARTS = 200
@@ -106,63 +112,63 @@ def global_gap(
     rng = generator(key, "global_gap")
 
     with jax.enable_x64(True):
-        examples, targets = as_examples(x, y, loss)
-    _, network = read_model(model, examples[0])
+        examples, targets = read_inputs_and_targets(x, y, loss)
+    _, network = read_two_layer_network(model, examples[0])
     rows = examples.reshape(len(examples), -1)
 
     # These are the inputs of the hidden units: the rows, with a column of ones if the units have biases.
-    columns = network.columns(rows)
+    columns = network.make_design_matrix(rows)
 
     # A proof needs all activation patterns. Without them, a better unit is searched for from random starts.
     lists_patterns = patterns == "all" or (patterns == "auto" and count_patterns(columns) <= _MAX_LISTED_PATTERNS)
     all_patterns = list_patterns(columns, _MAX_LISTED_PATTERNS) if lists_patterns else None
     starts = _DEFAULT_SEARCH_STARTS if isinstance(patterns, str) else int(patterns)
     nbytes = _BYTES_PER_SEARCH_ENTRY * starts * sum(columns.shape)
-    check_allocation("patterns", starts, nbytes, "search from fewer units")
+    check_fits_in_memory("patterns", starts, nbytes, "search from fewer units")
 
     with jax.enable_x64(True):
-        return find_gap(network, rows, targets, float(penalty), loss, all_patterns, starts, rng)
+        return compute_value_and_dual_bound(network, rows, targets, float(penalty), loss, all_patterns, starts, rng)
 
 
-def find_gap(
-    network: TwoLayers,
+def compute_value_and_dual_bound(
+    network: TwoLayerNetwork,
     rows: Float[np.ndarray, "n d"],
     y: Float[np.ndarray, " n"],
     penalty: float,
     loss: str,
-    every: Bool[np.ndarray, "p n"] | None,
-    starts: int,
+    all_patterns: Bool[np.ndarray, "p n"] | None,
+    num_starts: int,
     rng: np.random.Generator,
 ) -> GlobalGap:
     """Return a network's objective value, and a dual lower bound on that of every network with one hidden ReLU layer.
 
-    `every` lists all activation patterns of the inputs `rows`. If it is None there is no bound, and the function only
-    searches for a unit worth adding, from the present units and `starts` random ones. A unit u is worth adding if its
+    `all_patterns` lists all activation patterns of the inputs `rows`. If it is None there is no bound, and the function only
+    searches for a unit worth adding, from the present units and `num_starts` random ones. A unit u is worth adding if its
     response |νᵀ max(Xu, 0)| to the dual variables ν exceeds the `penalty`, for ‖u‖ = 1. JAX must be set to float64.
     """
-    unit_inputs = network.columns(rows)
-    value, _ = objective(network, rows, y, penalty, loss)
+    unit_inputs = network.make_design_matrix(rows)
+    value, _ = evaluate_objective_and_score(network, rows, y, penalty, loss)
     active_units = network.units[np.any(network.units != 0, axis=1)]
 
     # The dual variable ν is the negative derivative of the loss. At the hinge's kink there is a choice.
-    nu = -np.asarray(slopes(loss, network(unit_inputs), y))
+    nu = -np.asarray(evaluate_loss_derivatives(loss, network(unit_inputs), y))
     dual_candidates = [nu]
     if loss == "hinge":
         dual_candidates = [
             _choose_hinge_dual(network, unit_inputs, y, nu, penalty, tolerance) for tolerance in _KINK_TOLERANCES
         ]
 
-    if every is None:
-        initial_units = np.concatenate([active_units, rng.standard_normal((starts, unit_inputs.shape[1]))])
+    if all_patterns is None:
+        initial_units = np.concatenate([active_units, rng.standard_normal((num_starts, unit_inputs.shape[1]))])
         _, response = _find_strongest_unit(unit_inputs, dual_candidates[0], initial_units)
         return GlobalGap(value, bound=None, strength=abs(float(response)) / penalty)
 
-    # Each candidate for ν gives a valid bound, and the tightest is returned. `biased[1]` says whether the network's
+    # Each candidate for ν gives a valid bound, and the tightest is returned. `has_biases[1]` says whether the network's
     # output has a bias.
     gaps = []
     for dual in dual_candidates:
-        max_response = _maximize_response(unit_inputs, dual, every, active_units)
-        bound = _evaluate_dual_bound(dual, y, max_response, penalty, loss, has_offset=network.biased[1])
+        max_response = _maximize_response(unit_inputs, dual, all_patterns, active_units)
+        bound = _evaluate_dual_bound(dual, y, max_response, penalty, loss, has_offset=network.has_biases[1])
         gaps.append(GlobalGap(value, bound, strength=max_response / penalty))
     return min(gaps, key=lambda result: result.gap)
 
@@ -182,7 +188,7 @@ def _evaluate_dual_bound(
         t = float(np.clip(nu @ y / curvature, -max_t, max_t)) if curvature else 0.0
     else:
         t = min(1.0, max_t)
-    return float(np.sum(np.asarray(conjugates(loss, t * nu, y)))) - float(t**2 * offset_term / 2)
+    return float(np.sum(np.asarray(evaluate_dual_terms(loss, t * nu, y)))) - float(t**2 * offset_term / 2)
 
 
 def _maximize_response(X: np.ndarray, nu: np.ndarray, patterns: np.ndarray, known_units: np.ndarray) -> float:
@@ -215,22 +221,22 @@ def _maximize_response(X: np.ndarray, nu: np.ndarray, patterns: np.ndarray, know
 
 
 def _choose_hinge_dual(
-    network: TwoLayers, columns: np.ndarray, y: np.ndarray, nu: np.ndarray, penalty: float, tolerance: float
+    network: TwoLayerNetwork, design_matrix: np.ndarray, y: np.ndarray, nu: np.ndarray, penalty: float, tolerance: float
 ) -> np.ndarray:
     """Return a copy of the dual variables `nu` that is chosen anew for the examples on the kink of the hinge loss.
 
     An example is on the kink if its margin y f(x) is within `tolerance` of 1. Its ν may then be any t y with t in [0,
     1]. The t are chosen to come nearest to the stationarity condition νᵀJ = ∇penalty, where J is the Jacobian of the
-    predictions by the weights. `columns` are the inputs of the hidden units.
+    predictions by the weights. `design_matrix` are the inputs of the hidden units.
     """
-    on_kink = np.flatnonzero(np.abs(y * network(columns) - 1) <= tolerance)
+    on_kink = np.flatnonzero(np.abs(y * network(design_matrix) - 1) <= tolerance)
     if not len(on_kink):
         return nu
     nu = nu.copy()
     nu[on_kink] = 0
 
     # Minimize ‖t @ kink_jacobian − residual‖² over 0 ≤ t ≤ 1, as a quadratic program in t.
-    jacobian, penalty_gradient = _stationarity_conditions(network, columns, penalty)
+    jacobian, penalty_gradient = _stationarity_conditions(network, design_matrix, penalty)
     residual = penalty_gradient - nu @ jacobian
     kink_jacobian = y[on_kink, None] * jacobian[on_kink]
     t, _ = bounded_quadratic(kink_jacobian @ kink_jacobian.T, kink_jacobian @ residual, 0.0, 1.0)
@@ -238,29 +244,31 @@ def _choose_hinge_dual(
     return nu
 
 
-def _stationarity_conditions(network: TwoLayers, columns: np.ndarray, penalty: float) -> tuple[np.ndarray, np.ndarray]:
+def _stationarity_conditions(
+    network: TwoLayerNetwork, design_matrix: np.ndarray, penalty: float
+) -> tuple[np.ndarray, np.ndarray]:
     """Return the Jacobian J of the predictions and the gradient g of the penalty; a stationary network has νᵀJ = g.
 
     Here ν are the negative derivatives of the loss. J has a row for each example, and a column for each direction in
-    which a hidden unit's weights or the output's bias can move smoothly. `columns` are the inputs of the hidden units.
+    which a hidden unit's weights or the output's bias can move smoothly. `design_matrix` are the inputs of the hidden units.
     """
-    example_count = len(columns)
-    example_norms = np.linalg.norm(columns, axis=1)
+    example_count = len(design_matrix)
+    example_norms = np.linalg.norm(design_matrix, axis=1)
 
     # The empty blocks let the concatenation work for a network without units.
     jacobians = [np.zeros((example_count, 0))]
     penalty_gradients = [np.zeros(0)]
-    for unit, output_weight in zip(network.units, network.outputs, strict=True):
+    for unit, output_weight in zip(network.units, network.output_weights, strict=True):
         # The ReLU has a kink at the examples with a preactivation near 0. The unit is differentiable only in the
         # directions that keep them there.
-        preactivations = columns @ unit
+        preactivations = design_matrix @ unit
         on_boundary = np.abs(preactivations) <= _BOUNDARY_TOLERANCE * example_norms * np.linalg.norm(unit)
-        directions = null_space(columns[on_boundary]) if on_boundary.any() else np.eye(len(unit))
-        jacobians.append(output_weight * (preactivations > 0)[:, None] * columns @ directions)
+        directions = null_space(design_matrix[on_boundary]) if on_boundary.any() else np.eye(len(unit))
+        jacobians.append(output_weight * (preactivations > 0)[:, None] * design_matrix @ directions)
         penalty_gradients.append(penalty * unit @ directions)
 
-    has_offset = network.biased[1]
+    has_offset = network.has_biases[1]
     if has_offset:
         jacobians.append(np.ones((example_count, 1)))
-        penalty_gradients.append(np.full(1, penalty * network.offset))
+        penalty_gradients.append(np.full(1, penalty * network.output_bias))
     return np.concatenate(jacobians, axis=1), np.concatenate(penalty_gradients)

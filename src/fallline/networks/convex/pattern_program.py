@@ -19,10 +19,10 @@ from jaxtyping import Array, Bool, Float
 from ...parts._number_types import Count, Scalar
 from ...parts.ellipsoids import shrink_weighted
 from ...parts.prox import L1, GroupL2
-from .admm import Blocks, Solve, Split, Weights, admm, compiled
-from .convex_losses import losses, responder
+from .admm import Blocks, LinearStep, PenaltyWeights, Split, admm, size_aware_jit
+from .convex_losses import evaluate_losses, make_loss_derivative_solver
 
-__all__ = ["Program", "Units", "fit_outputs", "fit_patterns", "stationary_dual"]
+__all__ = ["Program", "Units", "compute_stationary_multipliers", "fit_output_weights", "fit_with_fixed_patterns"]
 
 _ROUNDING_LEVEL = 1e-12  # relative differences below it are rounding errors of float64
 
@@ -57,13 +57,13 @@ class Units(NamedTuple):
     split: Split | None = None
 
 
-def stationary_dual(slope: Array, penalty: Scalar) -> Array:
-    """Return the multipliers that balance the loss's gradient `slope` by each unit, clipped to the norm `penalty`.
+def compute_stationary_multipliers(loss_gradient: Array, penalty: Scalar) -> Array:
+    """Return the multipliers that balance the loss's gradient `loss_gradient` by each unit, clipped to the norm `penalty`.
 
     At a stationary point they are those of the constraint that ties each unit to its copy.
     """
-    norms = jnp.linalg.norm(slope, axis=-1, keepdims=True)
-    return -slope * jnp.minimum(1, penalty / jnp.where(norms > 0, norms, 1))
+    norms = jnp.linalg.norm(loss_gradient, axis=-1, keepdims=True)
+    return -loss_gradient * jnp.minimum(1, penalty / jnp.where(norms > 0, norms, 1))
 
 
 class _Memory(NamedTuple):
@@ -90,13 +90,13 @@ class _PatternProgram(NamedTuple):
     has_moving_patterns: bool
     is_whitened: bool
 
-    def start(self, network: Units, patterns: Bool[Array | np.ndarray, "m n"], theta: Array) -> Split:
+    def make_initial_state(self, network: Units, patterns: Bool[Array | np.ndarray, "m n"], theta: Array) -> Split:
         """Return ADMM's initial state at a network, with the multipliers that it would have if it were stationary."""
         X = self.data.inputs
         copy_weight = _INITIAL_COPY_WEIGHT * (jnp.sum(self.curvatures) / X.shape[1])
         margins = jnp.where(patterns, 1, -1) * (network.vectors @ X.T)
         loss_gradient = (self.signs[:, None] * patterns * theta) @ X / self.scales
-        dual = self.scales * stationary_dual(loss_gradient, self.data.penalty) / copy_weight
+        dual = self.scales * compute_stationary_multipliers(loss_gradient, self.data.penalty) / copy_weight
         return Split(
             copies=(network.vectors, jnp.maximum(margins, 0)),
             duals=(dual, jnp.zeros_like(margins)),
@@ -104,7 +104,7 @@ class _PatternProgram(NamedTuple):
             memory=_Memory(theta, jnp.asarray(patterns), best=network, value=jnp.asarray(jnp.inf)),
         )
 
-    def prepare(self, split: Split) -> Solve:
+    def make_linear_step(self, split: Split) -> LinearStep:
         """Factorize ADMM's first step for the current weights ρ, and return the function that takes that step.
 
         The step minimizes the loss plus the weighted squared distances of the units v_j and of their margins (2 d_j −
@@ -121,7 +121,7 @@ class _PatternProgram(NamedTuple):
         # reduces to the equation θ ∈ ∂ℓ(p − kernel θ) for the n derivatives θ of the loss ℓ.
         diagonal = copy_weight + cone_weight * self.curvatures
         kernel = (X / diagonal @ X.T) * (signed_patterns.T @ signed_patterns) + self.data.freedom
-        solve_for_theta = responder(self.loss, kernel, self.data.targets)
+        solve_for_theta = make_loss_derivative_solver(self.loss, kernel, self.data.targets)
 
         def solve(targets: Blocks, memory: _Memory) -> tuple[Blocks, _Memory]:
             """Return the new units and their margins, and the memory with the new θ."""
@@ -136,7 +136,7 @@ class _PatternProgram(NamedTuple):
 
         return solve
 
-    def prox(self, points: Blocks, weights: Weights) -> Blocks:
+    def prox(self, points: Blocks, weights: PenaltyWeights) -> Blocks:
         """Take ADMM's second step: shrink each unit by the penalty, and clip the margins at zero."""
         vectors, margins = points
         penalty = self.data.penalty
@@ -146,7 +146,7 @@ class _PatternProgram(NamedTuple):
             vectors = GroupL2(penalty)(vectors, 1 / weights[0])
         return vectors, jnp.maximum(margins, 0)
 
-    def end_round(self, split: Split) -> Split:
+    def finish_round(self, split: Split) -> Split:
         """Finish a round of ADMM: record the network in the state's memory if it is the best so far.
 
         With `has_moving_patterns`, the nonzero units of such a network then take on the activation patterns that they
@@ -163,7 +163,7 @@ class _PatternProgram(NamedTuple):
         preactivations = vectors @ X.T
         offset = -freedom * jnp.sum(memory.theta)
         predictions = self.signs @ jax.nn.relu(preactivations) + offset
-        total_loss = jnp.sum(losses(self.loss, predictions, y))
+        total_loss = jnp.sum(evaluate_losses(self.loss, predictions, y))
         value = total_loss + GroupL2(penalty).value(self.scales * vectors) + penalty / 2 * offset**2
 
         # Of equal values the last one is kept, which is nearer to being stationary.
@@ -185,8 +185,8 @@ class _PatternProgram(NamedTuple):
         return Split((vectors, margins), (vector_dual, margin_dual), split.weights, memory)
 
 
-@compiled("loss", "moving", "whitened")
-def fit_patterns(
+@size_aware_jit("loss", "moving", "whitened")
+def fit_with_fixed_patterns(
     program: Program,
     patterns: Bool[Array | np.ndarray, "m n"],
     start: Units,
@@ -225,18 +225,23 @@ def fit_patterns(
     )
 
     # The units are converted to the rotated and scaled coordinates, and the best network is converted back.
-    initial_state = rotated_program.start(
+    initial_state = rotated_program.make_initial_state(
         start._replace(vectors=start.vectors @ principal_axes / scales), patterns, theta
     )
     final_state = admm(
-        rotated_program.prepare, rotated_program.prox, initial_state, steps, rotated_program.end_round, resumed=resumed
+        rotated_program.make_linear_step,
+        rotated_program.prox,
+        initial_state,
+        steps,
+        rotated_program.finish_round,
+        resumed_state=resumed,
     )
     best = final_state.memory.best
     return best._replace(vectors=best.vectors * scales @ principal_axes.T, steps=final_state.taken, split=final_state)
 
 
-@compiled("loss")
-def fit_outputs(
+@size_aware_jit("loss")
+def fit_output_weights(
     program: Program,
     units: Float[Array | np.ndarray, "m d"],
     outputs: Float[Array, " m"],
@@ -257,10 +262,10 @@ def fit_outputs(
     features = jax.nn.relu(X @ units.T)
     gram = features @ features.T
 
-    def prepare(split: Split) -> Solve:
+    def prepare(split: Split) -> LinearStep:
         """Factorize ADMM's first step, which reduces to an equation for the loss's derivatives θ."""
         (rho,) = split.weights
-        solve_for_theta = responder(loss, gram / rho + freedom, y)
+        solve_for_theta = make_loss_derivative_solver(loss, gram / rho + freedom, y)
 
         def solve(targets: Blocks, theta: Array) -> tuple[Blocks, Array]:
             """Minimize the loss plus ρ/2 ‖a − target‖². Return the new a, and the new θ as ADMM's memory."""
@@ -270,15 +275,15 @@ def fit_outputs(
 
         return solve
 
-    def soft_threshold(points: Blocks, weights: Weights) -> Blocks:
+    def soft_threshold(points: Blocks, weights: PenaltyWeights) -> Blocks:
         """Take ADMM's second step, the proximal map of β‖a‖₁ with the step size 1/ρ."""
         return (L1(penalty)(points[0], 1 / weights[0]),)
 
     # Start with the scaled multiplier that would balance the loss's gradient at a stationary point.
     initial_rho = _INITIAL_COPY_WEIGHT * jnp.trace(gram) / len(units)
-    initial_dual = stationary_dual((theta @ features)[:, None], penalty)[:, 0] / initial_rho
+    initial_dual = compute_stationary_multipliers((theta @ features)[:, None], penalty)[:, 0] / initial_rho
     start = Split(copies=(outputs,), duals=(initial_dual,), weights=(initial_rho,), memory=theta)
-    final_state = admm(prepare, soft_threshold, start, steps, resumed=resumed)
+    final_state = admm(prepare, soft_threshold, start, steps, resumed_state=resumed)
 
     (outputs,) = final_state.copies
     return Units(

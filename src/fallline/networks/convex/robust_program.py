@@ -18,19 +18,19 @@ from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array, Bool, Float
 
 from ...parts._number_types import Count, Scalar
-from .admm import Blocks, Solve, Split, Weights, admm, compiled
-from .pattern_program import Program, Units, stationary_dual
+from .admm import Blocks, LinearStep, PenaltyWeights, Split, admm, size_aware_jit
+from .pattern_program import Program, Units, compute_stationary_multipliers
 
-__all__ = ["fit_robust"]
+__all__ = ["fit_robust_network"]
 
 # ADMM adapts its weights ρ from these: for the copies of the units, and for those of their products with the data.
 _INITIAL_COPY_WEIGHT = 1e-3
 _INITIAL_PRODUCT_WEIGHT = 0.02
-_BISECTIONS = 30  # they give nine digits
+_NUM_BISECTIONS = 30  # they give nine digits
 
 
-@compiled("loss")
-def fit_robust(
+@size_aware_jit("loss")
+def fit_robust_network(
     program: Program,
     radius: Float[Array | np.ndarray, " d"],
     patterns: Bool[Array | np.ndarray, "m n"],
@@ -49,9 +49,9 @@ def fit_robust(
     example's input. Each copy has a weight ρ and a multiplier.
     """
     X, y, penalty, freedom = program
-    linear_step = _LinearStep.of(program, patterns, start.signs)
+    linear_step = _LinearStep.from_patterns(program, patterns, start.signs)
 
-    def prox(points: Blocks, weights: Weights) -> Blocks:
+    def prox(points: Blocks, weights: PenaltyWeights) -> Blocks:
         """Take ADMM's second step. The penalty acts on the first two copies, and the worst loss on the last two."""
         vectors, margins, predictions, input_gradients = points
         vectors, margins = _prox_penalty_in_cones(vectors, margins, penalty, radius, weights[:2])
@@ -70,10 +70,12 @@ def fit_robust(
     input_scale = jnp.sum(linear_step.input_eigenvalues) / X.shape[1]
     vector_weight = _INITIAL_COPY_WEIGHT * input_scale
     weights = (vector_weight, _INITIAL_PRODUCT_WEIGHT, 1.0, _INITIAL_PRODUCT_WEIGHT * input_scale / len(y))
-    vector_dual = stationary_dual((linear_step.signed_patterns * theta) @ X, penalty) / vector_weight
+    vector_dual = compute_stationary_multipliers((linear_step.signed_patterns * theta) @ X, penalty) / vector_weight
     duals = (vector_dual, *(jnp.zeros_like(copy) for copy in copies[1:]))
 
-    final_state = admm(linear_step.prepare, prox, Split(copies, duals, weights, memory=theta), steps, resumed=resumed)
+    final_state = admm(
+        linear_step.make_step_function, prox, Split(copies, duals, weights, memory=theta), steps, resumed_state=resumed
+    )
 
     # The memory holds the last θ. `freedom` is 1 / penalty if the output has a bias, and else 0.
     offset = -freedom * jnp.sum(final_state.memory)
@@ -98,7 +100,9 @@ class _LinearStep(NamedTuple):
     rotated_patterns: Float[Array, "m n"]
 
     @staticmethod
-    def of(program: Program, patterns: Bool[Array | np.ndarray, "m n"], signs: Float[Array, " m"]) -> _LinearStep:
+    def from_patterns(
+        program: Program, patterns: Bool[Array | np.ndarray, "m n"], signs: Float[Array, " m"]
+    ) -> _LinearStep:
         """Compute the eigendecompositions of XᵀX and SSᵀ, which make ADMM's least squares step cheap for any weights.
 
         X are the program's inputs. Row j of S is the activation pattern of unit j times `signs[j]`, the sign of its
@@ -120,7 +124,7 @@ class _LinearStep(NamedTuple):
             rotated_patterns=pattern_axes.T @ signed_patterns,
         )
 
-    def prepare(self, split: Split) -> Solve:
+    def make_step_function(self, split: Split) -> LinearStep:
         """Factorize ADMM's first step for the current weights, and return the function that takes that step.
 
         The step finds the units V, one in each row, whose four images are nearest to given targets in weighted least
@@ -187,12 +191,12 @@ def _bisect(is_below_root: Callable[[Array], Array], high: Array) -> Array:
         is_below = is_below_root(middle)
         return jnp.where(is_below, middle, low), jnp.where(is_below, high, middle)
 
-    _, root = jax.lax.fori_loop(0, _BISECTIONS, halve, (jnp.zeros_like(high), high))
+    _, root = jax.lax.fori_loop(0, _NUM_BISECTIONS, halve, (jnp.zeros_like(high), high))
     return root
 
 
 def _prox_penalty_in_cones(
-    vectors: Array, margins: Array, penalty: Scalar, radius: Array | np.ndarray, weights: Weights
+    vectors: Array, margins: Array, penalty: Scalar, radius: Array | np.ndarray, weights: PenaltyWeights
 ) -> tuple[Array, Array]:
     """Apply the proximal map of `penalty` ‖v‖ to each unit v and its margins, subject to margins ≥ radiusᵀ|v|.
 
@@ -219,7 +223,7 @@ def _prox_penalty_in_cones(
 
 
 def _prox_worst_loss(
-    predictions: Array, input_gradients: Array, y: Array, radius: Array | np.ndarray, weights: Weights, loss: str
+    predictions: Array, input_gradients: Array, y: Array, radius: Array | np.ndarray, weights: PenaltyWeights, loss: str
 ) -> tuple[Array, Array]:
     """Apply the proximal map of each example's worst-case loss to its prediction p and its input gradient c.
 

@@ -18,51 +18,58 @@ from ...parts.dense import DenseNetwork, as_network
 from ...parts.layers import dense_layers, has_biases, with_layers
 from ...parts.linear_bounds import linear_bounds
 from ..units import take_units, unit_axes
-from .admm import compiled
-from .convex_losses import LOSSES, losses
+from .admm import size_aware_jit
+from .convex_losses import LOSS_NAMES, evaluate_losses
 
-__all__ = ["TwoLayers", "as_examples", "check_patterns", "objective", "read_model", "write_model"]
+__all__ = [
+    "TwoLayerNetwork",
+    "check_patterns",
+    "evaluate_objective_and_score",
+    "read_inputs_and_targets",
+    "read_two_layer_network",
+    "write_weights_to_model",
+]
 
-_EXPECTED = "one hidden layer of ReLUs and one output"
+_EXPECTED_MODEL = "one hidden layer of ReLUs and one output"
 _MIN_RELATIVE_VARIANCE = 1e-20  # targets that vary less are equal up to rounding
 
 
 @dataclasses.dataclass(frozen=True)
-class TwoLayers:
+class TwoLayerNetwork:
     """f(x) = Σ_j a_j max(u_jᵀx, 0) + c in float64.
 
-    `units`: the u_j, whose last entries are the biases if there are any; `outputs`: the a_j; `offset`: c; `biased`:
+    `units`: the u_j, whose last entries are the biases if there are any; `output_weights`: the a_j; `output_bias`: c; `has_biases`:
     whether there are biases, and whether there is a c.
     """
 
     units: Float[np.ndarray, "m d"]
-    outputs: Float[np.ndarray, " m"]
-    offset: float
-    biased: tuple[bool, bool]
+    output_weights: Float[np.ndarray, " m"]
+    output_bias: float
+    has_biases: tuple[bool, bool]
 
-    def columns(self, rows: Float[np.ndarray, "n d"]) -> Float[np.ndarray, "n d"]:
+    def make_design_matrix(self, rows: Float[np.ndarray, "n d"]) -> Float[np.ndarray, "n d"]:
         """Return the inputs of the units: the rows, with a column of ones if the units have biases."""
-        return np.column_stack([rows, np.ones(len(rows))]) if self.biased[0] else rows
+        return np.column_stack([rows, np.ones(len(rows))]) if self.has_biases[0] else rows
 
     def __call__(self, columns: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " n"]:
-        return np.maximum(columns @ self.units.T, 0) @ self.outputs + self.offset
+        return np.maximum(columns @ self.units.T, 0) @ self.output_weights + self.output_bias
 
-    def of_rows(self, center: np.ndarray, scale: np.ndarray) -> TwoLayers:
+    def absorb_standardization(self, center: np.ndarray, scale: np.ndarray) -> TwoLayerNetwork:
         """Return the network x ↦ f((x − center) / scale). One without biases needs a center of 0."""
-        has_hidden_biases, _ = self.biased
+        has_hidden_biases, _ = self.has_biases
         if not has_hidden_biases:
             return dataclasses.replace(self, units=self.units / scale)
         weights = self.units[:, :-1] / scale
         biases = self.units[:, -1] - weights @ center
         return dataclasses.replace(self, units=np.column_stack([weights, biases]))
 
-    def layers(self, dtype: DTypeLike) -> DenseNetwork:
+    def to_dense_network(self, dtype: DTypeLike) -> DenseNetwork:
         """Convert the network to a `DenseNetwork` of this dtype."""
-        has_hidden_biases, has_offset = self.biased
+        has_hidden_biases, has_offset = self.has_biases
         hidden_weights = self.units[:, :-1] if has_hidden_biases else self.units
-        weights = (jnp.asarray(hidden_weights, dtype), jnp.asarray(self.outputs[None], dtype))
+        weights = (jnp.asarray(hidden_weights, dtype), jnp.asarray(self.output_weights[None], dtype))
         hidden_biases = jnp.asarray(self.units[:, -1], dtype) if has_hidden_biases else None
-        output_bias = jnp.asarray(np.full(1, self.offset), dtype) if has_offset else None
+        output_bias = jnp.asarray(np.full(1, self.output_bias), dtype) if has_offset else None
         return DenseNetwork(weights, (hidden_biases, output_bias), ("relu", "identity"))
 
 
@@ -74,36 +81,36 @@ def check_patterns(patterns: str | int) -> None:
         check_count("patterns", patterns, 1)
 
 
-def as_examples(x: npt.ArrayLike, y: npt.ArrayLike, loss: str) -> tuple[np.ndarray, np.ndarray]:
+def read_inputs_and_targets(x: npt.ArrayLike, y: npt.ArrayLike, loss: str) -> tuple[np.ndarray, np.ndarray]:
     """Check the inputs `x` and the targets `y` for the named `loss`, and return them in float64, `y` as a vector.
 
     For a classification loss, labels 0 and 1 become −1 and 1. JAX must be set to 64 bits.
 
     **Raises:** `InputError` for arrays that do not fit together, and for targets that the loss does not take.
     """
-    check_choice("loss", loss, LOSSES)
+    check_choice("loss", loss, LOSS_NAMES)
     x = inputs.as_float64("x", x, "real numbers, one example in each row")
     if x.ndim < 2:
-        raise InputError("x", trees.describe(x), "an array with one example in each row")
+        raise InputError("x", got=trees.describe_array(x), expected="an array with one example in each row")
     y = inputs.as_float64("y", y, "a real number for each example")
     if y.size != len(x) or len(y) != len(x):
-        raise InputError("y", trees.describe(y), f"{len(x)} numbers, one for each example")
+        raise InputError("y", got=trees.describe_array(y), expected=f"{len(x)} numbers, one for each example")
 
     if loss != "squares":
         if np.all((y == 0) | (y == 1)):
             y = 2 * y - 1
         if not np.all(np.abs(y) == 1):
             got = f"values from {y.min():g} to {y.max():g}"
-            raise InputError("y", got, f"1 and -1 for the loss {loss!r}, or 1 and 0")
+            raise InputError("y", got, expected=f"1 and -1 for the loss {loss!r}, or 1 and 0")
     return x, y.ravel()
 
 
-def read_model(
+def read_two_layer_network(
     model: PyTree, example: npt.ArrayLike, biased: tuple[bool, bool] | None = None
-) -> tuple[PyTree, TwoLayers]:
+) -> tuple[PyTree, TwoLayerNetwork]:
     """Read the weights of a model with one hidden layer of ReLUs and one output, which takes inputs like `example`.
 
-    Return the model as a callable, and its weights in float64 as `TwoLayers`. `biased` is a pair that says whether the
+    Return the model as a callable, and its weights in float64 as `TwoLayerNetwork`. `biased` is a pair that says whether the
     hidden layer and the output have biases. By default that is read from the model.
 
     **Raises:** `InputError` for other networks.
@@ -132,50 +139,56 @@ def read_model(
         units = np.column_stack([units, np.asarray(hidden_biases, np.float64)])
     outputs = np.asarray(output_weights, np.float64)[0]
     offset = float(np.asarray(output_bias)[0]) if has_offset else 0.0
-    return model, TwoLayers(units, outputs, offset, biased=(has_hidden_biases, has_offset))
+    return model, TwoLayerNetwork(units, outputs, offset, has_biases=(has_hidden_biases, has_offset))
 
 
-def _check_layers(layers: DenseNetwork, input_count: int) -> None:
+def _check_layers(layers: DenseNetwork, num_inputs: int) -> None:
     """Require one hidden layer of ReLUs, one output, and the number of inputs that the data have."""
     output_count = layers.weights[-1].shape[0]
     if layers.activations != ("relu", "identity") or output_count != 1:
         hidden = ", ".join(layers.activations[:-1]) or "none"
-        raise InputError("model", f"a network with {output_count} outputs and the hidden layers: {hidden}", _EXPECTED)
-    if layers.weights[0].shape[1] != input_count:
-        raise InputError("model", f"a network for {layers.weights[0].shape[1]} inputs", f"{input_count}, as x has")
+        raise InputError(
+            "model",
+            got=f"a network with {output_count} outputs and the hidden layers: {hidden}",
+            expected=_EXPECTED_MODEL,
+        )
+    if layers.weights[0].shape[1] != num_inputs:
+        raise InputError(
+            "model", got=f"a network for {layers.weights[0].shape[1]} inputs", expected=f"{num_inputs}, as x has"
+        )
 
 
-def write_model(model: PyTree | None, example: npt.ArrayLike, network: TwoLayers) -> PyTree:
+def write_weights_to_model(model: PyTree | None, example: npt.ArrayLike, network: TwoLayerNetwork) -> PyTree:
     """Return a copy of `model` with the weights and the number of hidden units of `network`.
 
     `example` is an input of the model. If `model` is None, the result is a `DenseNetwork` in JAX's default precision.
     """
     if model is None:
-        return network.layers(jax.dtypes.canonicalize_dtype(float))
+        return network.to_dense_network(jax.dtypes.canonicalize_dtype(float))
     if isinstance(model, DenseNetwork):
-        return network.layers(model.weights[0].dtype)
+        return network.to_dense_network(model.weights[0].dtype)
 
     # Bring the hidden layer to the new width by repeating its first unit, and then overwrite the weights.
     example = jnp.asarray(example)
-    params, rebuild = inputs.split(model, name="model")
+    params, rebuild = inputs.split_parameters(model, name="model")
     resized = rebuild(take_units(params, unit_axes(model, example), jnp.zeros(len(network.units), int)))
     old_layers = dense_layers(resized, example)
-    new_layers = network.layers(old_layers.weights[0].dtype)
+    new_layers = network.to_dense_network(old_layers.weights[0].dtype)
 
     # Where `network` has no bias, the layer keeps the one that was read from the model.
     biases = tuple(old if new is None else new for old, new in zip(old_layers.biases, new_layers.biases, strict=True))
     return with_layers(resized, example, DenseNetwork(new_layers.weights, biases, new_layers.activations))
 
 
-@compiled()
+@size_aware_jit()
 def _bound_predictions(network: DenseNetwork, rows: Array, radius: Scalar) -> tuple[Array, Array]:
     """Bound the output from below and above, for inputs whose entries differ from each row by at most `radius`."""
     low, high = jax.vmap(lambda row: linear_bounds(network, row, radius))(rows)
     return low[:, 0], high[:, 0]
 
 
-def objective(
-    network: TwoLayers, rows: np.ndarray, y: np.ndarray, penalty: float, loss: str, radius: float = 0
+def evaluate_objective_and_score(
+    network: TwoLayerNetwork, rows: np.ndarray, y: np.ndarray, penalty: float, loss: str, radius: float = 0
 ) -> tuple[float, float]:
     """Return the training objective of a network on the inputs `rows`, and the fraction of `y` that it explains.
 
@@ -185,16 +198,19 @@ def objective(
     """
     if radius:
         lowest_predictions, highest_predictions = map(
-            np.asarray, _bound_predictions(network.layers(jnp.float64), jnp.asarray(rows), radius)
+            np.asarray, _bound_predictions(network.to_dense_network(jnp.float64), jnp.asarray(rows), radius)
         )
     else:
-        lowest_predictions = highest_predictions = network(network.columns(rows))
+        lowest_predictions = highest_predictions = network(network.make_design_matrix(rows))
 
     # A convex loss is largest at an end of the interval of predictions.
     total_loss = np.sum(
-        np.maximum(np.asarray(losses(loss, lowest_predictions, y)), np.asarray(losses(loss, highest_predictions, y)))
+        np.maximum(
+            np.asarray(evaluate_losses(loss, lowest_predictions, y)),
+            np.asarray(evaluate_losses(loss, highest_predictions, y)),
+        )
     )
-    squared_weights = np.sum(network.units**2) + np.sum(network.outputs**2) + network.offset**2
+    squared_weights = np.sum(network.units**2) + np.sum(network.output_weights**2) + network.output_bias**2
     value = float(total_loss + penalty / 2 * squared_weights)
 
     # Each loss is half a squared error. With labels ±1, an example is correct if both ends have its label's sign.

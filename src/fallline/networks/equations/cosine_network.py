@@ -20,14 +20,20 @@ from jaxtyping import Array, Float, PyTree
 from ...parts.adam import decaying_adam
 from ...parts.dense import affine
 
-__all__ = ["CosineNetwork", "distill", "drawn_modes", "largest_modes", "read_out"]
+__all__ = [
+    "CosineNetwork",
+    "distill_cosine_network",
+    "keep_largest_modes",
+    "sine_series_to_network",
+    "sparsify_by_sampling",
+]
 
 _ROUNDING_LEVEL = 1e-13  # coefficients that together are a smaller part of the norm are rounding errors
-_TRAINING_POINTS = 2048  # two networks are compared at so many points, and tested at as many others
+_NUM_TRAINING_POINTS = 2048  # two networks are compared at so many points, and tested at as many others
 _BATCH_SIZE = 256
 _ADAM_STEPS = 2000
 _RELATIVE_ADAM_RATE = 0.03  # times the initial distance, since larger steps would spoil a good start
-_NATURAL_STEPS = 40
+_NATURAL_GRADIENT_STEPS = 40
 
 # The damping of natural gradients, relative to the mean eigenvalue, and its factors after a success and a failure.
 _INITIAL_DAMPING = 1e-3
@@ -54,20 +60,20 @@ class CosineNetwork(eqx.Module):
         return jnp.matmul(jnp.cos(affine(x, self.weights, self.biases)), self.outer, precision="highest")
 
 
-def largest_modes(c: Grid, count: int) -> Grid:
-    """Keep the `count` largest of the coefficients c, except for those at the level of rounding, and zero the rest."""
+def keep_largest_modes(c: Grid, num_modes: int) -> Grid:
+    """Keep the `num_modes` largest of the coefficients c, except for those at the level of rounding, and zero the rest."""
     order = np.argsort(-np.abs(c), axis=None, kind="stable")
     tail_norms = np.sqrt(np.cumsum(c.flat[order[::-1]] ** 2))[::-1]  # of each coefficient with all smaller ones
-    is_significant = tail_norms[:count] > _ROUNDING_LEVEL * tail_norms[0]
-    indices = order[:count][is_significant]
+    is_significant = tail_norms[:num_modes] > _ROUNDING_LEVEL * tail_norms[0]
+    indices = order[:num_modes][is_significant]
 
     truncated = np.zeros_like(c)
     truncated.flat[indices] = c.flat[indices]
     return truncated
 
 
-def drawn_modes(c: Grid, count: int, rng: np.random.Generator) -> Grid:
-    """Sparsify coefficients c by Maurey's sampling: average `count` modes, drawn with probabilities |c_k| / Σ|c|.
+def sparsify_by_sampling(c: Grid, num_modes: int, rng: np.random.Generator) -> Grid:
+    """Sparsify coefficients c by Maurey's sampling: average `num_modes` modes, drawn with probabilities |c_k| / Σ|c|.
 
     Each is scaled by Σ|c|, so that the expectation is c. The mean squared error in L² is (2^(−d) (Σ|c|)² − ‖u‖²) /
     count.
@@ -75,16 +81,16 @@ def drawn_modes(c: Grid, count: int, rng: np.random.Generator) -> Grid:
     total = np.sum(np.abs(c))
     if not total:
         return c
-    draws = rng.multinomial(count, np.abs(c).ravel() / total).reshape(c.shape)
-    return np.sign(c) * draws * total / count
+    draws = rng.multinomial(num_modes, np.abs(c).ravel() / total).reshape(c.shape)
+    return np.sign(c) * draws * total / num_modes
 
 
-def numpy_cosine_network(weights: np.ndarray, biases: np.ndarray, outer: np.ndarray) -> CosineNetwork:
+def numpy_cosine_network(weights: np.ndarray, biases: np.ndarray, output_weights: np.ndarray) -> CosineNetwork:
     """Build a network of NumPy arrays, which keep float64 whatever JAX is set to."""
-    return CosineNetwork(cast(Array, weights), cast(Array, biases), cast(Array, outer))
+    return CosineNetwork(cast(Array, weights), cast(Array, biases), cast(Array, output_weights))
 
 
-def read_out(c: Grid) -> CosineNetwork:
+def sine_series_to_network(c: Grid) -> CosineNetwork:
     """Build the network for Σ_k c_k ∏_i sin(π k_i x_i), with 2^(d−1) units for each coefficient that is not 0."""
     dimension = c.ndim
     modes = np.argwhere(c) if np.any(c) else np.zeros((1, dimension), int)
@@ -92,39 +98,41 @@ def read_out(c: Grid) -> CosineNetwork:
     return numpy_cosine_network(
         weights=(np.pi * (modes[:, None] + 1) * signs).reshape(-1, dimension),
         biases=np.tile(-np.pi / 2 * signs.sum(1), len(modes)),
-        outer=np.repeat(c[tuple(modes.T)] / len(signs), len(signs)),
+        output_weights=np.repeat(c[tuple(modes.T)] / len(signs), len(signs)),
     )
 
 
-def distill(
-    start: CosineNetwork, wanted: CosineNetwork, rng: np.random.Generator, natural: bool
+def distill_cosine_network(
+    initial_network: CosineNetwork, target_network: CosineNetwork, rng: np.random.Generator, use_natural_gradients: bool
 ) -> tuple[CosineNetwork, float]:
-    """Train all weights of the cosine network `start` to match the network `wanted` in values and gradients (H¹).
+    """Train all weights of the cosine network `initial_network` to match the network `target_network` in values and gradients (H¹).
 
-    The training uses random points in the unit cube, and natural gradients if `natural` is set, or else Adam.
+    The training uses random points in the unit cube, and natural gradients if `use_natural_gradients` is set, or else Adam.
 
-    **Returns:** the trained network, and its L² distance from `wanted` at random points that the training did not see.
+    **Returns:** the trained network, and its L² distance from `target_network` at random points that the training did not see.
     """
-    points = rng.uniform(size=(2 * _TRAINING_POINTS, start.weights.shape[1]))
+    points = rng.uniform(size=(2 * _NUM_TRAINING_POINTS, initial_network.weights.shape[1]))
     training_points, test_points = np.split(points, 2)
 
     with jax.enable_x64(True):
         # Column 0 of the targets has the values, and the others the gradient. The training divides them by `scale`, the
         # root mean square of the values.
-        targets = _evaluate_in_batches(_pack_parameters(wanted, 1.0), points)
+        targets = _evaluate_in_batches(_pack_parameters(target_network, 1.0), points)
         training_targets, test_targets = np.split(targets, 2)
         scale = np.sqrt(np.mean(targets[:, 0] ** 2))
-        parameters = _pack_parameters(start, scale)
+        parameters = _pack_parameters(initial_network, scale)
 
-        minibatches = rng.integers(_TRAINING_POINTS, size=(_ADAM_STEPS, _BATCH_SIZE))
-        if natural:
+        minibatches = rng.integers(_NUM_TRAINING_POINTS, size=(_ADAM_STEPS, _BATCH_SIZE))
+        if use_natural_gradients:
             parameters = np.asarray(_train_by_natural_gradients(parameters, training_points, training_targets / scale))
         else:
             parameters = np.asarray(_train_by_adam(parameters, training_points, training_targets / scale, minibatches))
         errors = scale * _evaluate_in_batches(parameters, test_points)[:, 0] - test_targets[:, 0]
 
     # Each row of the parameters is one unit: its outer weight, its bias, and its inner weights.
-    network = numpy_cosine_network(weights=parameters[:, 2:], biases=parameters[:, 1], outer=parameters[:, 0] * scale)
+    network = numpy_cosine_network(
+        weights=parameters[:, 2:], biases=parameters[:, 1], output_weights=parameters[:, 0] * scale
+    )
     return network, float(np.sqrt(np.mean(errors**2)))
 
 
@@ -184,7 +192,7 @@ def _train_by_natural_gradients(parameters: _Parameters, points: Array, targets:
         damping = damping * jnp.where(is_better, _DAMPING_DECREASE, _DAMPING_INCREASE)
         return (jnp.where(is_better, trial, parameters), damping), None
 
-    (parameters, _), _ = jax.lax.scan(step, (parameters, jnp.asarray(_INITIAL_DAMPING)), None, _NATURAL_STEPS)
+    (parameters, _), _ = jax.lax.scan(step, (parameters, jnp.asarray(_INITIAL_DAMPING)), None, _NATURAL_GRADIENT_STEPS)
     return parameters
 
 

@@ -48,13 +48,13 @@ from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, check_count, check_counts, check_positive, in_one_line
+from ...core.errors import InputError, check_count, check_counts, check_positive, summarize_error
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.results.calls import Calls
 from ...core.results.solution import Solution
 from ...core.running import loop
-from ...core.running.progress import check_progress
-from ...core.running.setup import check_key
+from ...core.running.progress import check_progress_option
+from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Scalar
 from ...parts.adam import decaying_adam
@@ -126,9 +126,13 @@ class ConjugateDirections(Solver):
         try:
             output = jax.eval_shape(self.network, x)
         except Exception as error:
-            raise InputError("network", f"a function that fails with {in_one_line(error)}", expected) from error
+            raise InputError(
+                "network", got=f"a function that fails with {summarize_error(error)}", expected=expected
+            ) from error
         if getattr(output, "shape", None) != np.shape(x):
-            raise InputError("network", f"a function that returns {trees.describe(output)}", expected)
+            raise InputError(
+                "network", got=f"a function that returns {trees.describe_array(output)}", expected=expected
+            )
 
     def init(self, problem: Problem, x: Grid, *, key: Array | None) -> ConjugateState:
         """Start with zero vectors in place of past directions, to which every direction is conjugate."""
@@ -194,7 +198,9 @@ def conjugate_directions(
     **Raises:** `InputError` for what is no function, and numbers out of range.
     """
     if not callable(network):
-        raise InputError("network", type(network).__name__, "a function from a grid to a grid of the same shape")
+        raise InputError(
+            "network", got=type(network).__name__, expected="a function from a grid to a grid of the same shape"
+        )
     check_positive("tolerance", tolerance)
     check_count("memory", memory, 0)
     return ConjugateDirections(network, tolerance, int(memory))
@@ -238,11 +244,11 @@ def deep_conjugate_direction(
     [2.5 4.  4.5 4.  2.5]
     ```
     """
-    check_progress(progress)
+    check_progress_option(progress)
     right_side = as_floats("b", b, "a real array")
 
     # Turn a sparse matrix into a function, and check that the operator is symmetric.
-    product = _as_product(product, right_side)
+    product = _as_symmetric_operator(product, right_side)
     check_positive("tolerance", tolerance)
 
     if x0 is None:
@@ -252,7 +258,7 @@ def deep_conjugate_direction(
         expected = f"a real array of shape {right_side.shape}"
         start = as_floats("x0", x0, expected, ndim=right_side.ndim)
         if start.shape != right_side.shape:
-            raise InputError("x0", trees.describe(start), expected)
+            raise InputError("x0", got=trees.describe_array(start), expected=expected)
         residual = right_side - product(start)
 
     # The solver's tolerance is relative to the first residual, while the user's is relative to ‖b‖. Convert it, unless
@@ -270,12 +276,12 @@ def _identity(r: Grid) -> Grid:
     return r
 
 
-def _as_product(operator: _Operator, like: Grid) -> _Product:
-    """Convert the user's operator to a function of grids shaped as `like`, and check that it is symmetric."""
+def _as_symmetric_operator(operator: _Operator, template: Grid) -> _Product:
+    """Convert the user's operator to a function of grids shaped as `template`, and check that it is symmetric."""
     from scipy.sparse import issparse
 
-    product = _wrap_sparse_matrix(operator, like) if issparse(operator) else cast(_Product, operator)
-    _check_symmetric(product, like)
+    product = _wrap_sparse_matrix(operator, template) if issparse(operator) else cast(_Product, operator)
+    _check_symmetric(product, template)
     return product
 
 
@@ -290,7 +296,7 @@ def _wrap_sparse_matrix(matrix: PyTree, example_grid: Grid) -> _Product:
     if matrix.shape != (size, size) or np.iscomplexobj(matrix):
         got = f"a sparse matrix of shape {matrix.shape} and type {matrix.dtype}"
         raise InputError(
-            "product", got, f"a real one of shape {(size, size)}, for a grid of shape {np.shape(example_grid)}"
+            "product", got, expected=f"a real one of shape {(size, size)}, for a grid of shape {np.shape(example_grid)}"
         )
     jax_matrix = BCOO.from_scipy_sparse(matrix.astype(jnp.result_type(example_grid)))
 
@@ -314,10 +320,10 @@ def _check_symmetric(product: _Product, example_grid: Grid) -> None:
         A_u = product(u)
         A_v = product(v)
     except Exception as error:
-        got = f"{type(product).__name__}, which fails with {in_one_line(error)}"
+        got = f"{type(product).__name__}, which fails with {summarize_error(error)}"
         raise InputError("product", got, expected) from error
     if np.shape(A_u) != np.shape(example_grid) or not trees.is_floating(A_u):
-        raise InputError("product", f"a function that returns {trees.describe(A_u)}", expected)
+        raise InputError("product", got=f"a function that returns {trees.describe_array(A_u)}", expected=expected)
 
     u_dot_Av = float(jnp.vdot(u, A_v))
     Au_dot_v = float(jnp.vdot(A_u, v))
@@ -325,7 +331,9 @@ def _check_symmetric(product: _Product, example_grid: Grid) -> None:
 
     # Written with `not`, the test also rejects NaN.
     if not abs(u_dot_Av - Au_dot_v) <= tolerance:
-        raise InputError("product", f"⟨u, Av⟩ = {u_dot_Av:.6g} and ⟨Au, v⟩ = {Au_dot_v:.6g}", "a symmetric operator")
+        raise InputError(
+            "product", got=f"⟨u, Av⟩ = {u_dot_Av:.6g} and ⟨Au, v⟩ = {Au_dot_v:.6g}", expected="a symmetric operator"
+        )
 
 
 # ---- training ---------------------------------------------------------------------------------------
@@ -356,7 +364,7 @@ def learn_directions(
 
     **Raises:** `InputError` for numbers out of range, and an operator that is not symmetric.
     """
-    check_progress(progress)
+    check_progress_option(progress)
     check_counts("shape", shape, 2)
     check_count("ritz", ritz, 1)
     check_count("examples", examples, 1)
@@ -365,11 +373,11 @@ def learn_directions(
     check_count("levels", levels, 1)
 
     example_grid = jnp.zeros(tuple(map(int, shape)))
-    data_key, network_key, run_key = jax.random.split(check_key(key, "the training"), 3)
+    data_key, network_key, run_key = jax.random.split(as_random_key(key, "the training"), 3)
 
     # Rescale an operator whose norm is far from 1. That does not change the best directions.
     product = _normalize_operator(
-        _as_product(product, example_grid), probe=jax.random.normal(data_key, example_grid.shape)
+        _as_symmetric_operator(product, example_grid), probe=jax.random.normal(data_key, example_grid.shape)
     )
     right_sides = _draw_right_sides(product, example_grid, min(ritz, example_grid.size), examples, data_key)
 
@@ -417,29 +425,33 @@ def _normalize_operator(product: _Product, probe: Grid) -> _Product:
     return lambda grid: factor * product(grid)
 
 
-def _draw_right_sides(product: _Product, like: Grid, m: int, examples: int, key: Array) -> Grid:
-    """Draw so many `examples` of right sides for training: grids of norm 1, with the shape and dtype of `like`.
+def _draw_right_sides(product: _Product, template: Grid, num_ritz_vectors: int, num_examples: int, key: Array) -> Grid:
+    """Draw so many `num_examples` of right sides for training: grids of norm 1, with the shape and dtype of `template`.
 
-    They are random combinations of `m` Ritz vectors of the operator `product`, which are approximate eigenvectors from
+    They are random combinations of `num_ritz_vectors` Ritz vectors of the operator `product`, which are approximate eigenvectors from
     the Lanczos process. The lower half of the spectrum gets a larger weight.
     """
     start_key, coefficient_key = jax.random.split(key)
 
     def flat_product(vector: Array) -> Array:
-        return product(vector.reshape(like.shape)).ravel()
+        return product(vector.reshape(template.shape)).ravel()
 
     # Lanczos gives an orthonormal `basis`, one vector in each row, in which the operator is tridiagonal.
-    start = jax.random.normal(start_key, (like.size,), like.dtype)
-    basis, tridiagonal = jax.jit(lambda start: lanczos_basis(flat_product, start, m))(start / jnp.linalg.norm(start))
+    start = jax.random.normal(start_key, (template.size,), template.dtype)
+    basis, tridiagonal = jax.jit(lambda start: lanczos_basis(flat_product, start, num_ritz_vectors))(
+        start / jnp.linalg.norm(start)
+    )
 
     # The columns of `eigenvectors` ascend by eigenvalue. There are fewer than m if the Krylov space is exhausted.
     eigenvectors = tridiagonal_eigh(tridiagonal)[1]
     mode_count = eigenvectors.shape[1]
 
-    is_low_mode = np.arange(mode_count) <= mode_count / 2 + m / 20  # the paper's threshold, a little above the middle
+    is_low_mode = (
+        np.arange(mode_count) <= mode_count / 2 + num_ritz_vectors / 20
+    )  # the paper's threshold, a little above the middle
     mode_weights = np.where(is_low_mode, _LOW_MODE_WEIGHT, 1.0)
-    coefficients = jax.random.normal(coefficient_key, (examples, mode_count), like.dtype) * mode_weights
+    coefficients = jax.random.normal(coefficient_key, (num_examples, mode_count), template.dtype) * mode_weights
 
     # The Ritz vectors are the rows of eigenvectorsᵀ @ basis.
-    right_sides = coefficients @ jnp.asarray(eigenvectors.T, like.dtype) @ basis[: len(eigenvectors)]
-    return (right_sides / jnp.linalg.norm(right_sides, axis=1, keepdims=True)).reshape(examples, *like.shape)
+    right_sides = coefficients @ jnp.asarray(eigenvectors.T, template.dtype) @ basis[: len(eigenvectors)]
+    return (right_sides / jnp.linalg.norm(right_sides, axis=1, keepdims=True)).reshape(num_examples, *template.shape)

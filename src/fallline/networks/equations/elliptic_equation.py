@@ -18,11 +18,11 @@ import numpy.typing as npt
 from jaxtyping import Float
 
 from ...core.arrays import inputs
-from ...core.errors import FalllineError, InputError, in_one_line
+from ...core.errors import FalllineError, InputError, summarize_error
 
-__all__ = ["EllipticEquation", "barron_norm", "frequencies"]
+__all__ = ["EllipticEquation", "barron_norm", "compute_frequency_norms"]
 
-_SECANT_COUNT = 200  # intervals between the values of u in which the reaction's slope is measured
+_NUM_SECANTS = 200  # intervals between the values of u in which the reaction's slope is measured
 
 Grid = Float[np.ndarray, "..."]
 
@@ -30,7 +30,7 @@ Grid = Float[np.ndarray, "..."]
 class EllipticEquation:
     """The equation with its nodes and modes.
 
-    **Arguments:** `source`, `reaction` — functions of arrays, f of the coordinates and r of u; `dimension`; `modes`,
+    **Arguments:** `source_at_nodes`, `reaction` — functions of arrays, f of the coordinates and r of u; `dimension`; `modes`,
     `nodes` — along each axis.
 
     **Raises:** `InputError` for a function that fails, or returns other shapes or numbers that are not finite.
@@ -47,97 +47,101 @@ class EllipticEquation:
         """Tabulate the sines and the source f at the Gauss–Legendre nodes of the unit cube.
 
         Along each axis there are so many `nodes`, and the `modes` sin(πx), sin(2πx), and so on. `weights` gets the
-        quadrature weights of one axis, and `sines` a row for each node and a column for each mode.
+        quadrature weights of one axis, and `sines_at_nodes` a row for each node and a column for each mode.
         """
         # Map the quadrature rule from [−1, 1] to [0, 1].
         positions, weights = np.polynomial.legendre.leggauss(nodes)
         positions = (positions + 1) / 2
-        self.weights = weights / 2
-        self.sines = np.sin(np.pi * np.outer(positions, np.arange(1, modes + 1)))
-        self.laplacian = np.pi**2 * frequencies(modes, dimension) ** 2  # the eigenvalue of −Δ for each mode
+        self.quadrature_weights = weights / 2
+        self.sines_at_nodes = np.sin(np.pi * np.outer(positions, np.arange(1, modes + 1)))
+        self.laplacian_eigenvalues = (
+            np.pi**2 * compute_frequency_norms(modes, dimension) ** 2
+        )  # the eigenvalue of −Δ for each mode
 
         # The source gets each coordinate as a column. A function that wrongly expects one vector x and reads x[0] then
         # fails, instead of being taken for a function of one variable.
         coordinates = [axis.reshape(-1, 1) for axis in np.meshgrid(*[positions] * dimension, indexing="ij")]
-        self.source = _evaluate_user_function("source", source, *coordinates).reshape([nodes] * dimension)
-        inputs.check_finite("source", self.source)
+        self.source_at_nodes = _evaluate_user_function("source", source, *coordinates).reshape([nodes] * dimension)
+        inputs.check_finite("source", self.source_at_nodes)
 
         # Try the reaction at u = 0, where the iteration starts.
         self.reaction = reaction
         inputs.check_finite("reaction", _evaluate_user_function("reaction", reaction, np.zeros(1)))
 
-    def values(self, c: Grid) -> Grid:
+    def evaluate_at_nodes(self, c: Grid) -> Grid:
         """Evaluate the sum of sines with the coefficients c at all nodes."""
-        return _multiply_each_axis(self.sines, c)
+        return _multiply_each_axis(self.sines_at_nodes, c)
 
-    def project(self, values: Grid) -> Grid:
+    def project_onto_modes(self, values: Grid) -> Grid:
         """Compute the sine coefficients of a function from its values at the nodes."""
-        return _multiply_each_axis(2 * (self.weights[:, None] * self.sines).T, values)
+        return _multiply_each_axis(2 * (self.quadrature_weights[:, None] * self.sines_at_nodes).T, values)
 
-    def integral(self, values: Grid) -> float:
+    def integrate(self, values: Grid) -> float:
         """Integrate a function over the cube, from its values at the nodes."""
         for _ in range(values.ndim):
-            values = np.tensordot(self.weights, values, 1)
+            values = np.tensordot(self.quadrature_weights, values, 1)
         return float(values)
 
-    def excess(self, u: Grid) -> Grid:
+    def compute_reaction_minus_source(self, u: Grid) -> Grid:
         """Compute the reaction minus the source, r(u) − f, from the values of u at the nodes."""
-        return _evaluate_user_function("reaction", self.reaction, u) - self.source
+        return _evaluate_user_function("reaction", self.reaction, u) - self.source_at_nodes
 
-    def derivative(self, c: Grid) -> Grid:
+    def compute_energy_gradient(self, c: Grid) -> Grid:
         """Compute the coefficients of the energy's derivative −Δu + r(u) − f, which is 0 at the solution."""
-        return self.laplacian * c + self.project(self.excess(self.values(c)))
+        return self.laplacian_eigenvalues * c + self.project_onto_modes(
+            self.compute_reaction_minus_source(self.evaluate_at_nodes(c))
+        )
 
-    def slopes(self, u: Grid) -> tuple[float, float]:
+    def bound_reaction_derivative(self, u: Grid) -> tuple[float, float]:
         """Return the least and the largest slope of the reaction between 0 and the values of u; both 0 for u = 0."""
         low = min(float(u.min()), 0.0)
         high = max(float(u.max()), 0.0)
         if not high > low:
             return 0.0, 0.0
-        points = np.linspace(low, high, _SECANT_COUNT + 1)
+        points = np.linspace(low, high, _NUM_SECANTS + 1)
         secants = np.diff(_evaluate_user_function("reaction", self.reaction, points)) / np.diff(points)
         return float(secants.min()), float(secants.max())
 
     @np.errstate(all="ignore")
-    def error(self, c: Grid) -> float:
+    def bound_l2_error(self, c: Grid) -> float:
         """Bound the L² distance between the exact solution and the function u with the sine coefficients `c`.
 
         Let ρ = −Δu + r(u) − f be the residual, let the slopes of the reaction r lie between a and b, and σ = (a + b)/2.
         The bound is (1 + (b − a)/(2 (π²d + a))) ‖(σ − Δ)⁻¹ρ‖, where π²d is the least eigenvalue of −Δ. It is infinite
         where a ≤ −π²d, since there may then be several solutions.
         """
-        # `values` evaluates a sum of sines at the quadrature nodes, `laplacian` has the eigenvalue of −Δ for each mode,
-        # and `excess` is r(u) − f.
-        u = self.values(c)
-        residual = self.values(self.laplacian * c) + self.excess(u)
-        a, b = self.slopes(u)
+        # `evaluate_at_nodes` evaluates a sum of sines at the quadrature nodes, `laplacian_eigenvalues` has the eigenvalue of −Δ for each mode,
+        # and `compute_reaction_minus_source` is r(u) − f.
+        u = self.evaluate_at_nodes(c)
+        residual = self.evaluate_at_nodes(self.laplacian_eigenvalues * c) + self.compute_reaction_minus_source(u)
+        a, b = self.bound_reaction_derivative(u)
         sigma = (a + b) / 2
-        min_eigenvalue = float(self.laplacian.flat[0])
+        min_eigenvalue = float(self.laplacian_eigenvalues.flat[0])
         if not np.isfinite(residual).all() or not min_eigenvalue + a > 0:
             return np.inf
 
         # Split the residual at the K modes along each axis. On these (σ − Δ)⁻¹ is diagonal, and each mode has the
         # squared norm 2^−d.
         squared_mode_norm = 0.5**c.ndim
-        residual_modes = self.project(residual)
-        squared_resolved_norm = squared_mode_norm * np.sum((residual_modes / (self.laplacian + sigma)) ** 2)
+        residual_modes = self.project_onto_modes(residual)
+        squared_resolved_norm = squared_mode_norm * np.sum((residual_modes / (self.laplacian_eigenvalues + sigma)) ** 2)
 
         # The rest follows from Parseval's identity. Its frequencies are at least (K + 1, 1, …, 1), which bounds the
         # eigenvalues of σ − Δ on it from below.
-        squared_tail_norm = max(self.integral(residual**2) - squared_mode_norm * np.sum(residual_modes**2), 0.0)
+        squared_tail_norm = max(self.integrate(residual**2) - squared_mode_norm * np.sum(residual_modes**2), 0.0)
         min_tail_eigenvalue = min_eigenvalue + np.pi**2 * ((c.shape[0] + 1) ** 2 - 1) + sigma
         preconditioned_residual_norm = np.sqrt(squared_resolved_norm + squared_tail_norm / min_tail_eigenvalue**2)
         return float((1 + (b - a) / 2 / (min_eigenvalue + a)) * preconditioned_residual_norm)
 
 
-def frequencies(modes: int, dimension: int) -> Grid:
+def compute_frequency_norms(modes: int, dimension: int) -> Grid:
     """Return the norm ‖k‖ of each mode's frequency vector, in the shape of the coefficients."""
     return np.linalg.norm(np.indices([modes] * dimension) + 1.0, axis=0)
 
 
 def barron_norm(c: Grid) -> float:
     """Compute the Barron norm Σ (1 + ‖k‖) |c_k| from the sine coefficients c."""
-    return float(np.sum((1 + frequencies(c.shape[0], c.ndim)) * np.abs(c)))
+    return float(np.sum((1 + compute_frequency_norms(c.shape[0], c.ndim)) * np.abs(c)))
 
 
 def _multiply_each_axis(matrix: Float[np.ndarray, "m n"], values: Grid) -> Grid:
@@ -160,7 +164,9 @@ def _evaluate_user_function(argument: str, function: Callable[..., npt.ArrayLike
     except FalllineError:
         raise
     except Exception as error:
-        raise InputError(argument, f"a function that fails with {in_one_line(error)}", expected) from error
+        raise InputError(
+            argument, got=f"a function that fails with {summarize_error(error)}", expected=expected
+        ) from error
 
     # The kinds "fiu" are floats, signed integers and unsigned integers.
     is_real = values.dtype.kind in "fiu"

@@ -55,24 +55,30 @@ from jaxtyping import Array, Float
 from ...core.errors import InputError, check_choice, check_count, check_flag, check_positive
 from ...core.results.result import Quality, Result, warn_if_diverged
 from ...core.results.status import Ending, Status
-from ...core.running.progress import check_progress, show_progress
+from ...core.running.progress import check_progress_option, iterate_with_progress
 from ...parts.endings import ended
 from ...parts.generators import generator
-from .cosine_network import CosineNetwork, distill, drawn_modes, largest_modes, read_out
+from .cosine_network import (
+    CosineNetwork,
+    distill_cosine_network,
+    keep_largest_modes,
+    sine_series_to_network,
+    sparsify_by_sampling,
+)
 from .elliptic_equation import EllipticEquation, barron_norm
 
-__all__ = ["NeuralSolution", "descend", "neural_pde"]
+__all__ = ["NeuralSolution", "generate_descent_iterates", "neural_pde"]
 
 _MAX_DIMENSION = 6  # the grid grows exponentially with it
 _MAX_NODES = 2**24  # an array of float64 on the grid then takes 134 MB
 _MAX_MODES = 256  # along an axis
 _MAX_STEPS = 5000
 _EXTRA_NODES = (3, 7, 12)  # the error is measured on grids with so many more nodes along each axis
-_MAX_NATURAL_WEIGHTS = 1000  # each step of natural gradients solves a system of this size
+_MAX_NATURAL_GRADIENT_WEIGHTS = 1000  # each step of natural gradients solves a system of this size
 
 # Relative errors: the largest of a success, the one above which advice is given, and the least that float32 shows.
-_MAX_ERROR = 0.05
-_GOOD_ERROR = 1e-2
+_MAX_SUCCESS_ERROR = 0.05
+_MAX_ERROR_WITHOUT_ADVICE = 1e-2
 _FLOAT32_ERROR = 1e-5
 
 # The descent ends at a relative change at the level of rounding. The user's functions may compute in 32 bits, so it
@@ -108,7 +114,7 @@ class NeuralSolution(Result):
 
     @property
     def status(self) -> Status:
-        if self.error <= _MAX_ERROR:
+        if self.error <= _MAX_SUCCESS_ERROR:
             return ended("neural_pde", Ending.CONVERGED, self.steps)
         return ended("neural_pde", Ending.POOR_FIT if np.isfinite(self.error) else Ending.DIVERGED, self.steps)
 
@@ -122,7 +128,7 @@ class NeuralSolution(Result):
             return self.summary(f"not solved: {reason}")
 
         text = f"{len(self.network.outer)} cosine units; relative error at most {self.error:.1e}"
-        if self.error > _GOOD_ERROR:
+        if self.error > _MAX_ERROR_WITHOUT_ADVICE:
             lacks_modes = self.modes_error > self.error / 2
             text += ": take more modes" if lacks_modes else ": take more units, or polish them"
         elif self.error < _FLOAT32_ERROR and not jax.config.read("jax_enable_x64"):
@@ -172,10 +178,10 @@ def neural_pde(
     [0.707 1.   ]
     ```
     """
-    check_progress(progress)
+    check_progress_option(progress)
     dimension = _count_coordinates(source)
     if not callable(reaction):
-        raise InputError("reaction", repr(reaction), "a function, such as lambda u: u**3")
+        raise InputError("reaction", got=repr(reaction), expected="a function, such as lambda u: u**3")
     units_per_mode = 2 ** (dimension - 1)
     check_count("width", width, units_per_mode)
     modes = _choose_modes(modes, dimension)
@@ -184,22 +190,24 @@ def neural_pde(
 
     def discretize(extra_nodes: int) -> EllipticEquation:
         """Return the equation on a quadrature grid with so many more nodes along each axis than are needed."""
-        return EllipticEquation(source, reaction, dimension, modes, _count_nodes(modes) + extra_nodes)
+        return EllipticEquation(source, reaction, dimension, modes, _count_quadrature_nodes(modes) + extra_nodes)
 
     # Solve for the coefficients of the sines. Their error is measured on other grids, so that it includes what the
     # first grid cannot see, such as jumps.
     coefficients, steps = _run_descent(discretize(0), step_size, progress)
-    modes_error = max(discretize(extra_nodes).error(coefficients) for extra_nodes in _EXTRA_NODES)
+    modes_error = max(discretize(extra_nodes).bound_l2_error(coefficients) for extra_nodes in _EXTRA_NODES)
 
     # Keep as many modes as the width allows, and write them as cosine units. That adds `width_error`.
     mode_count = int(width) // units_per_mode
-    truncated = drawn_modes(coefficients, mode_count, rng) if sampled else largest_modes(coefficients, mode_count)
-    network = read_out(truncated)
+    truncated = (
+        sparsify_by_sampling(coefficients, mode_count, rng) if sampled else keep_largest_modes(coefficients, mode_count)
+    )
+    network = sine_series_to_network(truncated)
     width_error = _l2_norm(truncated - coefficients)
 
     # Training the weights is worthwhile only if the limited width is the larger source of error.
     if polish is not None and width_error > modes_error:
-        network, width_error = _polish(network, width_error, coefficients, polish, rng)
+        network, width_error = _fine_tune_network(network, width_error, coefficients, polish, rng)
 
     solution_norm = _l2_norm(coefficients)
     solution = NeuralSolution(
@@ -214,33 +222,33 @@ def neural_pde(
     return solution
 
 
-def descend(equation: EllipticEquation, step_size: float | None = None) -> Iterator[Grid]:
+def generate_descent_iterates(equation: EllipticEquation, step_size: float | None = None) -> Iterator[Grid]:
     """Yield the sine coefficients of the iterates u ← u − η (σ − Δ)⁻¹ (−Δu + r(u) − f), beginning with u = 0.
 
     With a `step_size` η the shift σ is 1, as in the paper. Without one η is 1, and σ the middle of the slopes of r.
     """
-    c = np.zeros_like(equation.laplacian)
+    c = np.zeros_like(equation.laplacian_eigenvalues)
     eta = 1.0 if step_size is None else step_size
     while True:
         yield c
         shift = 1.0
         if step_size is None:
-            shift = max(np.mean(equation.slopes(equation.values(c))), 0.0)
-        c = c - eta * equation.derivative(c) / (shift + equation.laplacian)
+            shift = max(np.mean(equation.bound_reaction_derivative(equation.evaluate_at_nodes(c))), 0.0)
+        c = c - eta * equation.compute_energy_gradient(c) / (shift + equation.laplacian_eigenvalues)
 
 
 @np.errstate(all="ignore")
 def _run_descent(equation: EllipticEquation, step_size: float | None, progress: bool | str) -> tuple[Grid, int]:
-    """Run the preconditioned gradient descent `descend` until the sine coefficients stop changing.
+    """Run the preconditioned gradient descent `generate_descent_iterates` until the sine coefficients stop changing.
 
     Return the last finite coefficients, and the number of steps that led to them.
     """
     changes: list[float] = []
-    last_coefficients = np.zeros_like(equation.laplacian)
+    last_coefficients = np.zeros_like(equation.laplacian_eigenvalues)
 
     # Skip the first iterate, which is u = 0.
-    iterates = itertools.islice(descend(equation, step_size), 1, _MAX_STEPS + 1)
-    for coefficients in show_progress("neural_pde", iterates, None, progress):
+    iterates = itertools.islice(generate_descent_iterates(equation, step_size), 1, _MAX_STEPS + 1)
+    for coefficients in iterate_with_progress("neural_pde", iterates, None, progress):
         norm = float(np.linalg.norm(coefficients))
         if not np.isfinite(norm):
             break
@@ -257,17 +265,19 @@ def _run_descent(equation: EllipticEquation, step_size: float | None, progress: 
     return last_coefficients, len(changes)
 
 
-def _polish(
+def _fine_tune_network(
     network: CosineNetwork, error: float, coefficients: Grid, method: str, rng: np.random.Generator
 ) -> tuple[CosineNetwork, float]:
     """Train a network toward the sum of all modes. Return the better of the old and the new one, with its L² error."""
     weight_count = network.weights.size + 2 * len(network.outer)
-    if method == "natural" and weight_count > _MAX_NATURAL_WEIGHTS:
-        expected = f"at most {_MAX_NATURAL_WEIGHTS:,}, or 'adam'"
-        raise InputError("polish", f"'natural' for {weight_count:,} weights", expected)
+    if method == "natural" and weight_count > _MAX_NATURAL_GRADIENT_WEIGHTS:
+        expected = f"at most {_MAX_NATURAL_GRADIENT_WEIGHTS:,}, or 'adam'"
+        raise InputError("polish", got=f"'natural' for {weight_count:,} weights", expected=expected)
 
-    full_network = read_out(largest_modes(coefficients, coefficients.size))
-    trained, trained_error = distill(network, full_network, rng, natural=method == "natural")
+    full_network = sine_series_to_network(keep_largest_modes(coefficients, coefficients.size))
+    trained, trained_error = distill_cosine_network(
+        network, full_network, rng, use_natural_gradients=method == "natural"
+    )
     if trained_error < error:
         return trained, trained_error
     return network, error
@@ -291,7 +301,7 @@ def _check_method(step_size: float | None, sampled: bool, polish: str | None) ->
     if step_size is not None:
         check_positive("step_size", step_size)
         if step_size > 1:
-            raise InputError("step_size", step_size, "at most 1")
+            raise InputError("step_size", got=step_size, expected="at most 1")
     check_flag("sampled", sampled)
     if polish is not None:
         check_choice("polish", polish, ("adam", "natural"))
@@ -303,19 +313,21 @@ def _count_coordinates(source: Callable[..., npt.ArrayLike]) -> int:
     try:
         parameters = inspect.signature(source).parameters.values()
     except (TypeError, ValueError):
-        raise InputError("source", repr(source), expected) from None
+        raise InputError("source", got=repr(source), expected=expected) from None
 
     # `*args` and `**kwargs` also have no default. They leave the number open, and are refused by their kind.
     required = [parameter for parameter in parameters if parameter.default is parameter.empty]
     positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     if not required or any(parameter.kind not in positional_kinds for parameter in required):
-        raise InputError("source", "a function whose number of coordinates is open", expected)
+        raise InputError("source", got="a function whose number of coordinates is open", expected=expected)
     if len(required) > _MAX_DIMENSION:
-        raise InputError("source", f"a function of {len(required)} coordinates", f"at most {_MAX_DIMENSION}")
+        raise InputError(
+            "source", got=f"a function of {len(required)} coordinates", expected=f"at most {_MAX_DIMENSION}"
+        )
     return len(required)
 
 
-def _count_nodes(modes: int) -> int:
+def _count_quadrature_nodes(modes: int) -> int:
     """Return the quadrature nodes along an axis that suffice for the product of a cubic reaction with any mode."""
     return 4 * modes + 8
 
@@ -326,9 +338,9 @@ def _choose_modes(modes: int | None, dimension: int) -> int:
         return 32 // 2 ** (dimension - 1)
     check_count("modes", modes, 1)
 
-    # This inverts `_count_nodes`. The small term keeps an exact root from being rounded down.
+    # This inverts `_count_quadrature_nodes`. The small term keeps an exact root from being rounded down.
     max_nodes_per_axis = _MAX_NODES ** (1 / dimension) + 1e-9
     max_modes = min(_MAX_MODES, int((max_nodes_per_axis - 8) / 4))
     if modes > max_modes:
-        raise InputError("modes", modes, f"at most {max_modes} in {dimension} dimensions")
+        raise InputError("modes", got=modes, expected=f"at most {max_modes} in {dimension} dimensions")
     return int(modes)

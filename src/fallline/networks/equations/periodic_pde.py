@@ -22,7 +22,7 @@ from numpy.polynomial import Polynomial
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64
 from ...core.errors import InputError, check_count
-from ...core.running.progress import check_progress, show_progress
+from ...core.running.progress import check_progress_option, iterate_with_progress
 from .cosine_network import CosineNetwork, numpy_cosine_network
 from .neural_pde import NeuralSolution, relative_error
 
@@ -59,8 +59,8 @@ class _FourierSum(NamedTuple):
     def with_coefficients(self, c: np.ndarray) -> _FourierSum:
         return self._replace(c=c)
 
-    def truncate(self, count: int) -> tuple[_FourierSum, float]:
-        """Keep about the `count` largest terms, in whole pairs ±k. Also return the L² norm of the dropped ones."""
+    def truncate(self, max_terms: int) -> tuple[_FourierSum, float]:
+        """Keep about the `max_terms` largest terms, in whole pairs ±k. Also return the L² norm of the dropped ones."""
         magnitudes = np.abs(self.c)
 
         # The hash is linear in k, so the two terms of a pair have the same absolute hash.
@@ -69,13 +69,15 @@ class _FourierSum(NamedTuple):
         # Sizes are compared in float32, so that rounding does not separate the two terms of a pair.
         order = np.argsort(pair_ids, kind="stable")
         order = order[np.argsort(-magnitudes[order].astype(np.float32), kind="stable")]
-        is_kept = np.isin(pair_ids, pair_ids[order[:count]]) & (magnitudes > _NEGLIGIBLE_COEFFICIENT * magnitudes.max())
+        is_kept = np.isin(pair_ids, pair_ids[order[:max_terms]]) & (
+            magnitudes > _NEGLIGIBLE_COEFFICIENT * magnitudes.max()
+        )
 
         truncated = _FourierSum(self.k[is_kept], self.hashes[is_kept], self.c[is_kept])
         return truncated, float(np.linalg.norm(magnitudes[~is_kept]))
 
     @property
-    def laplacian(self) -> np.ndarray:
+    def laplacian_eigenvalues(self) -> np.ndarray:
         """The eigenvalue 4π² ‖k‖² of −Δ for each term."""
         return 4 * np.pi**2 * np.einsum("md,md->m", self.k, self.k, dtype=float)
 
@@ -87,26 +89,26 @@ def _combine_like_terms(terms: _FourierSum) -> _FourierSum:
     return _FourierSum(terms.k[first_indices], hashes, sums)
 
 
-def _add(*summands: _FourierSum) -> _FourierSum:
+def _add_fourier_sums(*summands: _FourierSum) -> _FourierSum:
     return _combine_like_terms(_FourierSum(*(np.concatenate(field) for field in zip(*summands, strict=True))))
 
 
-def _multiply(a: _FourierSum, b: _FourierSum, count: int) -> tuple[_FourierSum, float]:
-    """Return the `count` largest terms of a product, and the L² norm of the others."""
+def _multiply_truncated(a: _FourierSum, b: _FourierSum, max_terms: int) -> tuple[_FourierSum, float]:
+    """Return the `max_terms` largest terms of a product, and the L² norm of the others."""
     # The frequencies of all pairs would take too much memory, so each pair's index stands in for its frequency.
     pair_indices = np.arange(len(a.c) * len(b.c))
     pairs = _FourierSum(pair_indices, np.add.outer(a.hashes, b.hashes).ravel(), np.outer(a.c, b.c).ravel())
-    product, dropped_norm = _combine_like_terms(pairs).truncate(count)
+    product, dropped_norm = _combine_like_terms(pairs).truncate(max_terms)
 
     a_indices, b_indices = np.divmod(product.k, max(len(b.c), 1))
     return product._replace(k=a.k[a_indices] + b.k[b_indices]), dropped_norm
 
 
-def _compute_residual(u: _FourierSum, f: _FourierSum, r: Polynomial, count: int) -> tuple[_FourierSum, float]:
+def _compute_residual(u: _FourierSum, f: _FourierSum, r: Polynomial, max_terms: int) -> tuple[_FourierSum, float]:
     """Return the residual −Δu + r(u) − f as a truncated Fourier sum, and a bound on the L² norm of the dropped terms.
 
     A Fourier sum has frequencies `k`, their `hashes`, and coefficients `c`. `r` is a polynomial. u has at most about
-    `count` terms, and each product with u keeps a multiple of that number.
+    `max_terms` terms, and each product with u keeps a multiple of that number.
     """
     constant_one = _FourierSum(np.zeros((1, f.k.shape[1]), f.k.dtype), np.zeros(1, np.int64), np.ones(1, complex))
 
@@ -116,20 +118,22 @@ def _compute_residual(u: _FourierSum, f: _FourierSum, r: Polynomial, count: int)
     for power, coefficient in enumerate(r.coef[-2::-1], start=1):
         # The last product keeps more terms, since it is not multiplied again.
         terms_factor = _POWER_TERMS_FACTOR if power < r.degree() else _LAST_POWER_TERMS_FACTOR
-        reaction, dropped_norm = _multiply(reaction, u, count * terms_factor)
-        reaction = _add(reaction, constant_one.with_coefficients(constant_one.c * coefficient))
+        reaction, dropped_norm = _multiply_truncated(reaction, u, max_terms * terms_factor)
+        reaction = _add_fourier_sums(reaction, constant_one.with_coefficients(constant_one.c * coefficient))
 
         # The terms that were dropped earlier would have been multiplied by u too, and |u| ≤ Σ|c|.
         dropped_bound = dropped_bound * np.abs(u.c).sum() + dropped_norm
 
-    # `u.laplacian` has the eigenvalue of −Δ for each term.
-    residual = _add(reaction, u.with_coefficients(u.c * u.laplacian), f.with_coefficients(-f.c))
+    # `u.laplacian_eigenvalues` has the eigenvalue of −Δ for each term.
+    residual = _add_fourier_sums(
+        reaction, u.with_coefficients(u.c * u.laplacian_eigenvalues), f.with_coefficients(-f.c)
+    )
     return residual, float(dropped_bound)
 
 
 def _dual_norm(v: _FourierSum, shift: float) -> float:
     """Compute the norm ‖(shift − Δ)^(−½) v‖, in which residuals are measured."""
-    return math.sqrt(np.sum(np.abs(v.c) ** 2 / (shift + v.laplacian)))
+    return math.sqrt(np.sum(np.abs(v.c) ** 2 / (shift + v.laplacian_eigenvalues)))
 
 
 def periodic_neural_pde(
@@ -153,16 +157,18 @@ def periodic_neural_pde(
 
     **Raises:** `InputError` where an argument cannot be used.
     """
-    check_progress(progress)
+    check_progress_option(progress)
     source = _read_source(frequencies, amplitudes)
     r = Polynomial(as_float64("reaction", reaction, "the coefficients of a polynomial", ndim=1)).trim()
-    min_slope = _find_min_slope(r)
+    min_slope = _find_min_derivative(r)
     check_count("width", width, 1)
     if width > _MAX_WIDTH:
-        raise InputError("width", width, f"at most {_MAX_WIDTH}")
+        raise InputError("width", got=width, expected=f"at most {_MAX_WIDTH}")
 
     # Each cosine unit is a pair of terms ±k, except for the constant.
-    u, absolute_error, steps = _solve(source, r, min_slope, count=2 * int(width) - 1, progress=progress)
+    u, absolute_error, steps = _solve_by_truncated_iteration(
+        source, r, min_slope, max_terms=2 * int(width) - 1, progress=progress
+    )
 
     network = _to_cosine_network(u)
 
@@ -186,10 +192,12 @@ def _read_source(frequencies: npt.ArrayLike, amplitudes: npt.ArrayLike) -> _Four
     expected = "whole numbers of shape (terms, dimensions), of at most 10⁶"
     k = as_float64("frequencies", frequencies, expected, ndim=2)
     if np.any(k != np.round(k)) or np.max(np.abs(k)) > _MAX_FREQUENCY:
-        raise InputError("frequencies", trees.describe(k), expected)
+        raise InputError("frequencies", got=trees.describe_array(k), expected=expected)
     amplitudes = as_float64("amplitudes", amplitudes, f"{len(k)} real numbers", ndim=1)
     if len(amplitudes) != len(k):
-        raise InputError("amplitudes", trees.describe(amplitudes), f"one for each row of frequencies, {len(k)}")
+        raise InputError(
+            "amplitudes", got=trees.describe_array(amplitudes), expected=f"one for each row of frequencies, {len(k)}"
+        )
 
     k = np.concatenate([k, -k]).astype(np.int64)
 
@@ -198,39 +206,39 @@ def _read_source(frequencies: npt.ArrayLike, amplitudes: npt.ArrayLike) -> _Four
     hash_weights = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, k.shape[1])
     hashes = k @ hash_weights
 
-    # `_add` of a single sum merges the terms with equal frequencies.
-    return _add(_FourierSum(k, hashes, np.tile(amplitudes, 2) / 2 + 0j))
+    # `_add_fourier_sums` of a single sum merges the terms with equal frequencies.
+    return _add_fourier_sums(_FourierSum(k, hashes, np.tile(amplitudes, 2) / 2 + 0j))
 
 
-def _solve(
-    f: _FourierSum, r: Polynomial, min_slope: float, count: int, progress: bool | str
+def _solve_by_truncated_iteration(
+    f: _FourierSum, r: Polynomial, min_derivative: float, max_terms: int, progress: bool | str
 ) -> tuple[_FourierSum, float, int]:
-    """Solve −Δu + r(u) = f by the steps u ← u − (shift − Δ)⁻¹ residual, keeping the `count` largest terms of u.
+    """Solve −Δu + r(u) = f by the steps u ← u − (shift − Δ)⁻¹ residual, keeping the `max_terms` largest terms of u.
 
-    `f` and u are Fourier sums with the coefficients `c`, and `laplacian` has the eigenvalue of −Δ for each term. The
-    slope of the polynomial `r` is at least `min_slope` > 0. Residuals v are measured in the dual norm ‖(shift − Δ)^(−½)
+    `f` and u are Fourier sums with the coefficients `c`, and `laplacian_eigenvalues` has the eigenvalue of −Δ for each term. The
+    slope of the polynomial `r` is at least `min_derivative` > 0. Residuals v are measured in the dual norm ‖(shift − Δ)^(−½)
     v‖. Return u, a bound on its L² error, and the number of steps.
     """
     # Start at u = 0, with the slope of r there as the shift. `dropped_norm` bounds what truncation has removed from the
     # residual.
     u = f.with_coefficients(0 * f.c)
-    residual, dropped_norm = _compute_residual(u, f, r, count)
+    residual, dropped_norm = _compute_residual(u, f, r, max_terms)
     shift = float(r.deriv()(0))
     steps = 0
-    for _ in show_progress("periodic_neural_pde", range(_MAX_STEPS), None, progress):
-        correction = residual.with_coefficients(-residual.c / (shift + residual.laplacian))
-        trial, _ = _add(u, correction).truncate(count)
+    for _ in iterate_with_progress("periodic_neural_pde", range(_MAX_STEPS), None, progress):
+        correction = residual.with_coefficients(-residual.c / (shift + residual.laplacian_eigenvalues))
+        trial, _ = _add_fourier_sums(u, correction).truncate(max_terms)
 
         # Stop if the step is at the level of rounding, or if truncation undoes nearly all of it. In that case the
         # residual lies in terms for which u has no room.
         residual_norm = _dual_norm(residual, shift)
-        step_norm = np.linalg.norm(_add(trial, u.with_coefficients(-u.c)).c)
+        step_norm = np.linalg.norm(_add_fourier_sums(trial, u.with_coefficients(-u.c)).c)
         if step_norm <= _ROUNDING_LEVEL * np.linalg.norm(u.c) + _MIN_STEP_FRACTION * residual_norm / math.sqrt(shift):
             break
 
         # Accept the step only if it lowers the residual.
         steps += 1
-        trial_residual, trial_dropped_norm = _compute_residual(trial, f, r, count)
+        trial_residual, trial_dropped_norm = _compute_residual(trial, f, r, max_terms)
         relative_reduction = 1 - _dual_norm(trial_residual, shift) / residual_norm
         if relative_reduction > 0:
             u = trial
@@ -244,10 +252,10 @@ def _solve(
             max_slope = np.max(r.deriv()(max_magnitude * np.array([-1, 1])))
             if relative_reduction < _STALLED_REDUCTION and 2 * shift >= max_slope:
                 break
-            shift = max(shift, min(2 * shift, (min_slope + max_slope) / 2))
+            shift = max(shift, min(2 * shift, (min_derivative + max_slope) / 2))
 
     # Since r′ ≥ min_slope, the operator is strongly monotone, and so the residual bounds the error.
-    error = _dual_norm(residual, min_slope) / math.sqrt(min_slope) + dropped_norm / min_slope
+    error = _dual_norm(residual, min_derivative) / math.sqrt(min_derivative) + dropped_norm / min_derivative
     return u, error, steps
 
 
@@ -256,10 +264,12 @@ def _to_cosine_network(u: _FourierSum) -> CosineNetwork:
     represents_pair = u.hashes >= 0
     multiplicities = np.where(u.hashes[represents_pair] == 0, 1, 2)  # the constant has no partner
     outer = multiplicities * np.real(u.c[represents_pair])
-    return numpy_cosine_network(weights=2 * np.pi * u.k[represents_pair], biases=np.zeros(len(outer)), outer=outer)
+    return numpy_cosine_network(
+        weights=2 * np.pi * u.k[represents_pair], biases=np.zeros(len(outer)), output_weights=outer
+    )
 
 
-def _find_min_slope(r: Polynomial) -> float:
+def _find_min_derivative(r: Polynomial) -> float:
     """Return the minimum of r′ over all real numbers, which must be positive."""
     derivative = r.deriv()
     min_slope = -np.inf
@@ -268,5 +278,7 @@ def _find_min_slope(r: Polynomial) -> float:
         candidates = np.append(derivative.deriv().roots().real, 0.0)
         min_slope = float(np.min(derivative(candidates)))
     if not min_slope > 0:
-        raise InputError("reaction", r.coef.tolist(), "a polynomial whose slope is positive everywhere, such as u + u³")
+        raise InputError(
+            "reaction", got=r.coef.tolist(), expected="a polynomial whose slope is positive everywhere, such as u + u³"
+        )
     return min_slope

@@ -44,8 +44,8 @@ from jaxtyping import Array, Float, Int, PyTree
 from ..._deprecated import renamed_hyperparameters
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, check_nonnegative, check_rate
-from ...core.running.setup import check_key
+from ...core.errors import InputError, check_nonnegative, check_rate_or_schedule
+from ...core.running.setup import as_random_key
 from ...parts._number_types import Scalar
 from ...parts._transformations import make_transformation, may_be_positive
 from ...parts.dense import DenseNetwork, as_network
@@ -56,7 +56,7 @@ from ..units import Outgoing, axes_like, check_axes, count_units, unit_potential
 
 __all__ = ["UnitPotential", "mean_field_sgd", "unit_potential"]
 
-_SEARCH_STARTS = 64  # the gain of a unit has many local maxima
+_NUM_SEARCH_STARTS = 64  # the gain of a unit has many local maxima
 _MIN_REPORTED_GAIN = 0.01  # a smaller gain is reported as none
 
 
@@ -115,31 +115,37 @@ def unit_potential(model: PyTree, X: npt.ArrayLike, y: npt.ArrayLike, *, key: Ar
     gain 1.0, sign of the weight -1
     ```
     """
-    prng_key = check_key(key, "unit_potential")
+    prng_key = as_random_key(key, "unit_potential")
     network = as_network(model)
     rows = as_floats("X", X, "an array with one example in each row")
     if rows.ndim < 2:
-        raise InputError("X", trees.describe(rows), "an array with one example in each row")
+        raise InputError("X", got=trees.describe_array(rows), expected="an array with one example in each row")
 
     layers = dense_layers(network, jnp.asarray(rows[0]))
     if layers.activations[-2:] != ("relu", "identity"):
         names = ", ".join(layers.activations)
-        raise InputError("model", f"a network with the activations {names}", "ReLUs in its last hidden layer")
+        raise InputError(
+            "model", got=f"a network with the activations {names}", expected="ReLUs in its last hidden layer"
+        )
 
     targets = as_floats("y", y, "an array with one target in each row")
     n = len(rows)
     output_count = len(layers.weights[-1])
     if np.shape(targets)[:1] != (n,) or targets.size != n * output_count:
-        raise InputError("y", trees.describe(targets), f"the shape of the outputs, ({n}, {output_count})")
+        raise InputError(
+            "y", got=trees.describe_array(targets), expected=f"the shape of the outputs, ({n}, {output_count})"
+        )
 
     # The search takes flat inputs and targets, and returns the fields of the result as JAX arrays.
-    fields = _search_unit(layers, jnp.asarray(rows).reshape(n, -1), jnp.asarray(targets).reshape(n, -1), prng_key)
+    fields = _search_best_new_unit(
+        layers, jnp.asarray(rows).reshape(n, -1), jnp.asarray(targets).reshape(n, -1), prng_key
+    )
     gain, error, weights, bias, outgoing, potentials = map(np.asarray, fields)
     return UnitPotential(float(gain), float(error), weights, float(bias), outgoing, potentials)
 
 
 @jax.jit
-def _search_unit(layers: DenseNetwork, rows: Array, targets: Array, key: Array) -> tuple[Array, ...]:
+def _search_best_new_unit(layers: DenseNetwork, rows: Array, targets: Array, key: Array) -> tuple[Array, ...]:
     """Search for the ReLU unit whose addition to the last hidden layer lowers the squared error most.
 
     Return the fraction of the error that it removes; the present error over the variance of the targets; the unit's
@@ -168,10 +174,10 @@ def _search_unit(layers: DenseNetwork, rows: Array, targets: Array, key: Array) 
     feature_deviations = jnp.where(jnp.ptp(features, 0) > 0, feature_deviations, jnp.inf)
     inputs = jnp.column_stack([(features - feature_means) / feature_deviations, jnp.ones(n)])
 
-    # `_fit_units` returns the gain and the best outgoing weights of each candidate. The search maximizes the gain.
-    starts = jax.random.normal(key, (_SEARCH_STARTS, inputs.shape[1]), inputs.dtype)
-    unit = best_unit(lambda units: _fit_units(inputs, unit_residuals, units)[0], inputs, starts)
-    (gain,), (outgoing,) = _fit_units(inputs, unit_residuals, unit[None])
+    # `_fit_each_unit_alone` returns the gain and the best outgoing weights of each candidate. The search maximizes the gain.
+    starts = jax.random.normal(key, (_NUM_SEARCH_STARTS, inputs.shape[1]), inputs.dtype)
+    unit = best_unit(lambda units: _fit_each_unit_alone(inputs, unit_residuals, units)[0], inputs, starts)
+    (gain,), (outgoing,) = _fit_each_unit_alone(inputs, unit_residuals, unit[None])
 
     # Express the unit in the original scales. Its last entry multiplies the column of ones, and so is the bias.
     weights = unit[:-1] / feature_deviations
@@ -187,7 +193,9 @@ def _safe_norm(array: Array) -> Array:
     return largest * jnp.linalg.norm(array / jnp.where(largest > 0, largest, 1))
 
 
-def _fit_units(inputs: Array, residuals: Array, units: Array) -> tuple[Float[Array, " m"], Float[Array, "m outputs"]]:
+def _fit_each_unit_alone(
+    inputs: Array, residuals: Array, units: Array
+) -> tuple[Float[Array, " m"], Float[Array, "m outputs"]]:
     """Fit the residuals r by each unit's output φ alone. Return the gains ⟨r, φ⟩²/|φ|² and the weights −⟨r, φ⟩/|φ|²."""
     products = unit_response(inputs, residuals.T, units).T
     squared_norms = jnp.sum(jax.nn.relu(inputs @ units.T) ** 2, 0)
@@ -225,7 +233,7 @@ def mean_field_sgd(
 
     **Raises:** `InputError` for values out of range, and for parameters that do not fit `units`.
     """
-    check_rate("learning_rate", learning_rate)
+    check_rate_or_schedule("learning_rate", learning_rate)
     check_axes(units)
     check_nonnegative("decay", decay)
     check_nonnegative("temperature", temperature)
@@ -239,7 +247,7 @@ def mean_field_sgd(
     def update(updates: PyTree, state: NoisyState, params: PyTree | None = None) -> tuple[PyTree, NoisyState]:
         """Return the step of noisy SGD for the gradient `updates`, and the state with the next count and key."""
         if params is None:
-            raise InputError("params", None, "the parameters: call update(gradient, state, params)")
+            raise InputError("params", got=None, expected="the parameters: call update(gradient, state, params)")
         axes = axes_like(params, units)
         width = count_units(params, axes)
         rate = cast(Scalar, learning_rate(state.count) if callable(learning_rate) else learning_rate)

@@ -20,10 +20,10 @@ from jaxtyping import Array, Float
 
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, RunError, guard
+from ...core.errors import InputError, RunError, call_or_raise_input_error
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running.progress import Bar, check_progress
+from ...core.running.progress import ProgressBar, check_progress_option
 from ...parts.endings import ended
 
 __all__ = ["ParticlePath", "mean_field_flow", "radial_risk"]
@@ -82,28 +82,36 @@ def mean_field_flow(
 
     **Raises:** `InputError` for arguments that do not fit; `RunError` where the flow cannot be followed to the end.
     """
-    check_progress(progress)
+    check_progress_option(progress)
     if not callable(risk):
-        raise InputError("risk", trees.describe(risk), "a function of the particles")
+        raise InputError("risk", got=trees.describe_array(risk), expected="a function of the particles")
     start = as_floats("particles", particles, "an array with a particle in each row")
     times = np.asarray(as_floats("times", times, "increasing numbers from 0 on", ndim=1), np.float64)
     if np.ndim(start) < 1:
-        raise InputError("particles", trees.describe(start), "an array with a particle in each row")
+        raise InputError("particles", got=trees.describe_array(start), expected="an array with a particle in each row")
     if times[0] < 0 or np.any(np.diff(times) <= 0) or times[-1] == 0:
-        raise InputError("times", times, "increasing numbers from 0 on, the last one above it")
+        raise InputError("times", got=times, expected="increasing numbers from 0 on, the last one above it")
 
-    # Trace the risk to check that it returns a real number. `guard` reports a failure as one of the argument `risk`.
-    output = guard("risk", getattr(risk, "__name__", "a function"), lambda: jax.eval_shape(risk, start))
+    # Trace the risk to check that it returns a real number. `call_or_raise_input_error` reports a failure as one of the argument `risk`.
+    output = call_or_raise_input_error(
+        "risk", getattr(risk, "__name__", "a function"), lambda: jax.eval_shape(risk, start)
+    )
     if getattr(output, "shape", None) != () or not jnp.issubdtype(output.dtype, jnp.floating):
-        raise InputError("risk", f"a function that returns {trees.describe(output)}", "one that returns a real number")
+        raise InputError(
+            "risk",
+            got=f"a function that returns {trees.describe_array(output)}",
+            expected="one that returns a real number",
+        )
 
     # `path` has the positions of all particles at each of the times.
-    path, evaluations = _integrate(risk, start, times, progress)
+    path, evaluations = _integrate_particle_flow(risk, start, times, progress)
     risks = np.asarray([_evaluate_risk(risk, positions) for positions in path])
     return ParticlePath(times, path, risks, baseline=float(_evaluate_risk(risk, start)), evaluations=evaluations)
 
 
-def _integrate(risk: _Risk, particles: np.ndarray, times: np.ndarray, progress: bool | str) -> tuple[np.ndarray, int]:
+def _integrate_particle_flow(
+    risk: _Risk, particles: np.ndarray, times: np.ndarray, progress: bool | str
+) -> tuple[np.ndarray, int]:
     """Integrate the flow dθᵢ/dt = −N ∂R/∂θᵢ of the N `particles` from the time 0, by adaptive Runge–Kutta steps.
 
     R is the `risk`. Return the positions at each of the `times`, along a new first axis, and the number of gradients
@@ -120,7 +128,7 @@ def _integrate(risk: _Risk, particles: np.ndarray, times: np.ndarray, progress: 
     rounding_errors = float(jnp.finfo(particles.dtype).eps) * np.abs(start)
     absolute_tolerance = (_TOLERANCE * coordinate_scales + rounding_errors).ravel()
 
-    with np.errstate(all="ignore"), closing(Bar("mean_field_flow", len(times), progress)) as bar:
+    with np.errstate(all="ignore"), closing(ProgressBar("mean_field_flow", len(times), progress)) as bar:
 
         def velocity(time: float, displacement: np.ndarray) -> np.ndarray:
             """Return the velocity as SciPy needs it, flat and in float64, and advance the progress bar."""
@@ -168,12 +176,12 @@ def radial_risk(
     tau = as_floats("spreads", spreads, "a number for each class", ndim=1)
     y = as_floats("labels", labels, "a number for each class", ndim=1)
     if len(tau) != len(y) or np.any(np.asarray(tau) <= 0):
-        raise InputError("spreads", np.asarray(tau), f"a number above 0 for each of the {len(y)} labels")
+        raise InputError("spreads", got=np.asarray(tau), expected=f"a number above 0 for each of the {len(y)} labels")
     ramp_parameters = np.asarray(as_floats("ramp", ramp, "four numbers (s1, s2, t1, t2)", ndim=1)).tolist()
 
     # The last two numbers are the ends t₁ < t₂ of the ramp's rise.
     if len(ramp_parameters) != 4 or not ramp_parameters[2] < ramp_parameters[3]:
-        raise InputError("ramp", ramp, "four numbers (s1, s2, t1, t2) with t1 < t2")
+        raise InputError("ramp", got=ramp, expected="four numbers (s1, s2, t1, t2) with t1 < t2")
 
     # For class k, the input wᵀx of a unit is Gaussian with the standard deviation τₖ r. Rows are classes and columns
     # are units. The floor on r avoids a division by 0.

@@ -117,23 +117,27 @@ def birth_death(
     ```
     """
     if not is_transformation(optimizer):
-        raise InputError("optimizer", type(optimizer).__name__, "an Optax transformation, such as optax.adam(1e-3)")
+        raise InputError(
+            "optimizer", got=type(optimizer).__name__, expected="an Optax transformation, such as optax.adam(1e-3)"
+        )
     check_axes(units)
     if not any(isinstance(axis, Outgoing) for axis in jax.tree.leaves(units)):
-        raise InputError("units", repr(units), "an Outgoing axis where the next layer reads the units; see unit_axes")
+        raise InputError(
+            "units", got=repr(units), expected="an Outgoing axis where the next layer reads the units; see unit_axes"
+        )
     check_choice("variant", variant, _VARIANTS)
     check_nonnegative("rate", rate)
     if quench is not None:
         check_count("quench", quench, 0)
     if prior is not None and (variant != "prior" or not callable(prior)):
-        raise InputError("prior", repr(prior), 'a function from a key to parameters, with variant="prior"')
+        raise InputError("prior", got=repr(prior), expected='a function from a key to parameters, with variant="prior"')
     wrapped = optax.with_extra_args_support(optimizer)
     first_key = key_of(key, "birth_death")
 
     def init(params: PyTree) -> BirthDeathState:
         width = count_units(params, axes_like(params, units))
         if width < 2:
-            raise InputError("units", f"axes of {width} unit", "a layer with at least 2")
+            raise InputError("units", got=f"axes of {width} unit", expected="a layer with at least 2")
         if prior is not None:
             _check_prior(prior, first_key, params)
 
@@ -152,7 +156,7 @@ def birth_death(
     ) -> tuple[PyTree, BirthDeathState]:
         """Take the optimizer's step, and then copy and remove random units according to their potentials."""
         if params is None:
-            raise InputError("params", None, "the parameters: call update(gradient, state, params)")
+            raise InputError("params", got=None, expected="the parameters: call update(gradient, state, params)")
         axes = axes_like(params, units)
 
         # `updates` is the gradient. A unit's potential is positive if the loss would fall without that unit. The rates
@@ -163,7 +167,7 @@ def birth_death(
         next_key, event_key, slot_key, prior_key = jax.random.split(state.key, 4)
 
         is_active = True if quench is None else state.count < quench
-        births, deaths = _draw_events(event_key, potentials, scale, rate, variant, is_active)
+        births, deaths = _draw_births_and_deaths(event_key, potentials, scale, rate, variant, is_active)
 
         def exchange(steps: PyTree, optimizer_state: optax.OptState) -> tuple[PyTree, optax.OptState]:
             """Return the steps and the optimizer's state after the births and deaths.
@@ -172,7 +176,7 @@ def birth_death(
             """
             source, is_vacant = _assign_slots(slot_key, births, deaths)
             is_new = is_vacant if variant == "prior" else jnp.zeros_like(is_vacant)
-            steps = _redirect_steps(params, steps, axes, source, is_new, prior, prior_key)
+            steps = _fold_rearrangement_into_steps(params, steps, axes, source, is_new, prior, prior_key)
 
             # A copy inherits the optimizer's moments of its source, and a new unit starts with zeros.
             state_axes = _find_state_axes(optimizer_state, params, axes)
@@ -198,12 +202,12 @@ def birth_death(
 def _check_prior(prior: Callable[[Array], PyTree], key: Array, params: PyTree) -> None:
     """Require a prior whose draws have the shapes and dtypes of the parameters."""
     draw = jax.eval_shape(prior, key)
-    if trees.signature(draw) != trees.signature(params):
-        got = f"a function that returns {', '.join(map(trees.describe, jax.tree.leaves(draw)))}"
-        raise InputError("prior", got, "one that returns parameters like the model's")
+    if trees.shapes_and_dtypes(draw) != trees.shapes_and_dtypes(params):
+        got = f"a function that returns {', '.join(map(trees.describe_array, jax.tree.leaves(draw)))}"
+        raise InputError("prior", got, expected="one that returns parameters like the model's")
 
 
-def _draw_events(
+def _draw_births_and_deaths(
     key: Array, potentials: Array, scale: Array, rate: Scalar, variant: str, is_active: Array | bool
 ) -> tuple[Bool[Array, " n"], Bool[Array, " n"]]:
     """Draw which units are copied and which are removed, with probabilities that grow with |potential| / `scale`.
@@ -250,42 +254,48 @@ def _assign_slots(
     return jnp.where(keeps_slot, jnp.arange(n), replacements), ~is_filled
 
 
-def _redirect_steps(
+def _fold_rearrangement_into_steps(
     params: PyTree,
     steps: PyTree,
-    axes: PyTree,
-    source: Int[Array, " n"],
+    unit_axes_by_leaf: PyTree,
+    source_units: Int[Array, " n"],
     is_new: Bool[Array, " n"],
     prior: Callable[[Array], PyTree] | None,
     key: Array,
 ) -> PyTree:
-    """Change the optimizer's `steps` so that, after adding them to `params`, slot i holds the updated unit `source[i]`.
+    """Change the optimizer's `steps` so that, after adding them to `params`, slot i holds the updated unit `source_units[i]`.
 
     The slots marked by `is_new` get a fresh unit instead: from `prior(key)`, or with normal weights if `prior` is None.
-    `axes` has for each array the axis of its units, or −1, and marks the next layer's weights as `Outgoing`.
+    `unit_axes_by_leaf` has for each array the axis of its units, or −1, and marks the next layer's weights as `Outgoing`.
     """
     updated = optax.apply_updates(params, steps)
-    fresh_units = _draw_normal_units(key, updated, axes) if prior is None else prior(key)
+    fresh_units = _draw_normal_units(key, updated, unit_axes_by_leaf) if prior is None else prior(key)
 
     # The prior may wrap its arrays differently, so give them the structure of the parameters.
-    fresh_units = jax.tree.unflatten(jax.tree.structure(axes), jax.tree.leaves(fresh_units))
+    fresh_units = jax.tree.unflatten(jax.tree.structure(unit_axes_by_leaf), jax.tree.leaves(fresh_units))
 
     # A new unit has zero outgoing weights, so that it does not change the output yet.
-    fresh_units = jax.tree.map(lambda draw, axis: draw * (not isinstance(axis, Outgoing)), fresh_units, axes)
-    target_params = _rearrange_units(updated, axes, source, is_new, fresh_units)
-    is_replaced = (source != jnp.arange(len(source))) | is_new
+    fresh_units = jax.tree.map(
+        lambda draw, axis: draw * (not isinstance(axis, Outgoing)), fresh_units, unit_axes_by_leaf
+    )
+    target_params = _rearrange_units(updated, unit_axes_by_leaf, source_units, is_new, fresh_units)
+    is_replaced = (source_units != jnp.arange(len(source_units))) | is_new
 
     def redirect(step: Array, weights: Array, target: Array, axis: int) -> Array:
         """Return the step that leads to `target` for the replaced units, and the optimizer's for the others."""
         return _replace_units(step, (target - weights).astype(step.dtype), axis, is_replaced)
 
-    return jax.tree.map(redirect, steps, params, target_params, axes)
+    return jax.tree.map(redirect, steps, params, target_params, unit_axes_by_leaf)
 
 
-def _rearrange_units(tree: PyTree, axes: PyTree, source: Array, is_new: Array, new_units: PyTree) -> PyTree:
-    """Put unit `source[i]` into slot i of every array, or the entry of `new_units` where `is_new`."""
-    rearranged = take_units(tree, axes, source)
-    return jax.tree.map(lambda old, new, axis: _replace_units(old, new, axis, is_new), rearranged, new_units, axes)
+def _rearrange_units(
+    tree: PyTree, unit_axes_by_leaf: PyTree, source_units: Array, is_new: Array, new_units: PyTree
+) -> PyTree:
+    """Put unit `source_units[i]` into slot i of every array, or the entry of `new_units` where `is_new`."""
+    rearranged = take_units(tree, unit_axes_by_leaf, source_units)
+    return jax.tree.map(
+        lambda old, new, axis: _replace_units(old, new, axis, is_new), rearranged, new_units, unit_axes_by_leaf
+    )
 
 
 def _replace_units(array: Array, replacement: ArrayLike, axis: int, is_replaced: Bool[Array, " n"]) -> Array:
@@ -296,7 +306,7 @@ def _replace_units(array: Array, replacement: ArrayLike, axis: int, is_replaced:
     return jnp.where(jnp.expand_dims(is_replaced, other_axes), replacement, array).astype(array.dtype)
 
 
-def _draw_normal_units(key: Array, params: PyTree, axes: PyTree) -> PyTree:
+def _draw_normal_units(key: Array, params: PyTree, unit_axes_by_leaf: PyTree) -> PyTree:
     """Draw normal weights, each entry with the mean square that it has over the present units."""
 
     def scale(normal: Array, weights: Array, axis: int) -> Array:
@@ -304,17 +314,17 @@ def _draw_normal_units(key: Array, params: PyTree, axes: PyTree) -> PyTree:
             return weights
         return normal * jnp.sqrt(jnp.mean(jnp.square(weights), axis, keepdims=True))
 
-    return jax.tree.map(scale, trees.normal_like(key, params), params, axes)
+    return jax.tree.map(scale, trees.normal_like(key, params), params, unit_axes_by_leaf)
 
 
-def _find_state_axes(state: optax.OptState, params: PyTree, axes: PyTree) -> PyTree:
+def _find_state_axes(state: optax.OptState, params: PyTree, unit_axes_by_leaf: PyTree) -> PyTree:
     """Return a pytree like an optimizer's `state`, with the axis of the hidden units in each array, or −1 for none.
 
-    `axes` has that axis for each of the `params`. An array of the state, such as a moment of Adam, inherits a
+    `unit_axes_by_leaf` has that axis for each of the `params`. An array of the state, such as a moment of Adam, inherits a
     parameter's axis if it has the same shape and its path ends with that parameter's path.
     """
     parameter_by_path = {}
-    for (path, leaf), axis in zip(jax.tree.leaves_with_path(params), jax.tree.leaves(axes), strict=True):
+    for (path, leaf), axis in zip(jax.tree.leaves_with_path(params), jax.tree.leaves(unit_axes_by_leaf), strict=True):
         parameter_by_path[path] = (np.shape(leaf), axis)
 
     def find_axis(path: jax.tree_util.KeyPath, leaf: Array) -> int:

@@ -15,8 +15,8 @@ import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array
 
-from ...core.models.tensors import as_array, pytorch
-from ...core.objectives.host_calls import call_host, host_errors
+from ...core.models.tensors import as_array, import_torch
+from ...core.objectives.host_calls import call_on_host, reraising_callback_errors
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 __all__ = ["as_jax_function"]
 
 # Compiled code gets the handle of a function as data, so that a new function compiles nothing.
-_functions: dict[int, _Function] = {}
-_handles = itertools.count()
-_HANDLE_COUNT = 2**16  # handles travel as floats, in which they must be exact
+_functions_by_handle: dict[int, _CachedTorchFunction] = {}
+_handle_counter = itertools.count()
+_MAX_HANDLES = 2**16  # handles travel as floats, in which they must be exact
 
 
 class _Call(NamedTuple):
@@ -37,19 +37,19 @@ class _Call(NamedTuple):
     y: Tensor
 
 
-class _Function:
+class _CachedTorchFunction:
     """A PyTorch function that keeps the graph of its last call, since the backward pass usually needs it next."""
 
-    def __init__(self, function: Callable[[Tensor], Tensor], like: Tensor):
+    def __init__(self, function: Callable[[Tensor], Tensor], template: Tensor):
         self._function = function
-        self._like = like
+        self._template = template
         self._last_call: _Call | None = None
 
     def forward(self, flat_input: np.ndarray) -> _Call:
         """Call the function, unless its last call had the same input."""
         if self._last_call is None or not np.array_equal(flat_input, self._last_call.flat_input):
-            torch = pytorch()
-            like = self._like
+            torch = import_torch()
+            like = self._template
             with torch.enable_grad():
                 x = torch.tensor(flat_input).reshape(-1, *like.shape[1:]).to(like.device, like.dtype).requires_grad_()
                 self._last_call = _Call(flat_input, x, self._function(x))
@@ -57,7 +57,7 @@ class _Function:
 
     def backward(self, flat_input: np.ndarray, cotangent: np.ndarray) -> np.ndarray:
         """Compute the vector–Jacobian product at an input. This uses up the stored graph."""
-        torch = pytorch()
+        torch = import_torch()
         _, x, y = self.forward(flat_input)
         self._last_call = None
         if not y.requires_grad:
@@ -68,43 +68,43 @@ class _Function:
 
 
 @contextlib.contextmanager
-def as_jax_function(function: Callable[[Tensor], Tensor], like: Tensor, row: tuple[int, ...]) -> Generator[Partial]:
+def as_jax_function(function: Callable[[Tensor], Tensor], template: Tensor, row: tuple[int, ...]) -> Generator[Partial]:
     """Wrap a PyTorch function as a JAX function with a reverse derivative, which is valid inside the context.
 
-    **Arguments:** `function` — from a tensor with any number of rows to one with as many; `like` — a tensor with the
+    **Arguments:** `function` — from a tensor with any number of rows to one with as many; `template` — a tensor with the
     dtype, device and row shape of its input; `row` — the shape of a row of its result.
     """
-    handle = next(_handles) % _HANDLE_COUNT
-    _functions[handle] = _Function(function, like)
+    handle = next(_handle_counter) % _MAX_HANDLES
+    _functions_by_handle[handle] = _CachedTorchFunction(function, template)
     try:
-        with host_errors():
+        with reraising_callback_errors():
             yield Partial(_make_host_call(row), np.full(1, handle, np.float32))
     finally:
         jax.effects_barrier()
-        del _functions[handle]
+        del _functions_by_handle[handle]
 
 
 def _forward(x: np.ndarray, handle: np.ndarray) -> np.ndarray:
-    return as_array(_functions[int(handle[0])].forward(x).y).ravel()
+    return as_array(_functions_by_handle[int(handle[0])].forward(x).y).ravel()
 
 
 def _backward(x: np.ndarray, handle: np.ndarray, cotangent: np.ndarray) -> np.ndarray:
-    return _functions[int(handle[0])].backward(x, cotangent)
+    return _functions_by_handle[int(handle[0])].backward(x, cotangent)
 
 
 @functools.cache
 def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Array]:
     """Build a differentiable JAX function `(handle, x)` that calls a PyTorch function through a callback to the host.
 
-    `handle` is an array whose one entry is the function's key in `_functions`. Each row of `x` gives a row of the
+    `handle` is an array whose one entry is the function's key in `_functions_by_handle`. Each row of `x` gives a row of the
     result, of shape `row_shape`. The wrapper is cached by that shape, so that compiled code is reused.
     """
 
     @jax.custom_vjp
     def call(handle: Array, x: Array) -> Array:
-        """Evaluate the PyTorch function. `call_host` passes flat arrays of one dtype, and needs the result's size."""
+        """Evaluate the PyTorch function. `call_on_host` passes flat arrays of one dtype, and needs the result's size."""
         output_size = len(x) * math.prod(row_shape)
-        flat_output = call_host(_forward, output_size, x.ravel(), handle.astype(x.dtype), written=())
+        flat_output = call_on_host(_forward, output_size, x.ravel(), handle.astype(x.dtype), user_functions=())
         return flat_output.reshape(len(x), *row_shape)
 
     def forward(handle: Array, x: Array) -> tuple[Array, tuple[Array, Array]]:
@@ -114,7 +114,9 @@ def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Arra
     def backward(saved: tuple[Array, Array], cotangent: Array) -> tuple[Array, Array]:
         """Return the cotangents of both arguments: zero for the handle, and PyTorch's vector–Jacobian product."""
         handle, x = saved
-        gradient = call_host(_backward, x.size, x.ravel(), handle.astype(x.dtype), cotangent.ravel(), written=())
+        gradient = call_on_host(
+            _backward, x.size, x.ravel(), handle.astype(x.dtype), cotangent.ravel(), user_functions=()
+        )
         return jnp.zeros_like(handle), gradient.reshape(x.shape)
 
     call.defvjp(forward, backward)

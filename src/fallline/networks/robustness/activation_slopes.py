@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import numpy as np
 
-__all__ = ["PROBES", "steepest_slope"]
+__all__ = ["ACTIVATION_TEST_POINTS", "find_activation_lipschitz"]
 
-_POSITIVE_PROBES = np.concatenate([np.arange(1, 41) / 8, np.geomspace(1e-4, 1e4, 25)])
-PROBES = np.concatenate([-_POSITIVE_PROBES, [0], _POSITIVE_PROBES]).astype(np.float32)
+_POSITIVE_TEST_POINTS = np.concatenate([np.arange(1, 41) / 8, np.geomspace(1e-4, 1e4, 25)])
+ACTIVATION_TEST_POINTS = np.concatenate([-_POSITIVE_TEST_POINTS, [0], _POSITIVE_TEST_POINTS]).astype(np.float32)
 """The arguments at which a function is compared with the known ones, from −10⁴ over 0 to 10⁴."""
 
 # These tolerances allow for the rounding errors of an activation in float32.
@@ -29,12 +29,12 @@ def _smooth_activations() -> list[tuple[Callable[[np.ndarray], np.ndarray], floa
     ]
 
 
-def steepest_slope(values: np.ndarray) -> float | None:
-    """Recognize an activation function by its `values` at the points `PROBES`, and return its Lipschitz constant.
+def find_activation_lipschitz(values: np.ndarray) -> float | None:
+    """Recognize an activation function by its `values` at the points `ACTIVATION_TEST_POINTS`, and return its Lipschitz constant.
 
     Return None if it is not a leaky ReLU, an ELU or one of the known smooth activations.
     """
-    z = PROBES.astype(np.float64)
+    z = ACTIVATION_TEST_POINTS.astype(np.float64)
     values = np.asarray(values, np.float64)
     if not np.isfinite(values).all():
         return None

@@ -45,10 +45,10 @@ from jaxtyping import Array, Complex, Float, Int, PyTree
 
 from ..._deprecated import renamed_keywords
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import sized
-from ...core.errors import InputError, check_choice, check_count, check_counts, check_flag, check_positive, warn
+from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.errors import InputError, check_choice, check_count, check_counts, check_flag, check_positive, warn_user
 from ...core.models import as_tensor, is_tensor, is_torch_module, without_tensors
-from ...parts._ignored import warn_ignored
+from ...parts._ignored import warn_of_ignored_options
 from ...parts._transformations import make_transformation
 
 __all__ = ["clip_conv_norm", "conv_singular_values", "project_conv_norm"]
@@ -57,7 +57,7 @@ _Option = TypeVar("_Option")
 _Pair = tuple[int, int]
 
 _SPATIAL_AXES = {"HWIO": (0, 1), "OIHW": (2, 3)}
-_MAX_USUAL_WIDTH = 7  # kernels are rarely wider
+_MAX_USUAL_KERNEL_WIDTH = 7  # kernels are rarely wider
 
 
 def conv_singular_values(
@@ -104,13 +104,15 @@ def conv_singular_values(
     if layout == "OIHW":
         kernel = kernel.mT
     if kernel.shape[3] % group_count:
-        raise InputError("groups", group_count, f"a divisor of the {kernel.shape[3]} output channels")
+        raise InputError("groups", got=group_count, expected=f"a divisor of the {kernel.shape[3]} output channels")
 
     # With circular padding, the stride must divide the sides of the maps.
     output_shape = tuple(math.ceil(side / step) for side, step in zip(input_shape, stride, strict=True))
     covered_shape = tuple(side * step for side, step in zip(output_shape, stride, strict=True))
     if covered_shape != tuple(input_shape):
-        raise InputError("input_shape", input_shape, f"multiples of the stride {stride}, such as {covered_shape}")
+        raise InputError(
+            "input_shape", got=input_shape, expected=f"multiples of the stride {stride}, such as {covered_shape}"
+        )
     return _singular_values(kernel, output_shape, stride, dilation, int(group_count))
 
 
@@ -125,11 +127,11 @@ def _as_pair(argument: str, value: int | tuple[int, int]) -> tuple[int, int]:
     pair = value if isinstance(value, tuple | list) else (value, value)
     check_counts(argument, pair, 1)
     if len(pair) != 2:
-        raise InputError(argument, value, "one number or two, for a convolution of two axes")
+        raise InputError(argument, got=value, expected="one number or two, for a convolution of two axes")
     return int(pair[0]), int(pair[1])
 
 
-@sized
+@jit_adaptive_effort
 def _singular_values(kernel: Array, output_shape: _Pair, stride: _Pair, dilation: _Pair, groups: int) -> Array:
     """Compute the singular values of a layer with an HWIO kernel, as those of one small matrix for each frequency."""
     polyphase = _to_polyphase(kernel, output_shape, stride, dilation, groups)
@@ -193,14 +195,16 @@ def clip_conv_norm(
 
     # Dykstra's correction acts only from the second step on.
     is_single_step = isinstance(steps, int) and steps == 1
-    warn_ignored("with steps=1", dykstra=dykstra and is_single_step)
+    warn_of_ignored_options("with steps=1", dykstra=dykstra and is_single_step)
     for name in ("stride", "dilation", "groups"):
         if np.any(np.not_equal(_read_option(kernel, name, None), 1)):
-            raise InputError("kernel", repr(kernel)[:120], "a Conv2d without stride, dilation or groups")
+            raise InputError("kernel", got=repr(kernel)[:120], expected="a Conv2d without stride, dilation or groups")
 
     # Work with the spatial axes first. The order of the two channel axes does not affect singular values.
     kernel, layout = _read_kernel(kernel, layout)
-    clipped = _clip_and_cut(_move_spatial_axes_first(kernel, layout, input_shape), input_shape, bound, steps, dykstra)
+    clipped = _project_alternately(
+        _move_spatial_axes_first(kernel, layout, input_shape), input_shape, bound, steps, dykstra
+    )
 
     # Cutting the kernel to its size may have raised the norm, which is the first singular value, above the bound.
     if enforce:
@@ -211,7 +215,7 @@ def clip_conv_norm(
     return as_tensor(clipped).to(kernel, copy=True) if is_tensor(kernel) else clipped
 
 
-def _clip_and_cut(
+def _project_alternately(
     kernel: Float[Array, "h w a b"], input_shape: _Pair, bound: float, steps: int, dykstra: bool
 ) -> Array:
     """Return the kernel after `steps` alternating projections onto the layers of norm ≤ `bound` and onto its own size.
@@ -317,7 +321,7 @@ def _read_kernel(kernel: PyTree, layout: str | None) -> tuple[Array, str]:
     if is_torch_module(kernel):
         # Only convolutions have this attribute, so the default refuses all other modules too.
         if getattr(kernel, "transposed", True):
-            raise InputError("kernel", repr(kernel)[:120], "a Conv2d")
+            raise InputError("kernel", got=repr(kernel)[:120], expected="a Conv2d")
         kernel = kernel.weight
     if layout is not None:
         return kernel, layout
@@ -326,10 +330,10 @@ def _read_kernel(kernel: PyTree, layout: str | None) -> tuple[Array, str]:
 
     # A shape such as (64, 32, 3, 3) is probably "OIHW", since kernels are small and square.
     shape: tuple[int, ...] = getattr(kernel, "shape", ())
-    ends_in_small_square = len(shape) == 4 and shape[2] == shape[3] <= _MAX_USUAL_WIDTH
-    if ends_in_small_square and max(shape[:2]) > _MAX_USUAL_WIDTH:
+    ends_in_small_square = len(shape) == 4 and shape[2] == shape[3] <= _MAX_USUAL_KERNEL_WIDTH
+    if ends_in_small_square and max(shape[:2]) > _MAX_USUAL_KERNEL_WIDTH:
         height, width = list(shape)[:2]
-        warn(f"a kernel of shape {shape} is read as {height} × {width} pixels; say layout='OIHW' or layout='HWIO'")
+        warn_user(f"a kernel of shape {shape} is read as {height} × {width} pixels; say layout='OIHW' or layout='HWIO'")
     return kernel, "HWIO"
 
 
@@ -341,5 +345,7 @@ def _move_spatial_axes_first(kernel: Array, layout: str, input_shape: _Pair) -> 
 
     check_counts("input_shape", input_shape, 1)
     if len(input_shape) != 2 or input_shape[0] < kernel.shape[0] or input_shape[1] < kernel.shape[1]:
-        raise InputError("input_shape", input_shape, f"two numbers, at least those of the kernel, {kernel.shape[:2]}")
+        raise InputError(
+            "input_shape", got=input_shape, expected=f"two numbers, at least those of the kernel, {kernel.shape[:2]}"
+        )
     return kernel

@@ -18,14 +18,14 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ...core.compilation.compiling import sized
+from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.errors import InputError, check_counts, is_traced
 from ...core.models import is_torch_module
 from ...core.tracing.called import function_name
 from ...core.tracing.marks import Operation, follow
 from ...parts._number_types import Scalar
 from ...parts.dense import as_network
-from .activation_slopes import PROBES, steepest_slope
+from .activation_slopes import ACTIVATION_TEST_POINTS, find_activation_lipschitz
 from .conv_singular_values import conv_singular_values
 
 __all__ = ["lipschitz_bound"]
@@ -33,7 +33,7 @@ __all__ = ["lipschitz_bound"]
 _Network = Callable[[Array], Array]
 
 # These operations move or drop entries, but do not enlarge them.
-_REARRANGEMENTS = (
+_REARRANGING_OPS = (
     "reshape",
     "transpose",
     "squeeze",
@@ -45,17 +45,17 @@ _REARRANGEMENTS = (
     "copy_p",
     "convert_element_type",
 )
-_KNOWN_CONSTANTS: dict[str, float] = {
-    **dict.fromkeys((*_REARRANGEMENTS, "reduce_max", "reduce_min", "abs", "tanh", "sin", "cos"), 1.0),
+_LIPSCHITZ_CONSTANT_BY_OP: dict[str, float] = {
+    **dict.fromkeys((*_REARRANGING_OPS, "reduce_max", "reduce_min", "abs", "tanh", "sin", "cos"), 1.0),
     "logistic": 0.25,
     "erf": 2 / math.sqrt(math.pi),
 }
-_ELEMENTWISE = {
+_ELEMENTWISE_OPS = {
     *("add", "sub", "mul", "div", "neg", "abs", "max", "min", "integer_pow", "square", "convert_element_type", "copy"),
     *("exp", "expm1", "log1p", "tanh", "logistic", "erf", "erfc", "ge", "gt", "le", "lt", "ne", "select_n", "copy_p"),
 }
-_BROADCASTING = ("add", "sub", "mul", "div", "max", "min", "logaddexp")  # they repeat an operand's axes of length 1
-_EXPECTED = (
+_BROADCASTING_OPS = ("add", "sub", "mul", "div", "max", "min", "logaddexp")  # they repeat an operand's axes of length 1
+_EXPECTED_MODEL = (
     "dense and convolutional layers, pooling, sums of branches, and the activations ReLU, leaky ReLU, ELU, GELU, SiLU, "
     "softplus, tanh and sigmoid"
 )
@@ -85,10 +85,10 @@ def lipschitz_bound(model: PyTree, input_shape: tuple[int, ...]) -> Float[Array,
     """
     check_counts("input_shape", input_shape, 1)
     network = as_network(model)
-    return _bound_network(network, jnp.zeros(_complete_shape(model, network, tuple(input_shape))))
+    return _bound_network(network, jnp.zeros(_complete_input_shape(model, network, tuple(input_shape))))
 
 
-def _complete_shape(model: PyTree, network: _Network, input_shape: tuple[int, ...]) -> tuple[int, ...]:
+def _complete_input_shape(model: PyTree, network: _Network, input_shape: tuple[int, ...]) -> tuple[int, ...]:
     """Return the full shape of one input of the model, of which the user may have given only height and width.
 
     For a convolutional network, the axes for the channels and the batch are guessed, and the first shape that the model
@@ -116,10 +116,10 @@ def _complete_shape(model: PyTree, network: _Network, input_shape: tuple[int, ..
             if is_unsupported_layer:
                 raise
     expected = "height and width that the model takes, or the whole shape of an input"
-    raise InputError("input_shape", input_shape, expected)
+    raise InputError("input_shape", got=input_shape, expected=expected)
 
 
-class _Failure(NamedTuple):
+class _UnsupportedOperation(NamedTuple):
     """The position in the program of an operation that has no bound, and the error to raise for it."""
 
     position: int
@@ -127,41 +127,43 @@ class _Failure(NamedTuple):
 
 
 @dataclasses.dataclass(eq=False)
-class _Value:
-    """What is known of an array that depends on the input: its Lipschitz `constant`, or else the `failure` before it.
+class _LipschitzInfo:
+    """What is known of an array that depends on the input: its Lipschitz `lipschitz_constant`, or else the `failure` before it.
 
-    `sources` has the earlier values of which this one is an elementwise function. For each, a callable gives that
-    function's results at `PROBES`, by which an activation of several operations is recognized.
+    `elementwise_sources` has the earlier values of which this one is an elementwise function. For each, a callable gives that
+    function's results at `ACTIVATION_TEST_POINTS`, by which an activation of several operations is recognized.
     """
 
-    constant: Scalar | None = None
-    failure: _Failure | None = None
-    sources: dict[_Value, Callable[[], np.ndarray]] = dataclasses.field(default_factory=dict)
+    lipschitz_constant: Scalar | None = None
+    failure: _UnsupportedOperation | None = None
+    elementwise_sources: dict[_LipschitzInfo, Callable[[], np.ndarray]] = dataclasses.field(default_factory=dict)
 
 
-def _bounded_value(constant: Scalar) -> _Value:
+def _make_lipschitz_info(constant: Scalar) -> _LipschitzInfo:
     """Make a value with a known constant. It is the identity function of itself, so an activation may begin here."""
-    value = _Value(constant)
-    value.sources[value] = lambda: PROBES
+    value = _LipschitzInfo(constant)
+    value.elementwise_sources[value] = lambda: ACTIVATION_TEST_POINTS
     return value
 
 
-@sized
+@jit_adaptive_effort
 def _bound_network(network: _Network, x: Array) -> Array:
     """Return a Lipschitz constant of the network, by propagating constants through its operations.
 
-    Only the shape and dtype of the input `x` matter. `follow` runs the network's program and carries a `_Value` along
+    Only the shape and dtype of the input `x` matter. `follow` runs the network's program and carries a `_LipschitzInfo` along
     with each array that depends on the input: its Lipschitz `constant`, or the `failure` that prevents one.
     """
     positions = itertools.count()
 
-    def propagate(operation: Operation, operands: list[Array], values: list[_Value | None]) -> tuple[None, _Value]:
+    def propagate(
+        operation: Operation, operands: list[Array], values: list[_LipschitzInfo | None]
+    ) -> tuple[None, _LipschitzInfo]:
         """Number the operation and bound its result. The None tells `follow` to compute the result as usual."""
-        return None, _propagate(next(positions), operation, operands, values)
+        return None, _propagate_lipschitz_bound(next(positions), operation, operands, values)
 
     # The input itself has the constant 1. Eager evaluation makes the numbers inside an activation known.
     with jax.ensure_compile_time_eval():
-        _, output = follow(network, x, _bounded_value(jnp.ones(())), propagate)
+        _, output = follow(network, x, _make_lipschitz_info(jnp.ones(())), propagate)
     if output is None:  # the output does not depend on the input
         return jnp.zeros(())
     if output.failure is not None:
@@ -169,7 +171,7 @@ def _bound_network(network: _Network, x: Array) -> Array:
     return jnp.asarray(output.constant)
 
 
-def _raise_at_operation(network: _Network, x: Array, failure: _Failure) -> None:
+def _raise_at_operation(network: _Network, x: Array, failure: _UnsupportedOperation) -> None:
     """Go through the program again and raise the error at its operation, where `follow` adds the layer's name."""
     positions = itertools.count()
 
@@ -181,56 +183,58 @@ def _raise_at_operation(network: _Network, x: Array, failure: _Failure) -> None:
     follow(network, x, True, raise_if_reached)
 
 
-def _propagate(position: int, operation: Operation, operands: list[Array], values: list[_Value | None]) -> _Value:
-    """Return the Lipschitz constant of one operation's result as a `_Value`, or the failure that prevents a bound.
+def _propagate_lipschitz_bound(
+    position: int, operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
+) -> _LipschitzInfo:
+    """Return the Lipschitz constant of one operation's result as a `_LipschitzInfo`, or the failure that prevents a bound.
 
-    `position` is the operation's number in the program. `values` describes the operands, with None for those that do
+    `position` is the operation's number in the program. `operand_infos` describes the operands, with None for those that do
     not depend on the input. A failure is not raised yet, since the operation may be one step of an activation such as
     GELU, which is recognized as a whole at its last step.
     """
     # The sources are the earlier values of which this result is an elementwise function.
-    sources = _find_elementwise_sources(operation, operands, values)
+    sources = _find_elementwise_sources(operation, operands, operand_infos)
 
     # Bound the operation by its own rule, unless an operand already lacks a bound.
-    failure = next((value.failure for value in values if value and value.failure), None)
+    failure = next((value.failure for value in operand_infos if value and value.failure), None)
 
     constant = None
     if failure is None:
         try:
-            constants = [None if value is None else value.constant for value in values]
+            constants = [None if value is None else value.lipschitz_constant for value in operand_infos]
             constant = _bound_operation(operation, operands, constants)
         except InputError as error:
-            failure = _Failure(position, error)
+            failure = _UnsupportedOperation(position, error)
 
     # Otherwise the result may be a known activation of a source that has a bound.
     if constant is None:
         constant = _bound_known_activation(sources)
     if constant is None:
-        return _Value(failure=failure, sources=sources)
+        return _LipschitzInfo(failure=failure, elementwise_sources=sources)
 
-    result = _bounded_value(constant)
-    result.sources |= sources
+    result = _make_lipschitz_info(constant)
+    result.elementwise_sources |= sources
     return result
 
 
-def _bound_known_activation(sources: dict[_Value, Callable[[], np.ndarray]]) -> Scalar | None:
+def _bound_known_activation(sources: dict[_LipschitzInfo, Callable[[], np.ndarray]]) -> Scalar | None:
     """Return the constant of a value that is a known activation of one of its sources, or else None."""
     for source, evaluate_at_probes in sources.items():
-        slope = steepest_slope(evaluate_at_probes())
-        if slope is not None and source.constant is not None:
-            return source.constant * slope
+        slope = find_activation_lipschitz(evaluate_at_probes())
+        if slope is not None and source.lipschitz_constant is not None:
+            return source.lipschitz_constant * slope
     return None
 
 
 def _find_elementwise_sources(
-    operation: Operation, operands: list[Array], values: list[_Value | None]
-) -> dict[_Value, Callable[[], np.ndarray]]:
+    operation: Operation, operands: list[Array], values: list[_LipschitzInfo | None]
+) -> dict[_LipschitzInfo, Callable[[], np.ndarray]]:
     """Find the earlier values s for which an operation's result is g(s), with one scalar function g on every entry.
 
-    Return a map from each such source to a callable that gives g at the test points `PROBES`. `values` describes the
-    operands, each with its own such map `sources`, and has None for those that do not depend on the network's input.
+    Return a map from each such source to a callable that gives g at the test points `ACTIVATION_TEST_POINTS`. `values` describes the
+    operands, each with its own such map `elementwise_sources`, and has None for those that do not depend on the network's input.
     """
-    if operation.name not in _ELEMENTWISE:
+    if operation.name not in _ELEMENTWISE_OPS:
         return {}
 
     # All entries get the same function only if fixed operands have a single value, and the others are not broadcast.
@@ -240,17 +244,25 @@ def _find_elementwise_sources(
         if value is not None and np.shape(operand) != operation.result.shape:
             return {}
 
-    def evaluate_at_probes(source: _Value) -> np.ndarray:
-        """Apply the operation to the values that its operands have when `source` equals `PROBES`."""
+    def evaluate_at_probes(source: _LipschitzInfo) -> np.ndarray:
+        """Apply the operation to the values that its operands have when `source` equals `ACTIVATION_TEST_POINTS`."""
         arguments = []
         for operand, value in zip(operands, values, strict=True):
-            entries = np.full(PROBES.shape, np.ravel(operand)[0]) if value is None else value.sources[source]()
+            entries = (
+                np.full(ACTIVATION_TEST_POINTS.shape, np.ravel(operand)[0])
+                if value is None
+                else value.elementwise_sources[source]()
+            )
             arguments.append(np.asarray(entries, jnp.result_type(operand)))
         return np.asarray(operation.apply(arguments)[0])
 
     # A source must be shared by all operands that depend on the input.
     varying = [value for value in values if value is not None]
-    common_sources = [source for source in varying[0].sources if all(source in value.sources for value in varying)]
+    common_sources = [
+        source
+        for source in varying[0].elementwise_sources
+        if all(source in value.elementwise_sources for value in varying)
+    ]
     return {source: functools.cache(functools.partial(evaluate_at_probes, source)) for source in common_sources}
 
 
@@ -270,10 +282,10 @@ def _bound_operation(operation: Operation, operands: list[Array], constants: lis
 
     # A result of integers or booleans is discontinuous.
     if not jnp.issubdtype(result.dtype, jnp.floating):
-        raise _unsupported(name)
+        raise _make_unsupported_error(name)
 
     # Broadcasting repeats each entry of an operand k times, which multiplies its norm by √k.
-    if name in _BROADCASTING:
+    if name in _BROADCASTING_OPS:
         constants = [
             None if constant is None else constant * math.sqrt(result.size / operand.size)
             for operand, constant in zip(operands, constants, strict=True)
@@ -328,20 +340,20 @@ def _operator_norm(name: str, operation: Operation, operands: list[Array], is_fi
         terms_per_window = math.prod(window) if name == "reduce_window_sum" else 1
         return math.sqrt(windows_per_entry * terms_per_window)
 
-    if name in _KNOWN_CONSTANTS:
-        return _KNOWN_CONSTANTS[name]
-    raise _unsupported(name)
+    if name in _LIPSCHITZ_CONSTANT_BY_OP:
+        return _LIPSCHITZ_CONSTANT_BY_OP[name]
+    raise _make_unsupported_error(name)
 
 
-def _unsupported(name: str) -> InputError:
-    return InputError("model", f"a network with the operation {name!r}", _EXPECTED)
+def _make_unsupported_error(name: str) -> InputError:
+    return InputError("model", got=f"a network with the operation {name!r}", expected=_EXPECTED_MODEL)
 
 
 def _dense_norm(dimension_numbers: jax.lax.DotDimensionNumbers, weights: Array, weights_side: int) -> Array:
     """Compute the spectral norm of a `dot_general` whose left (0) or right (1) factor are these weights."""
     contracted_axes, batch_axes = (axes[weights_side] for axes in dimension_numbers)
     if batch_axes:
-        raise InputError("model", "a network with a product for each of several parts", _EXPECTED)
+        raise InputError("model", got="a network with a product for each of several parts", expected=_EXPECTED_MODEL)
     matrix = jnp.moveaxis(weights, contracted_axes, range(len(contracted_axes)))
     input_size = math.prod(matrix.shape[: len(contracted_axes)])
     return jnp.linalg.norm(matrix.reshape(input_size, -1), 2)
@@ -355,7 +367,11 @@ def _conv_norm(params: Mapping[str, PyTree], input_shape: tuple[int, ...], kerne
     """
     is_transposed = any(factor != 1 for factor in params["lhs_dilation"])
     if kernel.ndim > 4 or is_transposed or params["batch_group_count"] != 1:
-        raise InputError("model", f"a convolution of {kernel.ndim - 2} axes, or one that widens its map", _EXPECTED)
+        raise InputError(
+            "model",
+            got=f"a convolution of {kernel.ndim - 2} axes, or one that widens its map",
+            expected=_EXPECTED_MODEL,
+        )
 
     # Bring the kernel to the layout (outputs, inputs, height, width), with the zeros of its dilation written out. The
     # third entry of each padding is the number of zeros between neighbors.

@@ -25,12 +25,12 @@ from jaxtyping import Array, ArrayLike, Bool, Float, Int, PyTree
 
 from ..._deprecated import accepts_box
 from ...core.arrays import inputs, trees
-from ...core.compilation.compiling import sized
-from ...core.errors import InputError, check_choice, check_count, check_flag, in_one_line
+from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.errors import InputError, check_choice, check_count, check_flag, summarize_error
 from ...core.models import is_torch_module, without_tensors
 from ...core.models.tensors import as_tensor, first_tensor
-from ...core.models.torch_state import module_kept, random_state_kept
-from ...core.running.setup import check_key
+from ...core.models.torch_state import preserving_module, preserving_random_state
+from ...core.running.setup import as_random_key
 from ...parts.attack import box_of, worst_inputs
 from ...parts.dense import as_network, model_named
 from ...parts.layers import cut
@@ -44,7 +44,7 @@ _MAX_LAYER_WIDTH = 4096  # the bounds of a layer need a square matrix of its wid
 _PROBABILITY_TOLERANCE = 1e-3  # nonnegative scores whose sum is this close to 1 are taken for probabilities
 _EXPECTED_MODEL = "a model from an input to a score for each class, at least two"
 
-_Scores = Callable[[Array], Array]
+_ScoreFunction = Callable[[Array], Array]
 """A function from rows of inputs to rows of scores."""
 
 
@@ -129,29 +129,29 @@ def robust_accuracy(
     """
     check_count("steps", steps, 1)
     check_count("restarts", restarts, 0)
-    check_choice("loss", loss, _LOSSES)
+    check_choice("loss", loss, _ATTACK_LOSSES)
     check_flag("prove", prove)
-    attack_key = check_key(key, "an attack from random points") if restarts else None
+    attack_key = as_random_key(key, "an attack from random points") if restarts else None
     radii = _read_radii(radii)
     x = np.asarray(inputs.as_floats("X", without_tensors(X), "inputs, one in each row"))
     if not x.ndim:
-        raise InputError("X", trees.describe(x), "inputs, one in each row")
+        raise InputError("X", got=trees.describe_array(x), expected="inputs, one in each row")
 
     with contextlib.ExitStack() as contexts:
         # `scores` maps rows of inputs to rows of scores. For a PyTorch module it is valid only inside this context.
         scores, source_scores, classes = _read_models(model, source, x, contexts)
         labels = _read_labels(without_tensors(y), len(x), classes)
         search = functools.partial(worst_inputs, p=p, key=attack_key, lower=lower, upper=upper)
-        attack = functools.partial(_attack, search, loss, scores, source_scores, x, labels)
+        attack = functools.partial(_attack_in_batches, search, loss, scores, source_scores, x, labels)
 
         # An attack of radius 0 finds the inputs that are misclassified as they are.
-        is_correct = ~attack(np.arange(len(x)), radius=0.0, steps=1, starts=1).is_broken
+        is_correct = ~attack(np.arange(len(x)), radius=0.0, steps=1, starts=1).is_misclassified
         outcomes = [attack(np.flatnonzero(is_correct), float(radius), steps, max(restarts, 1)) for radius in radii]
 
     # From here on, a row is a radius and a column an input. `contains[i, j]` says that ball i contains ball j, so the
     # boolean product carries a successful attack over to all larger balls.
     contains = radii[:, None] >= radii
-    survives = is_correct & ~(contains @ np.stack([outcome.is_broken for outcome in outcomes]))
+    survives = is_correct & ~(contains @ np.stack([outcome.is_misclassified for outcome in outcomes]))
 
     is_proved = np.zeros_like(survives)
     reason = "" if prove else "the bounds were left out"
@@ -181,28 +181,28 @@ def _read_radii(radii: npt.ArrayLike) -> Float[np.ndarray, " radii"]:
         radii = radii.tolist()  # as a list, float64 is converted without a warning about lost digits
     vector = np.atleast_1d(np.asarray(inputs.as_floats("radii", radii, expected)))
     if vector.ndim > 1:
-        raise InputError("radii", trees.describe(vector), expected)
+        raise InputError("radii", got=trees.describe_array(vector), expected=expected)
     if vector.min() < 0:
-        raise InputError("radii", vector.min(), expected)
+        raise InputError("radii", got=vector.min(), expected=expected)
     return vector
 
 
 def _read_models(
     model: PyTree, source: PyTree | None, x: np.ndarray, contexts: contextlib.ExitStack
-) -> tuple[_Scores, _Scores | None, int]:
+) -> tuple[_ScoreFunction, _ScoreFunction | None, int]:
     """Return the score functions of the model and of the source of the attacks, and their common number of classes."""
     scores, classes = _as_score_function("model", model, x, contexts)
     if source is None:
         return scores, None, classes
     source_scores, source_classes = _as_score_function("source", source, x, contexts)
     if source_classes != classes:
-        raise InputError("source", f"a model of {source_classes} classes", f"one of {classes}, as `model`")
+        raise InputError("source", got=f"a model of {source_classes} classes", expected=f"one of {classes}, as `model`")
     return scores, source_scores, classes
 
 
 def _as_score_function(
     argument: str, model: PyTree, x: np.ndarray, contexts: contextlib.ExitStack
-) -> tuple[_Scores, int]:
+) -> tuple[_ScoreFunction, int]:
     """Return a JAX function from a batch of inputs to a matrix of class scores, and the number of classes.
 
     The model may take one input or a whole batch; both are tried on the shape of `x`. `argument` is its name in error
@@ -219,24 +219,24 @@ def _as_score_function(
         try:
             output = jax.eval_shape(scores, x)
         except Exception as error:
-            failures.append(f"fails with {in_one_line(error)}")
+            failures.append(f"fails with {summarize_error(error)}")
             continue
         if _is_score_matrix(getattr(output, "shape", ()), len(x)):
             return scores, output.shape[1]
-        failures.append(f"returns {trees.describe(output)} for {len(x)} inputs")
-    raise InputError(argument, f"{type(model).__name__}, which {failures[0]}", _EXPECTED_MODEL)
+        failures.append(f"returns {trees.describe_array(output)} for {len(x)} inputs")
+    raise InputError(argument, got=f"{type(model).__name__}, which {failures[0]}", expected=_EXPECTED_MODEL)
 
 
 def _wrap_torch_module(
     argument: str, module: PyTree, x: np.ndarray, contexts: contextlib.ExitStack
-) -> tuple[_Scores, int]:
+) -> tuple[_ScoreFunction, int]:
     """Wrap a PyTorch classifier as a JAX function from inputs to scores. Return that, and the number of classes.
 
     The function is valid until `contexts` closes, which also restores the module's mode and the random generators. `x`
     has the inputs, and `argument` is the module's name in error messages.
     """
-    contexts.enter_context(module_kept(module, evaluation=True))
-    contexts.enter_context(random_state_kept())
+    contexts.enter_context(preserving_module(module, in_eval_mode=True))
+    contexts.enter_context(preserving_random_state())
 
     # Try the module on two inputs, in the dtype and on the device of its parameters.
     sample = as_tensor(x[:2].copy())
@@ -246,10 +246,14 @@ def _wrap_torch_module(
     try:
         score_shape = tuple(first_tensor(module(sample)).shape)
     except Exception as error:
-        raise InputError(argument, f"{class_name}, which fails with {in_one_line(error)}", _EXPECTED_MODEL) from error
+        raise InputError(
+            argument, got=f"{class_name}, which fails with {summarize_error(error)}", expected=_EXPECTED_MODEL
+        ) from error
     if not _is_score_matrix(score_shape, len(sample)):
         raise InputError(
-            argument, f"{class_name}, which returns {score_shape} for {len(sample)} inputs", _EXPECTED_MODEL
+            argument,
+            got=f"{class_name}, which returns {score_shape} for {len(sample)} inputs",
+            expected=_EXPECTED_MODEL,
         )
 
     scores = contexts.enter_context(as_jax_function(lambda rows: first_tensor(module(rows)), sample, score_shape[1:]))
@@ -268,15 +272,15 @@ def _apply_to_batch(model: Callable[[Array], Array], x: Array) -> Array:
     return model(x)
 
 
-def _read_labels(y: npt.ArrayLike, rows: int, classes: int) -> Int[np.ndarray, " rows"]:
+def _read_labels(y: npt.ArrayLike, num_rows: int, num_classes: int) -> Int[np.ndarray, " rows"]:
     """Convert the labels to integers, and require one valid class for each row."""
-    expected = f"a label from 0 to {classes - 1} for each of the {rows} inputs"
+    expected = f"a label from 0 to {num_classes - 1} for each of the {num_rows} inputs"
     labels = np.asarray(inputs.as_floats("y", y, expected))
-    if labels.shape != (rows,):
-        raise InputError("y", trees.describe(labels), expected)
-    invalid = labels[(labels < 0) | (labels >= classes) | (labels % 1 != 0)]
+    if labels.shape != (num_rows,):
+        raise InputError("y", got=trees.describe_array(labels), expected=expected)
+    invalid = labels[(labels < 0) | (labels >= num_classes) | (labels % 1 != 0)]
     if len(invalid):
-        raise InputError("y", f"the label {invalid[0]:g}", expected)
+        raise InputError("y", got=f"the label {invalid[0]:g}", expected=expected)
     return labels.astype(np.int32)
 
 
@@ -293,48 +297,50 @@ def _cross_entropy(scores: Array, y: Array) -> Float[Array, " rows"]:
     return -jnp.take_along_axis(jax.nn.log_softmax(scores), y[:, None], axis=1)[:, 0]
 
 
-_LOSSES: dict[str, Callable[[Array, Array], Array]] = {
+_ATTACK_LOSSES: dict[str, Callable[[Array, Array], Array]] = {
     "margin": lambda scores, y: -_margins(scores, y),
     "cross-entropy": _cross_entropy,
 }
 
 
-def _attack_objective(loss: str, scores: _Scores, source: _Scores | None, y: Array, x: Array) -> Float[Array, " rows"]:
-    """Return what an attack maximizes: the loss of `source` or of the model, and infinity once the model is wrong."""
+def _attack_objective(
+    loss: str, scores: _ScoreFunction, source_scores: _ScoreFunction | None, y: Array, x: Array
+) -> Float[Array, " rows"]:
+    """Return what an attack maximizes: the loss of `source_scores` or of the model, and infinity once the model is wrong."""
     model_scores = scores(x)
-    guiding_scores = model_scores if source is None else source(x)
+    guiding_scores = model_scores if source_scores is None else source_scores(x)
 
     # The derivatives of probabilities near 1 are rounding errors, so probabilities are replaced by their logarithms.
     sums_to_one = jnp.abs(jnp.sum(guiding_scores, axis=1) - 1) < _PROBABILITY_TOLERANCE
     is_distribution = jnp.all(guiding_scores >= 0, axis=1) & sums_to_one
     logarithms = jnp.log(jnp.maximum(guiding_scores, jnp.finfo(guiding_scores.dtype).tiny))
-    losses = _LOSSES[loss](jnp.where(is_distribution[:, None], logarithms, guiding_scores), y)
+    losses = _ATTACK_LOSSES[loss](jnp.where(is_distribution[:, None], logarithms, guiding_scores), y)
     return jnp.where(_margins(model_scores, y) > 0, losses, jnp.inf)
 
 
-class _Outcome(NamedTuple):
+class _AttackOutcome(NamedTuple):
     """For each input, whether an attack made the model misclassify it, and whether the attack left it unchanged."""
 
-    is_broken: Bool[np.ndarray, " rows"]
+    is_misclassified: Bool[np.ndarray, " rows"]
     is_unmoved: Bool[np.ndarray, " rows"]
 
 
-def _attack(
+def _attack_in_batches(
     search: Callable[..., tuple[Array, Array]],
     loss: str,
-    scores: _Scores,
-    source: _Scores | None,
+    scores: _ScoreFunction,
+    source_scores: _ScoreFunction | None,
     x: np.ndarray,
     labels: np.ndarray,
     indices: np.ndarray,
     radius: float,
     steps: int,
-    starts: int,
-) -> _Outcome:
+    num_starts: int,
+) -> _AttackOutcome:
     """Attack the rows `indices` of the inputs `x` within a `radius`, in batches.
 
     `search` is the projected gradient ascent `worst_inputs`, with the norm, the key and the bounds already set. It
-    takes `steps` steps from each of so many `starts`. It raises the named `loss` of the model `scores`, or of `source`
+    takes `steps` steps from each of so many `num_starts`. It raises the named `loss` of the model `scores`, or of `source_scores`
     if that is given. Return, for all rows of `x`, whether the attack caused a misclassification, and whether it left
     the row unchanged.
     """
@@ -344,19 +350,19 @@ def _attack(
     for offset in range(0, len(indices), batch_size):
         # The last batch repeats its rows, so that all batches share one compiled program.
         batch_indices = np.resize(indices[offset : offset + batch_size], batch_size)
-        objective = Partial(_attack_objective, loss, scores, source, labels[batch_indices])
-        worst_points, worst_losses = search(objective, x[batch_indices], radius, steps=steps, starts=starts)
+        objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch_indices])
+        worst_points, worst_losses = search(objective, x[batch_indices], radius, steps=steps, starts=num_starts)
 
         # The objective is infinite exactly where the model is wrong.
         is_broken[batch_indices] = np.asarray(worst_losses) == np.inf
         is_unmoved[batch_indices] = np.all(
             (np.asarray(worst_points) == x[batch_indices]).reshape(batch_size, -1), axis=1
         )
-    return _Outcome(is_broken, is_unmoved)
+    return _AttackOutcome(is_broken, is_unmoved)
 
 
 def _certify_all_radii(
-    scores: _Scores,
+    scores: _ScoreFunction,
     x: np.ndarray,
     labels: np.ndarray,
     radii: np.ndarray,
@@ -367,7 +373,7 @@ def _certify_all_radii(
     """Certify the candidates at each radius. If the model has no linear bounds, certify none, and return the reason."""
     try:
         certificates = [
-            _certify(scores, x, labels, radius, box, is_candidate, p)
+            _certify_at_radius(scores, x, labels, radius, box, is_candidate, p)
             for radius, is_candidate in zip(radii[:, None], candidates, strict=True)
         ]
     except InputError as error:
@@ -375,9 +381,9 @@ def _certify_all_radii(
     return np.stack(certificates), ""
 
 
-@sized
-def _certify(
-    scores: _Scores,
+@jit_adaptive_effort
+def _certify_at_radius(
+    scores: _ScoreFunction,
     x: ArrayLike,
     y: ArrayLike,
     radius: Float[Array, " 1"],
@@ -404,7 +410,9 @@ def _certify(
         # `cut(...).before` has the inputs of the network's nonlinearities. Their bounds need square matrices.
         max_width = max((layer.size for layer in cut(label_margins, example).before), default=0)
         if max_width > _MAX_LAYER_WIDTH:
-            raise InputError("model", f"a layer with {max_width:,} units", f"at most {_MAX_LAYER_WIDTH:,} for bounds")
+            raise InputError(
+                "model", got=f"a layer with {max_width:,} units", expected=f"at most {_MAX_LAYER_WIDTH:,} for bounds"
+            )
 
         center = example
         half_width = radius[0]

@@ -48,13 +48,13 @@ from numpy.typing import ArrayLike
 
 from ..._deprecated import accepts_box
 from ...core.arrays import trees
-from ...core.arrays.inputs import is_nnx_module, split
+from ...core.arrays.inputs import is_nnx_module, split_parameters
 from ...core.errors import InputError, check_flag, check_nonnegative, is_traced
 from ...core.models import is_tensor, is_torch_module, without_tensors
-from ...core.models.tensors import arrays_in, map_arrays
-from ...core.models.torch_state import module_kept
+from ...core.models.tensors import arrays_by_path, map_arrays
+from ...core.models.torch_state import preserving_module
 from ...parts._number_types import Scalar
-from ...parts.attack import box_of, check_bound_shape, draw_in_ball, worst_inputs, worst_tensors
+from ...parts.attack import box_of, check_bound_shape, draw_in_ball, pgd_attack_torch, worst_inputs
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -113,7 +113,7 @@ def adversarial(
     ```
     """
     if not callable(loss):
-        raise InputError("loss", repr(loss), "a function loss(model, x, y)")
+        raise InputError("loss", got=repr(loss), expected="a function loss(model, x, y)")
     check_nonnegative("radius", radius)
     check_flag("random_start", random_start)
     key = key if random_start else None
@@ -149,7 +149,9 @@ def _perturb_jax_arguments(
     """Replace the first array among the arguments of a JAX loss by the worst inputs that the attack finds."""
     (x, *other_leaves), structure = jax.tree.flatten(arguments)
     if not trees.is_floating(x) or not np.ndim(x):
-        raise InputError("x", trees.describe(x), "floating inputs, one in each row, before all other data")
+        raise InputError(
+            "x", got=trees.describe_array(x), expected="floating inputs, one in each row, before all other data"
+        )
 
     row_losses = Partial(_compute_row_losses, loss, structure, _copy_in_evaluation_mode(model), other_leaves)
     worst, _ = attack(row_losses, x)
@@ -162,7 +164,7 @@ def _copy_in_evaluation_mode(model: PyTree) -> PyTree:
     """Copy a Flax model in evaluation mode, so that an attack changes neither its statistics nor its random streams."""
     if not is_nnx_module(model):
         return model
-    params, rebuild = split(model, name="model", training=True)
+    params, rebuild = split_parameters(model, name="model", training=True)
     copy = rebuild(params)
     copy.eval()
     return copy
@@ -221,13 +223,15 @@ def _perturb_torch_arguments(
         batch, options = with_inputs(inputs)
         losses = _drop_auxiliary(loss(module, *batch, **options))
         if not is_tensor(losses) or losses.shape not in ((), inputs.shape[:1]):
-            raise InputError("loss", trees.describe(losses), "a mean over the rows, or one number for each")
+            raise InputError(
+                "loss", got=trees.describe_array(losses), expected="a mean over the rows, or one number for each"
+            )
         return losses
 
     # The start is drawn first, since the context below restores the random generators. That context also puts the
     # module into evaluation mode for the attack.
     start = None if draw_start is None else draw_start(x)
-    with module_kept(module, evaluation=True):
+    with preserving_module(module, in_eval_mode=True):
         worst_inputs_found = attack(evaluate, x, start=start)
 
     if x.requires_grad:  # add the perturbation as a constant, so that gradients still reach x
@@ -237,10 +241,12 @@ def _perturb_torch_arguments(
 
 def _find_input_tensor(arguments: _Arguments) -> tuple[str, Tensor]:
     """Return the path and the value of the first floating tensor that has rows."""
-    for path, array in arrays_in(arguments).items():
+    for path, array in arrays_by_path(arguments).items():
         if is_tensor(array) and array.is_floating_point() and array.ndim:
             return path, array
-    raise InputError("x", "no floating tensor", "floating inputs, one in each row; for text, the embeddings")
+    raise InputError(
+        "x", got="no floating tensor", expected="floating inputs, one in each row; for text, the embeddings"
+    )
 
 
 def _attack_tensor(
@@ -270,10 +276,12 @@ def _attack_tensor(
     # been rounded.
     is_inside = x.clamp(*box).float().equal(x.float())
     if not is_inside:
-        raise InputError("x", f"values from {x.min():g} to {x.max():g}", "values between `lower` and `upper`")
+        raise InputError(
+            "x", got=f"values from {x.min():g} to {x.max():g}", expected="values between `lower` and `upper`"
+        )
 
-    # The step length None asks `worst_tensors` for shrinking steps.
+    # The step length None asks `pgd_attack_torch` for shrinking steps.
     if start is None:
-        return worst_tensors(loss, x, radius, p, steps, None, box, start=x.new_zeros(()))
+        return pgd_attack_torch(loss, x, radius, p, steps, None, box, start=x.new_zeros(()))
     step_length = _PATH_LENGTH_IN_RADII * radius / steps
-    return worst_tensors(loss, x, radius, p, steps, step_length, box, start=start)
+    return pgd_attack_torch(loss, x, radius, p, steps, step_length, box, start=start)

@@ -49,19 +49,19 @@ from ...core.arrays import trees
 from ...core.arrays.inputs import check_finite
 from ...core.errors import InputError, check_count, check_fraction
 from ...core.objectives.problem import Problem
-from ...core.results.calls import Calls, strong
+from ...core.results.calls import Calls, counts_as_int32
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import driver
+from ...core.running._job import accepts_run_options
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.stopping import StoppingRule
 from ...parts.adam import decaying_adam
 from ...parts.endings import ended
-from .scene_labels import as_labels, epoch, generator, left_out, masked_loss
+from .scene_labels import choose_held_out_mask, draw_epoch_masks, make_numpy_rng, masked_loss, read_labels_and_names
 from .scene_network import FreeNet
 
-__all__ = ["FreeNetTraining", "LandCover", "Scene", "Training", "freenet"]
+__all__ = ["FreeNetSetup", "FreeNetTraining", "LandCover", "Scene", "freenet"]
 
 _MAX_COMPONENTS = 30  # further principal components are mostly noise
 _MIN_RELATIVE_VARIANCE = 1e-6  # smaller components would only enlarge rounding errors
@@ -129,7 +129,7 @@ class LandCover(Result):
         return self.summary(f"a map of {len(self.names)} classes; {verdict}", *lines)
 
 
-@driver
+@accepts_run_options
 def freenet(
     image: npt.ArrayLike,
     labels: npt.ArrayLike,
@@ -172,13 +172,13 @@ def freenet(
     ```
     """
     check_options(options, WatchOptions)
-    task = Training.of(image, labels, names, size, steps, width, held_out, key)
-    start = jnp.zeros((*task.labels.shape, len(task.names)), jnp.float32)
+    task = FreeNetSetup.from_arguments(image, labels, names, size, steps, width, held_out, key)
+    start = jnp.zeros((*task.labels.shape, len(task.class_names)), jnp.float32)
     run = loop.run(task.scene, start, task.solver, steps=steps, **options)
 
     # The solver is "done" after its last mask, which is a step limit and no convergence.
     ending = Ending.STEP_LIMIT if run.status.converged else run.status.ending
-    return dataclasses.replace(task.land_cover(run.x), status=ended("freenet", ending, run.steps))
+    return dataclasses.replace(task.make_land_cover(run.x), status=ended("freenet", ending, run.steps))
 
 
 # ---- the training --------------------------------------------------------------------------------------
@@ -221,7 +221,7 @@ class FreeNetTraining(Solver):
     def init(self, problem: Problem, x: Array, *, key: Array | None) -> TrainingState:
         return TrainingState(
             x=x,
-            calls=strong(Calls(value=1)),
+            calls=counts_as_int32(Calls(value=1)),
             network=self.network,
             inner=self.update.begin(self.network),
             taken=jnp.int32(0),
@@ -259,22 +259,22 @@ class FreeNetTraining(Solver):
         )
 
 
-def _adam(learning_rate: float, steps: int) -> optax.GradientTransformation:
+def _make_decaying_adam(learning_rate: float, steps: int) -> optax.GradientTransformation:
     """Build Adam with the paper's weight decay and its polynomial decay of the learning rate."""
     return decaying_adam(learning_rate, steps, 0.9, weight_decay=1e-3)
 
 
 @dataclasses.dataclass(frozen=True)
-class Training:
-    """What `minimize` needs to train a network on a scene; all `labels`, and the `names` of the classes."""
+class FreeNetSetup:
+    """What `minimize` needs to train a network on a scene; all `labels`, and the `class_names` of the classes."""
 
     scene: Scene
     solver: FreeNetTraining
     labels: Int[np.ndarray, "height width"]
-    names: tuple[str, ...]
+    class_names: tuple[str, ...]
 
     @staticmethod
-    def of(
+    def from_arguments(
         image: npt.ArrayLike,
         labels: npt.ArrayLike,
         names: Sequence[str] | None,
@@ -283,7 +283,7 @@ class Training:
         width: int,
         held_out: float,
         key: Array | int,
-    ) -> Training:
+    ) -> FreeNetSetup:
         """Check the arguments of `freenet`, hold out labels for the test, and draw the masks and the initial network.
 
         `labels` has the class of each pixel from 1 on, or 0 if unknown, and up to the fraction `held_out` of them is
@@ -291,35 +291,37 @@ class Training:
         number of channels at full resolution.
         """
         pixels = _read_pixels(image)
-        all_labels, names = as_labels(labels, names)
+        all_labels, names = read_labels_and_names(labels, names)
         if all_labels.shape != pixels.shape[:2]:
-            raise InputError("labels", trees.describe(all_labels), f"shape {pixels.shape[:2]}, as the image")
+            raise InputError(
+                "labels", got=trees.describe_array(all_labels), expected=f"shape {pixels.shape[:2]}, as the image"
+            )
         check_count("size", size, 1)
         check_count("steps", steps, 1)
         check_count("width", width, 1)
         check_fraction("held_out", held_out)
 
         # The network sees the principal components of the bands. A held-out label is hidden by setting it to 0.
-        rng = generator(key)
+        rng = make_numpy_rng(key)
 
         components = _compute_principal_components(pixels)
-        is_held_out = left_out(all_labels, held_out, rng)
+        is_held_out = choose_held_out_mask(all_labels, held_out, rng)
         training_labels = np.where(is_held_out, 0, all_labels).astype(np.int32)
         scene = Scene(cast(Array, components), cast(Array, training_labels))
 
         # Each step needs a mask of labeled pixels, and each epoch provides several.
         masks: list[np.ndarray] = []
         while len(masks) < steps:
-            masks.extend(epoch(training_labels, int(size), rng))
+            masks.extend(draw_epoch_masks(training_labels, int(size), rng))
 
         solver = FreeNetTraining(
             network=FreeNet(rng, len(components), len(names), int(width)),
-            update=optimizer(_adam, learning_rate=_LEARNING_RATE, steps=int(steps)),
+            update=optimizer(_make_decaying_adam, learning_rate=_LEARNING_RATE, steps=int(steps)),
             masks=cast(Array, np.stack(masks[:steps])),
         )
-        return Training(scene, solver, all_labels, names)
+        return FreeNetSetup(scene, solver, all_labels, names)
 
-    def land_cover(self, scores: npt.ArrayLike) -> LandCover:
+    def make_land_cover(self, scores: npt.ArrayLike) -> LandCover:
         """Turn `scores` of shape (height, width, classes) into a map of classes, tested on the held-out labels.
 
         The accuracy is compared with that of always guessing the most common class. Both are NaN if nothing was held
@@ -338,7 +340,7 @@ class Training:
             accuracy = float(np.mean(predicted[is_held_out] == test_labels))
             majority_fraction = float(np.max(np.bincount(test_labels))) / len(test_labels)
         return LandCover(
-            predicted, probabilities, self.names, accuracy, tested=len(test_labels), guessed=majority_fraction
+            predicted, probabilities, self.class_names, accuracy, tested=len(test_labels), guessed=majority_fraction
         )
 
 
@@ -348,9 +350,9 @@ def _read_pixels(image: npt.ArrayLike) -> Float[np.ndarray, "height width bands"
     try:
         pixels = np.asarray(image)
     except ValueError:  # rows of different lengths
-        raise InputError("image", trees.describe(image), expected) from None
+        raise InputError("image", got=trees.describe_array(image), expected=expected) from None
     if pixels.ndim != 3 or pixels.dtype.kind not in "iuf" or not pixels.size:
-        raise InputError("image", trees.describe(image), expected)
+        raise InputError("image", got=trees.describe_array(image), expected=expected)
     check_finite("image", pixels)
     return pixels.astype(np.float64)
 
@@ -373,7 +375,7 @@ def _standardize_bands(rows: Float[np.ndarray, "pixels bands"]) -> Float[np.ndar
     is_varying = max_magnitudes > 0
     rows = rows[:, is_varying] / max_magnitudes[is_varying]
     if not rows.size:
-        raise InputError("image", "the same numbers in all pixels", "pixels that differ")
+        raise InputError("image", got="the same numbers in all pixels", expected="pixels that differ")
     rows /= rows.std(axis=0)
     return rows
 

@@ -29,12 +29,12 @@ __all__ = ["FreeNet"]
 # The paper's channels at each level of the encoder and in the decoder, and its groups of channels for normalization.
 _ENCODER_WIDTHS = (96, 128, 192, 256)
 _DECODER_WIDTH = 128
-_GROUPS = 16
+_NUM_NORM_GROUPS = 16
 
 _SIDE_MULTIPLE = 8  # the sides of an image are halved three times
 _VARIANCE_EPS = 1e-5  # PyTorch's, added to the variance of a group
 
-Maps = Float[Array, "channels height width"]
+FeatureMaps = Float[Array, "channels height width"]
 
 
 class Layer(eqx.Module):
@@ -62,15 +62,15 @@ class FreeNet(eqx.Module):
     head: Layer
     groups: int = eqx.field(static=True)
 
-    def __init__(self, draw: np.random.Generator, bands: int, classes: int, width: int = 96):
+    def __init__(self, rng: np.random.Generator, bands: int, classes: int, width: int = 96):
         """Draw the layers of the paper's network, with all numbers of channels scaled in proportion to `width`.
 
-        `draw` is the random generator, `bands` the number of input channels, and `width` the number of channels at full
+        `rng` is the random generator, `bands` the number of input channels, and `width` the number of channels at full
         resolution.
         """
         # Channels are normalized in groups, whose number is scaled too.
         paper_width = _ENCODER_WIDTHS[0]
-        groups = max(1, width * _GROUPS // paper_width)
+        groups = max(1, width * _NUM_NORM_GROUPS // paper_width)
 
         def scale_channels(channels: int) -> int:
             return groups * max(1, round(channels * width / paper_width / groups))  # a multiple of the groups
@@ -79,8 +79,8 @@ class FreeNet(eqx.Module):
         decoder_width = scale_channels(_DECODER_WIDTH)
 
         # Both functions draw a layer, given its numbers of input and output channels.
-        dense = functools.partial(_draw_layer, draw)
-        convolution = functools.partial(_draw_layer, draw, kernel_shape=(3, 3))
+        dense = functools.partial(_draw_layer, rng)
+        convolution = functools.partial(_draw_layer, rng, kernel_shape=(3, 3))
 
         # Each level of the encoder has a squeeze-and-excitation attention and a convolution, and `down` leads to the
         # next level.
@@ -97,10 +97,10 @@ class FreeNet(eqx.Module):
         self.smooth = [convolution(decoder_width, decoder_width) for _ in encoder_widths]
         self.head = dense(decoder_width, classes)
 
-    def __call__(self, image: Maps) -> Float[Array, "height width classes"]:
+    def __call__(self, image: FeatureMaps) -> Float[Array, "height width classes"]:
         """Compute the scores of the classes for every pixel of an image of shape (bands, height, width).
 
-        `mix` is a dense layer on the channels of each pixel, and `_apply_block` a convolution with normalization and
+        `apply_pointwise_layer` is a dense layer on the channels of each pixel, and `_apply_block` a convolution with normalization and
         ReLU.
         """
         _, height, width = image.shape
@@ -113,27 +113,32 @@ class FreeNet(eqx.Module):
         features = []
         for level, (attention, stage) in enumerate(zip(self.attention, self.stages, strict=True)):
             if level > 0:
-                x = jax.nn.relu(convolve(self.down[level - 1], x, step=2))
-            x = self._apply_block(stage, x * _weigh_channels(attention, x))
+                x = jax.nn.relu(convolve(self.down[level - 1], x, stride=2))
+            x = self._apply_block(stage, x * _compute_channel_attention(attention, x))
             features.append(x)
 
         # The decoder starts at the coarsest level, doubles the resolution, and adds the encoder's features there.
-        decoded = convolve(self.smooth[3], mix(self.lateral[3], features[3]))
+        decoded = convolve(self.smooth[3], apply_pointwise_layer(self.lateral[3], features[3]))
         for level in (2, 1, 0):
-            decoded = convolve(self.smooth[level], mix(self.lateral[level], features[level]) + _upsample(decoded))
+            decoded = convolve(
+                self.smooth[level], apply_pointwise_layer(self.lateral[level], features[level]) + _upsample(decoded)
+            )
 
         # Crop the padding, and move the classes to the last axis.
-        scores = mix(self.head, decoded)
+        scores = apply_pointwise_layer(self.head, decoded)
         return jnp.moveaxis(scores[:, :height, :width], 0, -1)
 
-    def _apply_block(self, layer: Layer, x: Maps) -> Maps:
+    def _apply_block(self, layer: Layer, x: FeatureMaps) -> FeatureMaps:
         """Apply a convolution, a normalization over groups of channels, and ReLU."""
         assert layer.scale is not None and layer.shift is not None
         x = convolve(layer, x)
         groups = x.reshape(self.groups, -1)
         groups = groups - jnp.mean(groups, axis=1, keepdims=True)
         groups = groups * jax.lax.rsqrt(jnp.mean(groups**2, axis=1, keepdims=True) + _VARIANCE_EPS)
-        return jax.nn.relu(groups.reshape(x.shape) * _per_channel(layer.scale, x) + _per_channel(layer.shift, x))
+        return jax.nn.relu(
+            groups.reshape(x.shape) * _reshape_to_channel_axis(layer.scale, x)
+            + _reshape_to_channel_axis(layer.shift, x)
+        )
 
 
 def _draw_layer(rng: np.random.Generator, inputs: int, outputs: int, kernel_shape: tuple[int, ...] = ()) -> Layer:
@@ -151,40 +156,40 @@ def _add_normalization(layer: Layer) -> Layer:
     return Layer(layer.weights, layer.bias, scale=ones, shift=zeros)
 
 
-def convolve(layer: Layer, x: Maps, step: int = 1) -> Maps:
-    """Apply a 3 × 3 convolution with the stride `step`, as one product of matrices.
+def convolve(layer: Layer, x: FeatureMaps, stride: int = 1) -> FeatureMaps:
+    """Apply a 3 × 3 convolution with the stride `stride`, as one product of matrices.
 
     Inside compiled loops on a CPU, XLA's own convolutions take ten times as long.
     """
     outputs, inputs = layer.weights.shape[:2]
     height, width = x.shape[1:]
     padded = jnp.pad(x, ((0, 0), (1, 1), (1, 1)))
-    shifted_maps = [padded[:, i : i + height : step, j : j + width : step] for i in range(3) for j in range(3)]
+    shifted_maps = [padded[:, i : i + height : stride, j : j + width : stride] for i in range(3) for j in range(3)]
     patches = jnp.stack(shifted_maps, 1)
 
     products = layer.weights.reshape(outputs, -1) @ patches.reshape(9 * inputs, -1)
     maps = products.reshape(outputs, *patches.shape[2:])
-    return maps + _per_channel(layer.bias, maps)
+    return maps + _reshape_to_channel_axis(layer.bias, maps)
 
 
-def mix(layer: Layer, x: Float[Array, "in *rest"]) -> Float[Array, "out ..."]:
+def apply_pointwise_layer(layer: Layer, x: Float[Array, "in *rest"]) -> Float[Array, "out ..."]:
     """Apply a dense layer to the channels, at each pixel."""
     x = jnp.tensordot(layer.weights, x, 1)
-    return x + _per_channel(layer.bias, x)
+    return x + _reshape_to_channel_axis(layer.bias, x)
 
 
-def _weigh_channels(layers: tuple[Layer, Layer], x: Maps) -> Float[Array, "channels 1 1"]:
+def _compute_channel_attention(layers: tuple[Layer, Layer], x: FeatureMaps) -> Float[Array, "channels 1 1"]:
     """Compute an attention weight in (0, 1) for each channel, from the means of all channels."""
     squeeze, excite = layers
-    hidden = jax.nn.relu(mix(squeeze, jnp.mean(x, axis=(1, 2))))
-    return _per_channel(jax.nn.sigmoid(mix(excite, hidden)), x)
+    hidden = jax.nn.relu(apply_pointwise_layer(squeeze, jnp.mean(x, axis=(1, 2))))
+    return _reshape_to_channel_axis(jax.nn.sigmoid(apply_pointwise_layer(excite, hidden)), x)
 
 
-def _per_channel(values: Float[Array, " channels"], like: Array) -> Array:
-    """Reshape one number for each channel, so that it broadcasts against `like`, whose first axis is the channels."""
-    return values.reshape(-1, *[1] * (like.ndim - 1))
+def _reshape_to_channel_axis(values: Float[Array, " channels"], template: Array) -> Array:
+    """Reshape one number for each channel, so that it broadcasts against `template`, whose first axis is the channels."""
+    return values.reshape(-1, *[1] * (template.ndim - 1))
 
 
-def _upsample(x: Maps) -> Maps:
+def _upsample(x: FeatureMaps) -> FeatureMaps:
     """Double height and width by repeating each pixel."""
     return jnp.repeat(jnp.repeat(x, 2, axis=1), 2, axis=2)

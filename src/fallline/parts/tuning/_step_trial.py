@@ -18,23 +18,25 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
-from ...core.compilation.compiling import sized
+from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.objectives._row_blocks import row_count
 from ...core.tracing._convolutions import with_fast_convolutions
 from .tuned import Tuning
 
-__all__ = ["WIDE", "StepTuning", "Trial", "step_size_by_trial"]
+__all__ = ["MIN_WIDE_NETWORK_PARAMETERS", "StepSizeTrial", "StepTuning", "step_size_by_trial"]
 
-WIDE = 10_000  # parameters, from which a network tolerates steps beyond the stability limit of its start
+MIN_WIDE_NETWORK_PARAMETERS = (
+    10_000  # parameters, from which a network tolerates steps beyond the stability limit of its start
+)
 
-_STEPS = 60  # of a trial; enough for a deep network to leave the plateau of its start
-_BATCH = 32  # rows; larger batches tolerate the step size of this one
+_TRIAL_STEPS = 60  # of a trial; enough for a deep network to leave the plateau of its start
+_TRIAL_BATCH_SIZE = 32  # rows; larger batches tolerate the step size of this one
 _MAX_SAMPLE_ENTRIES = 2**21  # so that a sample of large rows takes little memory
 
 # A step that is too long costs more than one that is too short, so the search goes much further down than up.
 _MAX_DOUBLINGS = 3
 _MAX_HALVINGS = 24
-_PAST_THE_BEST = 0.9  # a decrease below this fraction of the best one is worse by more than the noise of a trial
+_MIN_FRACTION_OF_BEST = 0.9  # a decrease below this fraction of the best one is worse by more than the noise of a trial
 
 
 class HasLosses(Protocol):
@@ -43,11 +45,11 @@ class HasLosses(Protocol):
     def losses(self, x: PyTree, batch: PyTree, /) -> Float[Array, " rows"]: ...
 
 
-class Trial(NamedTuple):
+class StepSizeTrial(NamedTuple):
     """The chosen step size, and the number of rows whose gradients the trials took."""
 
     step_size: float
-    rows: int
+    num_rows_used: int
 
 
 class StepTuning(Tuning):
@@ -64,7 +66,7 @@ def _sample_rows(rows: PyTree) -> PyTree:
     """Put random rows on the device: at least two batches, and at most as many as a trial reads."""
     count = row_count(rows)
     rows_that_fit = _MAX_SAMPLE_ENTRIES * count // max(trees.flat_size(rows), 1)
-    sample_size = np.clip(rows_that_fit, 2 * _BATCH, _STEPS * _BATCH)
+    sample_size = np.clip(rows_that_fit, 2 * _TRIAL_BATCH_SIZE, _TRIAL_STEPS * _TRIAL_BATCH_SIZE)
     indices = np.random.default_rng(0).permutation(count)[:sample_size]
     return jax.device_put(jax.tree.map(lambda leaf: np.asarray(leaf)[indices], rows))
 
@@ -75,32 +77,34 @@ def step_size_by_trial(
     rows: PyTree,
     batch_size: int | None,
     default: float,
-) -> Trial:
+) -> StepSizeTrial:
     """Choose the step size `default` · 2^k with which a short run of SGD from `x` lowers the loss on `rows` most.
 
     Return it with the number of rows that the trials have processed. If no step size lowers the loss, it is `default`.
     All trials use the same batches from a sample of the rows, and are judged by their mean loss over the second half.
     """
     sample = _sample_rows(rows)
-    rows_per_batch = min(batch_size or _BATCH, _BATCH)
+    rows_per_batch = min(batch_size or _TRIAL_BATCH_SIZE, _TRIAL_BATCH_SIZE)
 
     # A row of indices for each step, which cycle through the sample.
-    batch_indices = np.resize(np.arange(row_count(sample), dtype=np.int32), (_STEPS, rows_per_batch))
+    batch_indices = np.resize(np.arange(row_count(sample), dtype=np.int32), (_TRIAL_STEPS, rows_per_batch))
     rows_per_trial = batch_indices.size
 
     def loss_after_trial(step_size: float) -> float:
-        loss = float(_late_loss(problem, x, sample, batch_indices, np.asarray(step_size, trees.real_dtype(x))))
+        loss = float(
+            _second_half_mean_loss(problem, x, sample, batch_indices, np.asarray(step_size, trees.real_dtype(x)))
+        )
         return loss if math.isfinite(loss) else math.inf
 
     # The step size 0 gives the loss at `x` on the same batches.
     initial_loss = loss_after_trial(0.0)
     if initial_loss == math.inf:
-        return Trial(default, rows_per_trial)
+        return StepSizeTrial(default, rows_per_trial)
 
     decreases = _try_step_sizes(lambda step_size: initial_loss - loss_after_trial(step_size), default)
     best_step_size = max(decreases, key=lambda step_size: decreases[step_size])
     step_size = best_step_size if decreases[best_step_size] > 0 else default
-    return Trial(step_size, rows_per_trial * (len(decreases) + 1))
+    return StepSizeTrial(step_size, rows_per_trial * (len(decreases) + 1))
 
 
 def _try_step_sizes(measure_decrease: Callable[[float], float], default: float) -> dict[float, float]:
@@ -113,7 +117,7 @@ def _try_step_sizes(measure_decrease: Callable[[float], float], default: float) 
 
     def is_past_the_best(step_size: float) -> bool:
         best = max(decreases.values())
-        return best > 0 and decreases[step_size] < _PAST_THE_BEST * best
+        return best > 0 and decreases[step_size] < _MIN_FRACTION_OF_BEST * best
 
     for doublings in range(_MAX_DOUBLINGS + 1):
         step_size = default * 2.0**doublings
@@ -133,9 +137,9 @@ def _try_step_sizes(measure_decrease: Callable[[float], float], default: float) 
     return decreases
 
 
-@sized
+@jit_adaptive_effort
 @with_fast_convolutions
-def _late_loss(
+def _second_half_mean_loss(
     problem: HasLosses,
     x: PyTree,
     rows: PyTree,
@@ -150,5 +154,5 @@ def _late_loss(
         new_point = jax.tree.map(lambda leaf, g: (leaf - step_size * jnp.conj(g)).astype(leaf.dtype), point, gradient)
         return new_point, loss
 
-    _, losses = jax.lax.scan(sgd_step, trees.strongly_typed(x), jnp.asarray(batch_indices))
-    return jnp.mean(losses[_STEPS // 2 :].astype(step_size.dtype))
+    _, losses = jax.lax.scan(sgd_step, trees.drop_weak_types(x), jnp.asarray(batch_indices))
+    return jnp.mean(losses[_TRIAL_STEPS // 2 :].astype(step_size.dtype))

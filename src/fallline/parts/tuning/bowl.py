@@ -75,12 +75,12 @@ def measured_bowl(oracle: Oracle, x: np.ndarray, eps: float, *, is_global: bool 
     function must look convex at `x`, and along the axes far beyond the minimum.
     """
     # Fit a quadratic model, move to the minimum along its Newton step, and repeat until the model predicts well.
-    prober = _Prober(oracle, len(x), eps, is_global)
+    prober = _CurvatureProber(oracle, len(x), eps, is_global)
     models: list[_LocalModel] = []
     point = x
     with np.errstate(all="ignore"), contextlib.suppress(_MeasurementFailed):
         for _ in range(_MAX_MEASURED_POINTS):
-            models.append(prober.measure_at(point))
+            models.append(prober.fit_model_at(point))
             point = point + models[-1].step
             if models[-1].is_quadratic:
                 break
@@ -97,7 +97,7 @@ def measured_bowl(oracle: Oracle, x: np.ndarray, eps: float, *, is_global: bool 
     return Bowl(last.matrix / shortening, float(distance * shortening))
 
 
-class _Prober:
+class _CurvatureProber:
     """Takes the finite differences around one point after another, and counts the oracle's calls.
 
     The *level* is the size that second differences should have: a fraction of the value at the current point.
@@ -110,18 +110,18 @@ class _Prober:
         self._is_global = is_global
         self._x = np.zeros(size)
         self._value = 0.0
-        self._level = 1.0
+        self._target_difference = 1.0
         self._calls = 0
         self.has_found_nonconvexity = False
 
-    def measure_at(self, x: np.ndarray) -> _LocalModel:
+    def fit_model_at(self, x: np.ndarray) -> _LocalModel:
         """Fit a quadratic model at `x`, at the first level at which that succeeds."""
         self._x = x
         self._value, _ = self._evaluate(x)
         if not np.isfinite(self._value):
             raise _MeasurementFailed
         for fraction, max_bases in _LEVELS:
-            self._level = fraction * (abs(self._value) or 1.0)
+            self._target_difference = fraction * (abs(self._value) or 1.0)
             model = self._fit_model(max_bases)
             if model is not None:
                 return model
@@ -165,7 +165,7 @@ class _Prober:
 
                 # Transform the central first differences along the axes to the gradient in the new basis.
                 central_differences = [(axis.forward_rise - axis.backward_rise) / 2 for axis in axes]
-                gradient = eigenvectors.T @ central_differences / np.sqrt(curvatures) / self._level
+                gradient = eigenvectors.T @ central_differences / np.sqrt(curvatures) / self._target_difference
                 return self._build_model(basis, flat, gradient, units, is_convex=bool(eigenvalues[0] > 0))
             axes, flat = self._find_axes_along(basis, flat, units)
         return None
@@ -217,23 +217,23 @@ class _Prober:
         predicts.
         """
         newton_step = -gradient @ basis * units
-        predicted_decrease = float(gradient @ gradient) / 2 * self._level
+        predicted_decrease = float(gradient @ gradient) / 2 * self._target_difference
         length, decrease = self._search_line(newton_step)
-        is_near_minimum = decrease < self._level / 2
+        is_near_minimum = decrease < self._target_difference / 2
         is_as_predicted = length == 1 and abs(decrease - predicted_decrease) < _QUADRATIC_TOLERANCE * predicted_decrease
 
         # Of all matrices that make the Hessian the identity, take the symmetric one: it mixes coordinates the least.
         _, singular_values, rotation = np.linalg.svd(np.vstack([basis, flat]))
-        matrix = units[:, None] * (rotation.T * singular_values @ rotation) / np.sqrt(self._level)
+        matrix = units[:, None] * (rotation.T * singular_values @ rotation) / np.sqrt(self._target_difference)
         return _LocalModel(
             matrix=matrix,
             step=length * newton_step,
-            level=self._level,
+            level=self._target_difference,
             is_convex=is_convex,
             is_quadratic=is_near_minimum or is_as_predicted,
         )
 
-    def _measure_rise(self, step: np.ndarray) -> float:
+    def _value_change_along(self, step: np.ndarray) -> float:
         """Return the change of the value along a step, or infinity if that is not finite."""
         rise = self._evaluate(self._x + step)[0] - self._value
         return rise if np.isfinite(rise) else np.inf
@@ -282,9 +282,9 @@ class _Prober:
     def _second_difference_in_levels(self, axis: _Axis) -> float:
         """Return the magnitude of the second difference along an axis over the level; 0 if it is only rounding."""
         second_difference = axis.forward_rise + axis.backward_rise
-        ratio = abs(second_difference) / self._level if np.isfinite(second_difference) else np.inf
+        ratio = abs(second_difference) / self._target_difference if np.isfinite(second_difference) else np.inf
         rounding = _ROUNDING_EPSILONS * self._eps * (abs(axis.forward_rise) + abs(axis.backward_rise))
-        return 0.0 if ratio * self._level < rounding else ratio
+        return 0.0 if ratio * self._target_difference < rounding else ratio
 
     def _estimate_hessian(self, axes: list[_Axis]) -> np.ndarray:
         """Estimate the Hessian in the basis of the axes' steps, relative to the second differences' target size.
@@ -295,7 +295,7 @@ class _Prober:
         has_gradients = axes[0].hessian_product is not None
         if has_gradients:
             hessian = np.array([axis.step for axis in axes]) @ np.array([axis.hessian_product for axis in axes]).T
-            return (hessian + hessian.T) / 2 / self._level
+            return (hessian + hessian.T) / 2 / self._target_difference
 
         # Without gradients, each mixed derivative takes the values at the four corners (±u ± v) / 2.
         hessian = np.diag([axis.forward_rise + axis.backward_rise for axis in axes])
@@ -303,8 +303,8 @@ class _Prober:
             u = axes[i].step
             v = axes[j].step
             signs = itertools.product((1, -1), repeat=2)
-            hessian[i, j] = hessian[j, i] = sum(a * b * self._measure_rise((a * u + b * v) / 2) for a, b in signs)
-        return hessian / self._level
+            hessian[i, j] = hessian[j, i] = sum(a * b * self._value_change_along((a * u + b * v) / 2) for a, b in signs)
+        return hessian / self._target_difference
 
     def _search_line(self, step: np.ndarray) -> tuple[float, float]:
         """Find the power of 2 whose multiple of `step` lowers the value from the current point about the most.
@@ -313,10 +313,10 @@ class _Prober:
         and then halved, for as long as that helps.
         """
         length = 1.0
-        decrease = -self._measure_rise(step)
+        decrease = -self._value_change_along(step)
         for factor in (2.0, 0.5):
             for _ in range(_MAX_DOUBLINGS):
-                new_decrease = -self._measure_rise(factor * length * step)
+                new_decrease = -self._value_change_along(factor * length * step)
                 # Go on while that gains another tenth. Until the value has fallen at all, only halving makes sense.
                 should_continue = new_decrease > 1.1 * decrease if decrease > 0 else factor < 1
                 if not should_continue:
@@ -337,8 +337,8 @@ class _Prober:
         """Tell whether the secant slopes along a line never fall by much, from −4,096 to 4,096 times the step."""
         powers = 2.0 ** np.arange(13)
         lengths = np.array([*-powers[::-1], 0, *powers])
-        slopes = np.diff([self._measure_rise(length * step) for length in lengths]) / np.diff(lengths)
+        slopes = np.diff([self._value_change_along(length * step) for length in lengths]) / np.diff(lengths)
         slopes = slopes[np.isfinite(slopes)]
         running_maximum = np.maximum.accumulate(slopes)
-        tolerance = np.abs(running_maximum) / 2 + self._level / 100  # small wiggles make no second basin
+        tolerance = np.abs(running_maximum) / 2 + self._target_difference / 100  # small wiggles make no second basin
         return bool(np.all(running_maximum - slopes <= tolerance))

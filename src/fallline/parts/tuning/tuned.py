@@ -11,10 +11,10 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
-from ...core.algorithms.solver import Solver, State, begin
+from ...core.algorithms.solver import Solver, State, init_solver_state
 from ...core.arrays import trees
 from ...core.objectives.problem import Problem
-from ...core.results.calls import Calls, strong
+from ...core.results.calls import Calls, counts_as_int32
 from ...core.running.stopping import StoppingRule
 
 __all__ = ["Default", "Tuned", "Tuning", "are_defaults", "plain"]
@@ -126,7 +126,7 @@ class Tuned(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> TunedState:
         """Start the method, with its measured settings, on the problem in its own variables."""
         tuning = trees.copy_tree(self.tuning)
-        inner_state = begin(tuning.solver(self.solver), tuning.problem(problem), tuning.start(x), key)
+        inner_state = init_solver_state(tuning.solver(self.solver), tuning.problem(problem), tuning.start(x), key)
         return _wrap_state(inner_state, tuning)
 
     def step(self, problem: Problem, state: TunedState, *, key: Array | None) -> TunedState:
@@ -154,5 +154,5 @@ class Tuned(Solver):
 def _wrap_state(inner_state: State, tuning: Tuning) -> TunedState:
     """Express the method's state in the user's units, and add the oracle calls of the tuning."""
     x = tuning.point(inner_state.x)
-    calls = strong(inner_state.calls + tuning.calls)
+    calls = counts_as_int32(inner_state.calls + tuning.calls)
     return TunedState(x, calls, inner_state, tuning, **tuning.fields(inner_state))

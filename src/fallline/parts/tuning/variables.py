@@ -18,13 +18,13 @@ from jaxtyping import Array, Float, PyTree
 
 from ...core.algorithms.solver import Solver, State
 from ...core.arrays import trees
-from ...core.compilation.compiling import SizedProgram, one_off
+from ...core.compilation.compiling import AdaptiveEffortJit, jit_run_once
 from ...core.objectives.oracles import Oracles
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.objectives.squares import LeastSquares
 from ...core.results.calls import Calls
 from ...core.running.stopping import StoppingRule, gradient_norm
-from ...core.tracing.program import Static
+from ...core.tracing.program import StaticPart
 from .bowl import Bowl, measured_bowl
 from .tuned import Tuned, Tuning
 
@@ -223,18 +223,18 @@ class _CountingOracle:
     def __init__(self, problem: Problem, x: PyTree, has_gradient: bool):
         """Prepare to evaluate `problem` at flat vectors with the structure of `x`, with its gradient if `has_gradient`.
 
-        For a large sum with minibatches, the mean over a fixed sample of `_batches` minibatches stands in for the exact
+        For a large sum with minibatches, the mean over a fixed sample of `_num_batches` minibatches stands in for the exact
         objective.
         """
         self.batch_size: int | None = None
-        self._batches = 0  # 0 stands for the exact objective
+        self._num_batches = 0  # 0 stands for the exact objective
         if isinstance(problem, EmpiricalRisk) and problem.random:
             self.batch_size = problem.batch_size
             if has_gradient and problem.batch_size is not None and problem.size > _SAMPLE_ROWS:
-                self._batches = math.ceil(_SAMPLE_ROWS / problem.batch_size)
+                self._num_batches = math.ceil(_SAMPLE_ROWS / problem.batch_size)
 
         # Compiled code takes the arrays as arguments, which are put on the device once, and all else as static.
-        leaves, self._static = Static.split((problem, x))
+        leaves, self._static = StaticPart.split((problem, x))
         self._leaves = jax.device_put(leaves)
         self._dtype = trees.real_dtype(x)
         self._has_gradient = has_gradient
@@ -247,7 +247,7 @@ class _CountingOracle:
             point.astype(self._dtype),
             static=self._static,
             has_gradient=self._has_gradient,
-            batches=self._batches,
+            batches=self._num_batches,
         )
         packed = np.asarray(packed, np.float64)
         self._count += 1
@@ -257,8 +257,8 @@ class _CountingOracle:
     @property
     def calls(self) -> Calls:
         """The calls of the problem's oracles so far."""
-        if self._batches:
-            return Calls(minibatch=self._count * self._batches)
+        if self._num_batches:
+            return Calls(minibatch=self._count * self._num_batches)
         if self._has_gradient:
             return Calls(gradient=self._count)
         return Calls(value=self._count)
@@ -287,7 +287,7 @@ def _limit_local_curvature(bowl: Bowl, problem: Problem, x: PyTree) -> Bowl:
     return bowl._replace(matrix=bowl.matrix @ shortened @ eigenvectors.T)
 
 
-@one_off
+@jit_run_once
 def _hessian_along(problem: Problem, x: PyTree, axes: Float[Array, "d d"]) -> Float[Array, "d d"]:
     """Compute the Hessian at `x` in the basis of the columns of `axes`."""
     products = jax.lax.map(lambda axis: trees.flatten(problem.hvp(x, trees.unflatten(axis, x))), axes.T)
@@ -308,9 +308,9 @@ def _can_be_measured(problem: Problem, x: PyTree) -> bool:
     return has_plain_oracles and has_plain_measures and has_one_real_dtype and not calls_the_host
 
 
-@functools.partial(SizedProgram, static=("static", "has_gradient", "batches"))
+@functools.partial(AdaptiveEffortJit, static=("static", "has_gradient", "batches"))
 def _evaluate_packed(
-    leaves: list[Array], point: np.ndarray, *, static: Static, has_gradient: bool, batches: int
+    leaves: list[Array], point: np.ndarray, *, static: StaticPart, has_gradient: bool, batches: int
 ) -> Float[Array, " n"]:
     """Return one vector with the value at a flat point, followed by the gradient.
 

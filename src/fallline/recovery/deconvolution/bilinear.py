@@ -24,7 +24,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import one_off
+from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_flag, is_traced
 from ..losses import square
 from ..operators import Dense
@@ -63,8 +63,8 @@ def as_pair(
     """
     expected = f"Pair(filter, signal), two arrays {'with a leading axis of sources' if shapes is None else shapes}"
     if not isinstance(value, list | tuple) or len(value) != 2:
-        raise InputError(name, trees.describe(value), expected)
-    filters, signals = (as_floats(name, array, expected, complex=True) for array in value)
+        raise InputError(name, trees.describe_array(value), expected)
+    filters, signals = (as_floats(name, array, expected, allows_complex=True) for array in value)
 
     actual_shapes = (filters.shape, signals.shape)
     has_source_axis = filters.ndim >= 2 and signals.ndim >= 2 and len(filters) == len(signals)
@@ -164,10 +164,10 @@ class Convolutions(eqx.Module):
         check_flag("masked", masked)
         check_flag("is_real", is_real)
         expected = f"numbers of shape (sources, {'exposures, *signal' if masked else 'm, n'})"
-        code_array = as_floats("codes", codes, expected, complex=True)
+        code_array = as_floats("codes", codes, expected, allows_complex=True)
         has_valid_rank = code_array.ndim >= 3 if masked else code_array.ndim == 3
         if not has_valid_rank:
-            raise InputError("codes", trees.describe(code_array), expected)
+            raise InputError("codes", trees.describe_array(code_array), expected)
         if is_real and jnp.iscomplexobj(code_array):
             raise InputError("is_real", True, "False for complex codes")
 
@@ -349,12 +349,12 @@ def check_taps(name: str, taps: int | Sequence[int], grid: tuple[int, ...]) -> t
     return tuple(int(length) for length in lengths)
 
 
-@one_off
+@jit_run_once
 def _squared_norms(codes: Array) -> Float[Array, " s"]:
     return sizes(codes) ** 2
 
 
-@one_off
+@jit_run_once
 def _stack_matrices(codes: Array) -> Dense:
     """Store the sources' matrices as one `Dense`, with leading axes for the single exposure and for the sources."""
     return jax.tree.map(lambda a: a[None], jax.vmap(lambda matrix: Dense(matrix))(codes))

@@ -55,7 +55,7 @@ from ..._deprecated import renamed_keywords
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError
-from ...core.running._job import driver
+from ...core.running._job import accepts_run_options
 from ...core.running.options import WatchOptions, check_options
 from .bilinear import Pair, check_taps, is_sequence
 from .nonconvex_demixing import Deconvolved, nonconvex_demixing
@@ -64,7 +64,7 @@ __all__ = ["blind_deconvolution"]
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def blind_deconvolution(
     codes: npt.ArrayLike,
     data: npt.ArrayLike,
@@ -143,8 +143,8 @@ def _read_exposures(
     with data of shape (m,). A single mask and its data get a leading axis of exposures.
     """
     expected = "masks of shape (L, *signal), or a matrix of shape (m, n)"
-    code_array = as_floats("codes", codes, expected, complex=True)
-    data_array = as_floats("data", data, "an array of numbers", complex=True)
+    code_array = as_floats("codes", codes, expected, allows_complex=True)
+    data_array = as_floats("data", data, "an array of numbers", allows_complex=True)
 
     # A single mask has as many axes as the blur.
     blur_axes = len(blur) if is_sequence(blur) else 1
@@ -153,7 +153,7 @@ def _read_exposures(
         code_array = code_array[None]
         data_array = data_array[None]
     if code_array.ndim < 2:
-        raise InputError("codes", trees.describe(code_array), expected)
+        raise InputError("codes", trees.describe_array(code_array), expected)
 
     # The blur must fit into the data of one exposure.
     has_masks = data_array.ndim > 1

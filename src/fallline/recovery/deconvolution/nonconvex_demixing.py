@@ -49,13 +49,13 @@ from ..._deprecated import renamed_keywords
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import one_off
-from ...core.errors import InputError, check_choice, check_positive, is_traced, warn
+from ...core.compilation.compiling import jit_run_once
+from ...core.errors import InputError, check_choice, check_positive, is_traced, warn_user
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._job import driver, map_points
+from ...core.running._job import accepts_run_options, using_point_transform
 from ...core.running.options import WatchOptions, check_options
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...parts._number_types import Scalar
 from .._unmeasured import in_null_space
 from ..losses import modulus, times
@@ -159,7 +159,7 @@ class Deconvolved(eqx.Module, Result):
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def nonconvex_demixing(
     codes: npt.ArrayLike,
     data: npt.ArrayLike,
@@ -231,12 +231,14 @@ def nonconvex_demixing(
     unknowns = len(system.codes) * (math.prod(op.taps) + math.prod(op.signal) - 1)
     is_undetermined = _is_undetermined(data_count, unknowns, math.prod(op.taps))
     if is_undetermined:
-        warn(f"data: {data_count} numbers for {unknowns} unknowns, so that many answers explain them; measure more")
+        warn_user(
+            f"data: {data_count} numbers for {unknowns} unknowns, so that many answers explain them; measure more"
+        )
 
     # A matrix of codes counts as a single exposure. The problem is set up for data of norm 1.
     exposures = jnp.asarray(system.data if system.has_masks else system.data[None])
     start = _check_start(op, x0)
-    start_key = check_key(key, "the initial point")
+    start_key = as_random_key(key, "the initial point")
     problem, start, data_norm = _set_up(op, exposures, incoherence, start, start_key, is_robust, step_size is None)
 
     def restore_units(point: Pair) -> Pair:
@@ -244,7 +246,7 @@ def nonconvex_demixing(
         normalized_pair = _normalize_filters(op, point, data_norm)[0]
         return system.restore_signals(normalized_pair)
 
-    with map_points(restore_units):
+    with using_point_transform(restore_units):
         solution = run(cast(Recovery, problem), start, solver, noise=noise, stop="auto", steps=steps, **options)
     x = restore_units(solution.x)
     _, incoherences = _normalize_filters(op, solution.x, data_norm)
@@ -273,19 +275,19 @@ def _read_measurements(codes: npt.ArrayLike, data: npt.ArrayLike) -> tuple[Array
     shape (sources, m, n), and their data the shape (m,).
     """
     expected = "numbers of shape (sources, m, n), or (sources, exposures, *signal)"
-    code_array = as_floats("codes", codes, expected, complex=True)
-    data_array = as_floats("data", data, "numbers", complex=True)
+    code_array = as_floats("codes", codes, expected, allows_complex=True)
+    data_array = as_floats("data", data, "numbers", allows_complex=True)
     code_array = code_array.astype(jnp.promote_types(code_array.dtype, jnp.float32))
     data_array = data_array.astype(jnp.promote_types(data_array.dtype, jnp.float32))
 
     shape_per_source = code_array.shape[1:]
     if len(shape_per_source) < 2:
-        raise InputError("codes", trees.describe(code_array), expected)
+        raise InputError("codes", trees.describe_array(code_array), expected)
     has_masks = data_array.shape == shape_per_source
     has_matrices = len(shape_per_source) == 2 and data_array.shape == shape_per_source[:1]
     if not (has_masks or has_matrices):
         expected = f"shape {shape_per_source} for masks, or {shape_per_source[:1]} for matrices"
-        raise InputError("data", trees.describe(data_array), expected)
+        raise InputError("data", trees.describe_array(data_array), expected)
 
     if not is_traced(data_array) and not np.any(np.asarray(data_array)):
         raise InputError("data", "all zeros", "data of a signal other than 0")
@@ -397,7 +399,7 @@ def _check_start(op: Convolutions, x0: str | Pair) -> str | Pair:
     return start
 
 
-@one_off
+@jit_run_once
 def _set_up(
     op: Convolutions,
     y: Array,
@@ -442,7 +444,7 @@ def _clip_outliers(y: Array) -> Array:
     return times(jnp.where(moduli > limit, limit / jnp.where(moduli > 0, moduli, 1), 1), y)
 
 
-@one_off
+@jit_run_once
 def _normalize_filters(op: Convolutions, x: Pair, data_norm: Array) -> tuple[Pair, Array]:
     """Scale each filter to the sum 1, or to the norm 1 if that is larger, and its signal to the units of the data.
 

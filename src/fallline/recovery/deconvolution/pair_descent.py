@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from ...core.algorithms.solver import GRADIENT, Solver, State, evaluate
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.objectives.problem import Problem
 from ...core.running.stopping import StoppingRule
@@ -161,7 +161,7 @@ class _OnPairs(Solver):
 
     def init(self, problem: Problem, x: Pair, *, key: Array | None) -> PairState:
         eta = jnp.asarray(self.step_size, trees.real_dtype(x))
-        return PairState(**evaluate(problem, x), calls=GRADIENT, step_size=eta, done=jnp.bool_(False))
+        return PairState(**evaluate(problem, x), calls=ONE_GRADIENT_CALL, step_size=eta, done=jnp.bool_(False))
 
 
 def _is_negligible(relative_length: Array, x: Pair) -> Array:
@@ -195,7 +195,10 @@ class PairDescent(_OnPairs):
         evaluation, is_accepted = _try_point(problem, state, _move(state.x, direction, state.step_size))
         step_size = jnp.minimum(jnp.where(is_accepted, _STEP_GROWTH, 0.5) * state.step_size, self.step_size)
         return PairState(
-            **evaluation, calls=state.calls + GRADIENT, step_size=step_size, done=_is_negligible(length, state.x)
+            **evaluation,
+            calls=state.calls + ONE_GRADIENT_CALL,
+            step_size=step_size,
+            done=_is_negligible(length, state.x),
         )
 
 
@@ -250,7 +253,7 @@ class PairMomentum(_OnPairs):
         is_below_noise = relative_length <= _NOISE_TOLERANCE * relative_misfit
         return MomentumState(
             **evaluation,
-            calls=state.calls + GRADIENT,
+            calls=state.calls + ONE_GRADIENT_CALL,
             step_size=jnp.minimum(step_factor * state.step_size, self.step_size),
             done=_is_negligible(relative_length, state.x) | is_below_noise,
             velocity=velocity,
@@ -266,5 +269,8 @@ class PairSubgradient(_OnPairs):
         x = _move(state.x, direction, state.step_size / jnp.where(length > 0, length, 1))
         step_size = _SUBGRADIENT_DECAY * state.step_size
         return PairState(
-            **evaluate(problem, x), calls=state.calls + GRADIENT, step_size=step_size, done=_is_negligible(step_size, x)
+            **evaluate(problem, x),
+            calls=state.calls + ONE_GRADIENT_CALL,
+            step_size=step_size,
+            done=_is_negligible(step_size, x),
         )

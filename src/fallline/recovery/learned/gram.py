@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ...core.compilation.compiling import one_off, sized
+from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
@@ -174,16 +174,16 @@ def _find_gains(gram: Gram, dtype: np.dtype) -> np.ndarray | None:
     return gains if error <= _ROUNDING_LEVEL * np.linalg.norm(response) else None
 
 
-_product = one_off(Gram.product)
+_product = jit_run_once(Gram.product)
 
 
-@sized
+@jit_adaptive_effort
 def measured(op: Operator, signals: Array | np.ndarray) -> Array:
     """Return the measurements of each signal in a stack."""
     return jax.lax.map(op.mv, signals, batch_size=BATCH)
 
 
-@one_off
+@jit_run_once
 def _estimate_squared_norm(gram: Gram, start: PyTree) -> Array:
     """Estimate the largest eigenvalue of `gram.product` by Lanczos' method, from the unit vector `start`."""
     return leading_eigenvector(lambda v: gram.product(v.reshape(gram.op.shape)).ravel(), start, _LANCZOS_STEPS)[0]

@@ -51,17 +51,25 @@ from jaxtyping import Array, Float
 from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import sized
-from ...core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, is_traced, warn
+from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.errors import (
+    InputError,
+    check_choice,
+    check_count,
+    check_nonnegative,
+    check_positive,
+    is_traced,
+    warn_user,
+)
 from ...core.objectives.problem import EmpiricalRisk
 from ...core.results.calls import Calls
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import driver, stopped_by
+from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
-from ...core.running.setup import check_key
-from ...parts._ignored import differs, warn_ignored
+from ...core.running.setup import as_random_key
+from ...parts._ignored import differs_from_default, warn_of_ignored_options
 from ...parts.balancing import balance
 from ...parts.endings import ended
 from ...parts.scaling import column_scales
@@ -183,7 +191,7 @@ class LearnedProximal(eqx.Module, Result):
             # The negation counts an error of NaN as a miss.
             missed_count = int(np.sum(~(np.asarray(inversion_errors) <= _INVERSION_TOLERANCE)))
             if missed_count:
-                warn(
+                warn_user(
                     f"prior: the denoiser was not seen to return {missed_count} of {len(signals)} signals; "
                     "their values are too low"
                 )
@@ -201,7 +209,7 @@ class LearnedProximal(eqx.Module, Result):
         # A convolutional network takes grids of any size.
         fits = np.shape(signals)[max(leading_axes, 0) :] == self.shape or not self.potential.is_dense
         if leading_axes not in (0, 1) or not fits:
-            raise InputError(name, trees.describe(signals), expected)
+            raise InputError(name, trees.describe_array(signals), expected)
         is_single = leading_axes == 0
         standardized = (jnp.asarray(signals) - self.center) / self.spread
         stack = standardized[None] if is_single else standardized
@@ -218,13 +226,13 @@ class LearnedProximal(eqx.Module, Result):
         )
 
 
-@sized
+@jit_adaptive_effort
 def _gradients(potential: Potential, stack: Array) -> Array:
     """Denoise each signal of a stack, by taking the gradient of the potential there."""
     return jax.vmap(jax.grad(potential))(stack)
 
 
-@driver
+@accepts_run_options
 def learned_proximal_networks(
     samples: npt.ArrayLike,
     noise: float | None = None,
@@ -299,8 +307,11 @@ def learned_proximal_networks(
     if kernel and not shape:
         raise InputError("kind", repr(kind), "'dense' for samples that are single numbers")
     if is_ridge:
-        warn_ignored(
-            'with kind="ridge"', hidden=hidden is not None, layers=differs(layers, 2), sharpness=differs(sharpness, 10)
+        warn_of_ignored_options(
+            'with kind="ridge"',
+            hidden=hidden is not None,
+            layers=differs_from_default(layers, 2),
+            sharpness=differs_from_default(sharpness, 10),
         )
     if hidden is None:
         hidden = 16 if kernel else 64
@@ -314,7 +325,7 @@ def learned_proximal_networks(
         gammas = _GAMMAS_FOR_NUMBERS if math.prod(shape) == 1 else _GAMMAS_FOR_SIGNALS
     gammas = _convert_gammas(gammas)
 
-    rng = np.random.default_rng(np.asarray(jax.random.key_data(check_key(key, "the training"))))
+    rng = np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "the training"))))
     sigma = noise / spread  # the network sees standardized signals
     signals = (rng.permutation(data) - center) / spread
     noisy_signals = signals + sigma * rng.standard_normal(signals.shape)
@@ -358,7 +369,7 @@ def _convert_samples(samples: npt.ArrayLike, kind: str | None) -> tuple[np.ndarr
     if signals.ndim < 1 or len(signals) < _MIN_SAMPLES:
         if kind == "ridge":
             expected += ", or images of as many tiles"
-        raise InputError("samples", trees.describe(data), expected)
+        raise InputError("samples", trees.describe_array(data), expected)
     return signals, kind
 
 
@@ -400,7 +411,7 @@ def _train(
         steps_taken += int(run.steps)
 
         # An interruption, a spent budget or divergence ends the training early.
-        if stopped_by() or run.status.ending is Ending.DIVERGED:
+        if current_stop_reason() or run.status.ending is Ending.DIVERGED:
             return network, run.status.ending, steps_taken
     return network, Ending.STEP_LIMIT, steps_taken
 
@@ -432,7 +443,7 @@ def _find_center_and_spread(data: np.ndarray, per_entry: bool) -> tuple[np.ndarr
     if scales.constant.all() or spread <= _MAX_SCALE_RATIO * np.median(scales.scale[~scales.constant]):
         return center, spread, ()
     message = "samples: the units of some entries, or outliers, set the scale of the noise; standardize each entry"
-    warn(message)
+    warn_user(message)
     return center, spread, (message,)
 
 

@@ -61,17 +61,17 @@ from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays._keys import split_keys
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import one_off, sized
-from ...core.errors import InputError, check_choice, check_count, check_positive, in_one_line, warn
+from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
+from ...core.errors import InputError, check_choice, check_count, check_positive, summarize_error, warn_user
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.results.calls import Calls
 from ...core.results.result import Quality, Result
 from ...core.results.solution import Solution
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import driver
+from ...core.running._job import accepts_run_options
 from ...core.running.options import WatchOptions, check_options
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
 from ...parts.nets import ConvNet, Perceptron
@@ -267,19 +267,19 @@ class Restorer(Result):
         return f"<Restorer: {'; '.join(str(self).splitlines())}>"
 
 
-@sized
+@jit_adaptive_effort
 def _back_project(gram: Gram, op: Operator, y: Array) -> Array:
     """Return Xᵀy / ‖X‖² for the operator X and each of a stack of measurements."""
     return jax.lax.map(lambda y: gram.pull(op, y), y, batch_size=BATCH)
 
 
-@sized
+@jit_adaptive_effort
 def _apply_model(model: Unrolled, gram: Gram, pulled: Array) -> Array:
     """Reconstruct a signal from each of a stack of back-projected measurements."""
     return jax.lax.map(lambda v: model(gram, v), pulled, batch_size=BATCH)
 
 
-@driver
+@accepts_run_options
 def neumann_networks(
     op: Operator | PyTree,
     y: npt.ArrayLike,
@@ -337,7 +337,7 @@ def neumann_networks(
     y = _convert_examples("y", y, op.out_shape, op.dtype)
     test, train = _split_examples(y, signals)
 
-    network_key, run_key = split_keys(check_key(key, "the training"), 2)
+    network_key, run_key = split_keys(as_random_key(key, "the training"), 2)
     units = _find_entry_units(op, signals[train]) if network is None and not are_images else 1.0
     is_convolutional = network is None and are_images
     if network is None:
@@ -351,7 +351,7 @@ def neumann_networks(
     if noise > _MAX_NOISE:
         difference = f"the measurements differ from op(signals) by {noise:.2g} times their size"
         warnings = [f"y: {difference}; are units and order right?"]
-        warn(warnings[0])
+        warn_user(warnings[0])
 
     # The network sees signals of root mean square 1, without their mean if that is large.
     mean = signals[train].mean(axis=0, dtype=np.float64)
@@ -402,7 +402,9 @@ def neumann_networks(
 def _split_examples(y: np.ndarray, signals: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the indices of a random fifth of the examples, for testing, and those of the rest, for training."""
     if len(y) != len(signals) or len(y) < 2:
-        raise InputError("y", trees.describe(y), f"measurements of each of the {len(signals)} signals, at least 2")
+        raise InputError(
+            "y", trees.describe_array(y), f"measurements of each of the {len(signals)} signals, at least 2"
+        )
     order = np.random.default_rng(0).permutation(len(y))
     test, train = np.split(order, [max(1, len(y) // 5)])
     for name, examples in {"signals": signals, "y": y}.items():
@@ -418,7 +420,7 @@ def _add_test_errors(restorer: Restorer, y: np.ndarray, signals: np.ndarray) -> 
     return dataclasses.replace(restorer, error=float(error), wiener_error=float(wiener_error))
 
 
-@one_off
+@jit_run_once
 def _default_network(key: Array, are_images: bool, size: int) -> ConvNet | Perceptron:
     return ConvNet(key) if are_images else Perceptron(key, size, _WIDTH)
 
@@ -435,9 +437,9 @@ def _convert_examples(
     """Return the argument `name` as a stack of examples of this shape, which is complex if `dtype` is."""
     is_complex = jnp.issubdtype(dtype, jnp.complexfloating)
     expected = f"a{'n' if is_complex else ' real'} array of shape (examples, {', '.join(map(str, shape))})"
-    array = np.asarray(as_floats(name, value, expected, complex=is_complex))
+    array = np.asarray(as_floats(name, value, expected, allows_complex=is_complex))
     if array.shape[1:] != tuple(shape):
-        raise InputError(name, trees.describe(value), expected)
+        raise InputError(name, trees.describe_array(value), expected)
     return array.astype(np.result_type(array.dtype, np.complex64)) if is_complex else array
 
 
@@ -449,7 +451,7 @@ def _check_network(network: Callable[[Signal], Signal], shape: tuple[int, ...], 
     try:
         output = eqx.filter_eval_shape(network, jax.ShapeDtypeStruct(shape, dtype))
     except Exception as error:
-        got = f"{type(network).__name__}, which fails with {in_one_line(error)}"
+        got = f"{type(network).__name__}, which fails with {summarize_error(error)}"
         raise InputError("network", got, expected) from error
     if getattr(output, "shape", None) != tuple(shape):
-        raise InputError("network", f"a function that returns {trees.describe(output)}", expected)
+        raise InputError("network", f"a function that returns {trees.describe_array(output)}", expected)

@@ -40,15 +40,15 @@ from jaxtyping import Array, Float, Int, PyTree
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, check_choice, check_positive, in_one_line, is_traced
+from ...core.errors import InputError, check_choice, check_positive, is_traced, summarize_error
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
-from ...core.results.result import trial_runs
+from ...core.results.result import suppress_divergence_warnings
 from ...core.running import loop
-from ...core.running._job import driver, stopped_by
+from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.stopping import StoppingRule
-from ...core.tracing.program import Program, trace
+from ...core.tracing.program import Program, trace_to_program
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ...parts.scaling import unscaled
@@ -217,7 +217,7 @@ class PlugAndPlay(Solver):
         return conjugate_gradient(apply_hessian, state.x, residual, _CG_TOLERANCE, _CG_STEPS)
 
 
-@driver
+@accepts_run_options
 def plug_and_play(
     op: Operator | PyTree,
     y: npt.ArrayLike,
@@ -251,9 +251,9 @@ def plug_and_play(
     """
     check_options(options, WatchOptions)
     op = as_operator(op)
-    y = as_floats("y", y, f"an array of shape {op.out_shape}", complex=True)
+    y = as_floats("y", y, f"an array of shape {op.out_shape}", allows_complex=True)
     if np.shape(y) != op.out_shape:
-        raise InputError("y", trees.describe(y), f"the shape of the operator's measurements, {op.out_shape}")
+        raise InputError("y", trees.describe_array(y), f"the shape of the operator's measurements, {op.out_shape}")
     if not np.any(y):
         raise InputError("y", "all zeros", "data of a signal other than 0")
     check_choice("method", method, METHODS)
@@ -273,7 +273,7 @@ def plug_and_play(
     start = jnp.real(op.adjoint(problem.y)) / gain
     solver = PlugAndPlay(_make_traceable(denoiser, start), strength, tolerance, method)
     if estimates_strength and not is_traced((problem, solver)):
-        with trial_runs():
+        with suppress_divergence_warnings():
             solver, start = _estimate_strength(problem, start, solver, steps, options)
 
     result = judged(problem, loop.run(problem, start, solver, steps=steps, **options), noise)
@@ -309,7 +309,7 @@ def _estimate_strength(
     for _ in range(_NOISE_ESTIMATES):
         run = loop.run(problem, start, solver, steps=steps, **options)
         perturbed_run = loop.run(perturbed, start, solver, steps=steps, **options)
-        if stopped_by():
+        if current_stop_reason():
             return solver, run.x
 
         fit = np.asarray(problem.op.mv(run.x))
@@ -338,16 +338,16 @@ def _make_traceable(denoiser: Callable[[Any], Any], signal: Array) -> Callable[[
 
     try:
         output = jax.eval_shape(denoiser, signal)
-        traceable = denoiser if issubclass(type(denoiser), eqx.Module) else Traced(*trace(denoiser, signal))
+        traceable = denoiser if issubclass(type(denoiser), eqx.Module) else Traced(*trace_to_program(denoiser, signal))
     except Exception:
         try:
             output = np.asarray(denoiser(np.array(signal, np.float64)))
         except Exception as error:
-            raise InputError("denoiser", f"a function that fails with {in_one_line(error)}", expected) from error
+            raise InputError("denoiser", f"a function that fails with {summarize_error(error)}", expected) from error
         traceable = OnHost(denoiser)
 
     if getattr(output, "shape", None) != signal.shape or not jnp.issubdtype(output.dtype, jnp.floating):
-        raise InputError("denoiser", f"a function that returns {trees.describe(output)}", expected)
+        raise InputError("denoiser", f"a function that returns {trees.describe_array(output)}", expected)
     return traceable
 
 

@@ -18,7 +18,7 @@ from jaxtyping import Array, Float, Inexact, PyTree
 
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import one_off
+from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError
 from ...parts.linalg import conjugate_gradient
 from ..operators import Operator
@@ -73,9 +73,9 @@ class Wiener:
         shape = self.measured.shape
         is_complex = jnp.iscomplexobj(self.measured)
         expected = f"{'' if is_complex else 'real '}measurements of shape {shape}, or (n, {', '.join(map(str, shape))})"
-        y = as_floats("y", y, expected, complex=is_complex)
+        y = as_floats("y", y, expected, allows_complex=is_complex)
         if np.shape(y)[-len(shape) :] != shape or np.ndim(y) > len(shape) + 1:
-            raise InputError("y", trees.describe(y), expected)
+            raise InputError("y", trees.describe_array(y), expected)
         y = y.astype(jnp.result_type(y.dtype, jnp.complex64)) if is_complex else y
         return y.reshape(-1, *shape), np.ndim(y) == len(shape)
 
@@ -101,7 +101,7 @@ class StationaryWiener(Wiener):
         return np.asarray(_posterior_means(self.op, level, jnp.asarray(self.root), jnp.asarray(self.variance), y))
 
 
-@one_off
+@jit_run_once
 def _posterior_means(op: Operator, mean: Array, root: Array, variance: Array, y: Array) -> Array:
     """Return the posterior mean of a Gaussian image for each of a stack of noisy measurements `y` by the operator X.
 

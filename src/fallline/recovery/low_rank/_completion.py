@@ -18,7 +18,7 @@ from jaxtyping import Float, PyTree
 
 from ...core.errors import check_count
 from ...core.results.status import Ending
-from ...core.running._job import map_points
+from ...core.running._job import using_point_transform
 from .._sweeps import Sweeps, resumes_state_without
 from ..result import Recovered, with_verdict
 from ..structures import Factors
@@ -186,7 +186,7 @@ def complete(
     def restore_units(x: PyTree) -> Factors:
         return Factors(x[0] * unit, x[1] * (scales / unit)[:, None])
 
-    with map_points(restore_units):
+    with using_point_transform(restore_units):
         # Spend half of the steps on the training entries, and test the model.
         model = None
         if tries_mean_field and not is_scaled:

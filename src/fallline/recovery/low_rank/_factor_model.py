@@ -21,7 +21,7 @@ import numpy as np
 from jaxtyping import Float, Int, PyTree
 from scipy import sparse
 
-from ...core.running._host_loop import iterate
+from ...core.running._host_loop import run_host_loop
 from .._sweeps import Sweeps
 from ..structures import Factors
 from ._regressions import Matrix, unpack_triangles, weighted_rows
@@ -429,14 +429,14 @@ def exact_factors(
         has_stalled = len(residual_norms) > 4 and residual_norms[-1] > 0.98 * residual_norms[-4]
         return residual_norms[-1] <= _FLOAT64_LEVEL * data_norm or has_stalled
 
-    left, right, residual_norms = iterate(
+    left, right, residual_norms = run_host_loop(
         "exact fit",
         (left, right, residual_norms),
         sweep,
         steps,
         is_done=lambda state: is_done(state[2]),
-        measures=lambda state: {"value": state[2][-1] ** 2 / 2 * n1 * n2 / len(residuals)},
-        point=lambda state: Factors._make(state[:2]),
+        compute_metrics=lambda state: {"value": state[2][-1] ** 2 / 2 * n1 * n2 / len(residuals)},
+        get_point=lambda state: Factors._make(state[:2]),
     ).state
     return (left, right) if residual_norms[-1] <= _FLOAT32_LEVEL * data_norm else None
 

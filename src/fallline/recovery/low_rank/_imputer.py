@@ -9,7 +9,7 @@ import pandas as pd
 from numpy.typing import ArrayLike
 from sklearn.utils.validation import check_is_fitted
 
-from ...core.errors import first_names, warn
+from ...core.errors import join_first_names, warn_user
 from ...parts.scaling import column_names
 from ._completion import best_normal_model, column_scales, held_out_mask
 from ._factor_model import FactorModel, Known, column_means, fit_factors, posterior_rows
@@ -221,5 +221,5 @@ def _warn_of_outliers(X: ArrayLike, table: Table) -> None:
     minima, low, high, maxima = np.nanquantile(table, [0, 0.05, 0.95, 1], axis=0, method="nearest")
     has_outlier = (high > low) & (np.maximum(maxima - high, low - minima) > _OUTLIER_DISTANCE * (high - low))
     if has_outlier.any():
-        names = first_names(np.array(column_names(X, table.shape[1]))[has_outlier].tolist(), MAX_NAMED)
-        warn(f"X: outliers in {names} distort the filled entries; replace them by NaN, or take logarithms")
+        names = join_first_names(np.array(column_names(X, table.shape[1]))[has_outlier].tolist(), MAX_NAMED)
+        warn_user(f"X: outliers in {names} distort the filled entries; replace them by NaN, or take logarithms")

@@ -8,7 +8,7 @@ from typing import TypeVar
 import numpy as np
 from sklearn.utils.validation import check_random_state
 
-from ...core.errors import InputError, check_count, warn
+from ...core.errors import InputError, check_count, warn_user
 from ._completion import rms
 from ._factor_model import FactorModel, Known
 from ._held_out import NO_BETTER, Compression, HeldOut
@@ -39,7 +39,7 @@ def trust_and_error(trial: HeldOut, compression: Compression | None = None) -> t
     if compression and trial.relative_error <= 1 and HeldOut(*map(compression.compress, trial)).beats_means:
         return 1.0, rms(trial.predictions - trial.values)
     if not trial.beats_means:
-        warn(f"X: {NO_BETTER}, so the predictions stay near these")
+        warn_user(f"X: {NO_BETTER}, so the predictions stay near these")
     predictions = trial.means + trial.trust * (trial.predictions - trial.means)
     return trial.trust, rms(predictions - trial.values)
 
@@ -95,4 +95,4 @@ def best_factor_model(
 
 def warn_if_unsettled(has_settled: bool, steps: int) -> None:
     if not has_settled:
-        warn(f"the fit has not converged in max_iter={steps} sweeps")
+        warn_user(f"the fit has not converged in max_iter={steps} sweeps")

@@ -10,7 +10,7 @@ from sklearn.base import BaseEstimator, RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
 from ...core.arrays.inputs import as_float64
-from ...core.errors import InputError, check_flag, warn
+from ...core.errors import InputError, check_flag, warn_user
 from ._completion import held_out_mask
 from ._factor_model import FactorModel, Known, column_means, fit_factors
 from ._held_out import Compression, HeldOut, compression_for
@@ -195,7 +195,7 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         items = pd.Index(self.items_).get_indexer(pd.Index(pairs.iloc[:, 1]))
         for kind, indices in (("user", users), ("item", items)):
             if np.all(indices < 0):
-                warn(f"X: no {kind} is known from `fit`, so each counts as an average one")
+                warn_user(f"X: no {kind} is known from `fit`, so each counts as an average one")
 
         average_user, average_item = self._averages
         user_rows = np.where(users[:, None] < 0, average_user, self.user_factors_[users])

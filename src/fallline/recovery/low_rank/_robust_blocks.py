@@ -16,7 +16,7 @@ from jax.typing import DTypeLike
 from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
-from ...core.running._job import map_points
+from ...core.running._job import using_point_transform
 from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
 from ..result import Recovered, with_verdict
 from ..structures import Factors
@@ -127,7 +127,7 @@ def recover_in_blocks(
         return Factors(left * math.sqrt(data.unit), right * math.sqrt(data.unit))
 
     # A sweep's state holds the factors that it has measured, and the improved ones that the next sweep measures.
-    with map_points(restore_units):
+    with using_point_transform(restore_units):
         last_sweep = sweeps.run(
             _sweep(data, *start, floor),
             lambda state, _: _sweep(data, state.next_left, state.next_right, floor),

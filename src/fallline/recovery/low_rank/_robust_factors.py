@@ -20,7 +20,7 @@ from jax.typing import DTypeLike
 from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
-from ...core.running._job import map_points
+from ...core.running._job import using_point_transform
 from .._sweeps import Sweeps
 from ..result import Recovered, with_verdict
 from ..structures import Factors
@@ -38,9 +38,9 @@ __all__ = [
     "find_ridges",
     "has_uneven_rows",
     "line_quantiles",
-    "product_distance",
     "median_deviations",
     "median_sizes",
+    "product_distance",
     "robust_factors",
     "robust_misfits",
     "robust_recovery",
@@ -400,7 +400,7 @@ def robust_recovery(
     def restore_units(x: PyTree) -> Factors:
         return Factors(x.left * math.sqrt(unit), x.right * math.sqrt(unit))
 
-    with map_points(restore_units):
+    with using_point_transform(restore_units):
         fit = robust_factors(y, seen, rank, fraction, int(steps), random, sweeps, floor)
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
     return with_verdict(solution, *robust_misfits(y, seen, fit), noise)

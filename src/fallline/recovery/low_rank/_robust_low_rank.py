@@ -7,7 +7,7 @@ import pandas as pd
 from numpy.typing import ArrayLike
 from sklearn.utils.validation import check_is_fitted
 
-from ...core.errors import InputError, check_count, check_flag, check_positive, warn
+from ...core.errors import InputError, check_count, check_flag, check_positive, warn_user
 from ..result import misfit_cause
 from ._model_choice import (
     Seed,
@@ -102,7 +102,7 @@ class RobustLowRank(TableTransformer):
         misfit, comparison_with_means = robust_misfits(table, is_observed, fit)
         cause = misfit_cause(misfit, float(comparison_with_means.share), self.noise)
         if cause:
-            warn(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")
+            warn_user(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")
 
         # `transform` needs the right factor, and each column's typical residual and range of ordinary entries.
         self._right = fit.right

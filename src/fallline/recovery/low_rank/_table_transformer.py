@@ -12,8 +12,8 @@ from sklearn.base import BaseEstimator, OneToOneFeatureMixin, TransformerMixin
 from sklearn.utils import Tags
 from sklearn.utils.validation import validate_data
 
-from ...core.arrays.inputs import unmask
-from ...core.errors import InputError, first_names, warn
+from ...core.arrays.inputs import masked_to_nan
+from ...core.errors import InputError, join_first_names, warn_user
 from ...parts.scaling import column_names
 
 __all__ = ["MAX_NAMED", "Table", "TableTransformer"]
@@ -45,11 +45,11 @@ class TableTransformer(OneToOneFeatureMixin, TransformerMixin, BaseEstimator):
             try:
                 numeric_input = X.astype(np.float64) if nonnumeric_columns else X
             except (TypeError, ValueError):
-                got = f"columns that may not be numbers ({first_names(nonnumeric_columns, MAX_NAMED)})"
+                got = f"columns that may not be numbers ({join_first_names(nonnumeric_columns, MAX_NAMED)})"
                 raise InputError("X", got, "numbers: encode the others, or use a ColumnTransformer") from None
 
         table: Any = validate_data(
-            self, unmask(numeric_input), reset=reset, dtype=np.float64, ensure_all_finite="allow-nan"
+            self, masked_to_nan(numeric_input), reset=reset, dtype=np.float64, ensure_all_finite="allow-nan"
         )
         if reset and np.isnan(table).all():
             raise InputError("X", "no known entry", "at least one")
@@ -60,7 +60,9 @@ class TableTransformer(OneToOneFeatureMixin, TransformerMixin, BaseEstimator):
         is_empty = np.asarray(np.isnan(table).all(axis=0))
         if is_empty.any():
             names = np.array(column_names(X, table.shape[1]))[is_empty].tolist()
-            warn(f"X: the data do not determine {first_names(names, MAX_NAMED)}, without a known entry; filled with 0")
+            warn_user(
+                f"X: the data do not determine {join_first_names(names, MAX_NAMED)}, without a known entry; filled with 0"
+            )
         return is_empty
 
     @staticmethod

@@ -29,7 +29,7 @@ from typing import Any, ClassVar
 import jax.numpy as jnp
 from jaxtyping import Array
 
-from ...core.algorithms.solver import GRADIENT, Solver, State, evaluate
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.errors import InputError, check_count, check_fraction, check_positive
 from ...core.results.calls import Calls
@@ -54,7 +54,7 @@ class AlternatingLeastSquares(Solver):
         if not (isinstance(problem.structure, TwoFactors) and isinstance(problem.loss, Squared)):
             kinds = f"{type(problem.structure).__name__} and {type(problem.loss).__name__}"
             raise InputError("problem", kinds, "a Recovery whose structure is TwoFactors and whose loss is Squared")
-        return State(**evaluate(problem, x), calls=GRADIENT)
+        return State(**evaluate(problem, x), calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:
         """Solve for the right factor and then for the left one, each with the other made orthonormal."""
@@ -67,7 +67,9 @@ class AlternatingLeastSquares(Solver):
         u, singular_values, vt = jnp.linalg.svd(left, full_matrices=False)
         x = Factors(u * jnp.sqrt(singular_values), right_basis @ vt.T * jnp.sqrt(singular_values))
         evaluated = evaluate(problem, trees.cast_like(x, state.x))
-        return State(**evaluated, calls=state.calls + GRADIENT + Calls(gradient=right_products + left_products))
+        return State(
+            **evaluated, calls=state.calls + ONE_GRADIENT_CALL + Calls(gradient=right_products + left_products)
+        )
 
     def _solve(self, problem: Recovery, for_left: bool, basis: Array, guess: Array) -> tuple[Array, Array]:
         """Solve the normal equations for one factor by conjugate gradients, with the orthonormal `basis` as the other.

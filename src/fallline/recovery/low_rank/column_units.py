@@ -11,14 +11,14 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float
 
-from ...core.errors import first_names, is_traced, warn
-from ...core.results.result import trial_runs, warn_if_diverged
+from ...core.errors import is_traced, join_first_names, warn_user
+from ...core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ...core.running._job import (
-    map_points,
+    current_stop_reason,
     mark_if_stopped,
-    stopped_by,
+    using_point_transform,
 )
-from ...parts.released_runs import began_in_release
+from ...parts.released_runs import is_legacy_checkpoint
 from ..result import Recovered
 from ..structures import Factors
 
@@ -105,7 +105,7 @@ def as_given_or_standardized(
     def solve_standardized(options: Mapping[str, object]) -> Recovered:
         """Solve with standardized columns, while callbacks see the factors in the original units."""
         units = np.where(sizes > 0, sizes, 1)[:, None]
-        with map_points(lambda x: Factors(x.left, x.right * units.astype(x.right.dtype))):
+        with using_point_transform(lambda x: Factors(x.left, x.right * units.astype(x.right.dtype))):
             return solve(True, options)
 
     large_column_indices = large_columns(sizes)
@@ -116,15 +116,15 @@ def as_given_or_standardized(
 
     # If a second attempt may follow, a failure of the first must neither raise nor warn.
     trial_options = {**options, "throw": False}
-    may_repeat = standardize is None and not began_in_release(options.get("checkpoint"))
-    with trial_runs() if may_repeat else contextlib.nullcontext():
+    may_repeat = standardize is None and not is_legacy_checkpoint(options.get("checkpoint"))
+    with suppress_divergence_warnings() if may_repeat else contextlib.nullcontext():
         result = solve(False, trial_options if may_repeat else options)
-    if is_traced(result.status) or result.success or stopped_by():
+    if is_traced(result.status) or result.success or current_stop_reason():
         return result
 
     advice = "pass standardize=True"
     if may_repeat:
-        with trial_runs():
+        with suppress_divergence_warnings():
             standardized_result = solve_standardized(trial_options)
         better = standardized_result if standardized_result.success else result
         result = mark_if_stopped(dataclasses.replace(better, calls=result.calls + standardized_result.calls))
@@ -134,7 +134,7 @@ def as_given_or_standardized(
         if options.get("throw"):
             result.raise_for_status()
         warn_if_diverged(result.status)
-        if standardized_result.success or stopped_by():
+        if standardized_result.success or current_stop_reason():
             return result
 
     # The fit has failed. The warning is always stored, but issued only if there was no second attempt.
@@ -147,10 +147,10 @@ def as_given_or_standardized(
 
 def _name_columns(columns: np.ndarray, names: Names) -> str:
     """List the first few columns for a message, by their names if they have any."""
-    return first_names([f"column {k}" if names is None else repr(str(names[k])) for k in columns], _MAX_NAMED)
+    return join_first_names([f"column {k}" if names is None else repr(str(names[k])) for k in columns], _MAX_NAMED)
 
 
 def _add_warning(result: Recovered, message: str) -> Recovered:
     """Issue a warning, and store it in the result."""
-    warn(message)
+    warn_user(message)
     return dataclasses.replace(result, warnings=(*result.warnings, message))

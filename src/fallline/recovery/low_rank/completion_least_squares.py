@@ -35,7 +35,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ...core.algorithms.solver import GRADIENT, Solver, State
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.errors import InputError, check_nonnegative
 from ...core.results.calls import Calls
@@ -60,7 +60,7 @@ class CompletionLeastSquares(Solver):
         for part, kind in kinds:
             if not isinstance(part, kind):
                 raise InputError("problem", type(part).__name__, f"a Recovery with {kind.__name__}")
-        return self._state_at(problem, x, GRADIENT)
+        return self._state_at(problem, x, ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:
         """Solve for the left factor with the right one fixed, then for the right one."""
@@ -72,7 +72,7 @@ class CompletionLeastSquares(Solver):
         ridge = jnp.asarray(self.ridge, dtype)
         left = _solve_rows(multiply_pattern, multiply_data, state.x.right, ridge)
         right = _solve_rows(multiply_pattern_transposed, multiply_data_transposed, left, ridge)
-        return self._state_at(problem, Factors(left, right), state.calls + GRADIENT)
+        return self._state_at(problem, Factors(left, right), state.calls + ONE_GRADIENT_CALL)
 
     def _state_at(self, problem: Recovery, x: Factors, calls: Calls) -> State:
         """Return the state at `x`, with the value and the gradient norm of the loss plus the ridge penalty."""

@@ -68,16 +68,24 @@ from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats, as_numpy
 from ...core.checkpoints.checkpoint import Checkpoint
-from ...core.checkpoints.saved_run import STAGED
-from ...core.errors import InputError, check_choice, check_count, check_flag, check_nonnegative, check_positive, warn
-from ...core.running._job import driver, set_job
+from ...core.checkpoints.saved_run import STAGED_HEADER_FIELD
+from ...core.errors import (
+    InputError,
+    check_choice,
+    check_count,
+    check_flag,
+    check_nonnegative,
+    check_positive,
+    warn_user,
+)
+from ...core.running._job import accepts_run_options, set_job
 from ...core.running.options import RecordOptions
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
-from ...parts._ignored import warn_ignored
+from ...parts._ignored import warn_of_ignored_options
 from ...parts._number_types import Scalar
 from ...parts.generators import generator
-from ...parts.released_runs import began_in_release, first_format
+from ...parts.released_runs import first_format, is_legacy_checkpoint
 from .._unmeasured import with_open_lines
 from ..operators import as_indices, as_plain, check_shape
 from ..operators.entries import Entries, check_once
@@ -133,7 +141,7 @@ def observed(
         shape = entries.shape
     else:
         expected = "a real array of shape (n1, n2), or a sparse one"
-        dense = np.asarray(as_floats("matrix", matrix, expected, ndim=2, finite=False))
+        dense = np.asarray(as_floats("matrix", matrix, expected, ndim=2, requires_finite=False))
         rows, columns = np.nonzero(~np.isnan(dense))
         values = dense[rows, columns]
         shape = dense.shape
@@ -173,13 +181,13 @@ def _convert_entries(
     Raise `InputError` unless the three arrays are equally long and all values are finite.
     """
     shape = check_shape("shape", shape)
-    values = as_floats("values", values, "a real floating array of shape (m,)", ndim=1, finite=False)
+    values = as_floats("values", values, "a real floating array of shape (m,)", ndim=1, requires_finite=False)
     i = as_plain("rows", rows)
     j = as_plain("columns", columns)
     v = np.asarray(values)
 
     if not i.shape == j.shape == v.shape:
-        got = f"{trees.describe(v)} with rows {trees.describe(i)} and columns {trees.describe(j)}"
+        got = f"{trees.describe_array(v)} with rows {trees.describe_array(i)} and columns {trees.describe_array(j)}"
         raise InputError("values", got, "as many of each")
 
     bad = np.flatnonzero(~np.isfinite(v))
@@ -190,7 +198,7 @@ def _convert_entries(
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def matrix_completion(
     rows: Int[Array | np.ndarray, " m"],
     columns: Int[Array | np.ndarray, " m"],
@@ -279,8 +287,10 @@ def matrix_completion(
     is_auto = is_named and method == "auto"
     is_x0_auto = isinstance(x0, str) and x0 == "auto"
     is_plain = not psd and step_size is None and not ridge and is_x0_auto
-    if is_auto and is_plain and not began_in_release(options.get("checkpoint")):
-        warn_ignored('with method="auto"', balance=balance != _DEFAULT_BALANCE, incoherence=incoherence is not None)
+    if is_auto and is_plain and not is_legacy_checkpoint(options.get("checkpoint")):
+        warn_of_ignored_options(
+            'with method="auto"', balance=balance != _DEFAULT_BALANCE, incoherence=incoherence is not None
+        )
         return _complete_on_host(
             rows, columns, values, shape, rank, noise, steps, key, standardize, {**options, "stop": stop}
         )
@@ -297,7 +307,7 @@ def matrix_completion(
     units = np.where(sizes > 0, sizes, 1)
     has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
     has_defaults = has_defaults and not first_format(options.get("checkpoint"))
-    checked_key = check_key(key, "the initial point")
+    checked_key = as_random_key(key, "the initial point")
 
     def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
         """Choose the method and the initial point, and run it, on standardized columns if `standardize` says so."""
@@ -313,7 +323,7 @@ def matrix_completion(
                 scaled_problem = eqx.tree_at(lambda p: p.structure.balance, scaled_problem, 0.0)
 
         name = chosen if isinstance(chosen, str) else "a solver of your own"
-        warn_ignored(
+        warn_of_ignored_options(
             f"with {name} and psd=True" if psd else f"with {name}",
             step_size=step_size is not None and (not is_named or name == "alternating_least_squares"),
             balance=balance != _DEFAULT_BALANCE and (psd or name in (*_TWO_FACTORS, "scaled_gradient")),
@@ -408,7 +418,7 @@ def _resumes_descent(checkpoint: PyTree) -> bool:
     Earlier releases chose it also where the default is now a ridge regression.
     """
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
-    if saved is None or STAGED in saved.about:
+    if saved is None or STAGED_HEADER_FIELD in saved.about:
         return False
     return saved.about.get("settings", {}).get(".name") != completion_least_squares().name
 
@@ -586,7 +596,7 @@ def _warn_of_empty(i: np.ndarray, j: np.ndarray, shape: tuple[int, int]) -> None
     for name, indices, n in (("rows", i, n1), ("columns", j, n2)):
         empty = np.flatnonzero(np.bincount(indices, minlength=n) == 0)
         if len(empty):
-            warn(f"{len(empty)} {name} without an entry (the first is {empty[0]}): they cannot be completed")
+            warn_user(f"{len(empty)} {name} without an entry (the first is {empty[0]}): they cannot be completed")
 
 
 def _warn_of_few(m: int, shape: tuple[int, ...], rank: int, psd: bool, enough: float) -> None:
@@ -595,4 +605,4 @@ def _warn_of_few(m: int, shape: tuple[int, ...], rank: int, psd: bool, enough: f
     if m < min(enough * freedom, unknowns):
         times = f"{m} entries are {m / freedom:.2g} times the {freedom} degrees of freedom"
         message = f"{times}; the method needs at least {enough:g} times (in theory n²p ≳ μ³ r³ n log³ n)"
-        warn(message)
+        warn_user(message)

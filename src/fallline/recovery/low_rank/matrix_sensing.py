@@ -56,16 +56,16 @@ from ..._deprecated import renamed_keywords
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, is_traced, warn
-from ...core.results.result import trial_runs, warn_if_diverged
+from ...core.errors import InputError, check_choice, check_flag, check_nonnegative, check_positive, is_traced, warn_user
+from ...core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ...core.results.status import Ending
 from ...core.running._job import (
-    driver,
+    accepts_run_options,
     mark_if_stopped,
 )
 from ...core.running.options import RecordOptions
 from ...core.running.stopping import StoppingRule
-from ...parts.released_runs import began_in_release, first_format
+from ...parts.released_runs import first_format, is_legacy_checkpoint
 from ..operators import Operator, as_operator
 from ..problem import Recovery
 from ..recover import recover
@@ -114,7 +114,7 @@ _METHODS_WITH_PENALTY = ("gradient", "lbfgs")
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def matrix_sensing(
     op: Operator | PyTree,
     y: Array,
@@ -172,7 +172,7 @@ def matrix_sensing(
     if is_auto:
         is_plain = step_size is None and balance is None and isinstance(x0, str) and x0 == "spectral"
         method = "lbfgs" if psd else "alternating"
-        if not is_plain or began_in_release(options.get("checkpoint")):
+        if not is_plain or is_legacy_checkpoint(options.get("checkpoint")):
             method = "gradient"
     if psd and method not in _METHODS_FOR_PSD:
         raise InputError("method", repr(method), f"one of {', '.join(_METHODS_FOR_PSD)} with psd=True")
@@ -185,7 +185,7 @@ def matrix_sensing(
 
     op = as_operator(op)
     if step_size is None and not first_format(options.get("checkpoint")):
-        op, y = with_small_mean(op, as_floats("y", y, "a real floating array", finite=False))
+        op, y = with_small_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
     starts_small = isinstance(x0, str) and x0 == "random"
     if balance is None:
         balance = 0.5 if method in _METHODS_WITH_PENALTY and not starts_small else 0.0
@@ -202,7 +202,7 @@ def matrix_sensing(
     throw = settings.pop("throw", False)
     check_flag("throw", throw)
     has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
-    may_repeat = method == "projection" and has_defaults and not began_in_release(options.get("checkpoint"))
+    may_repeat = method == "projection" and has_defaults and not is_legacy_checkpoint(options.get("checkpoint"))
 
     def solve(op: Operator) -> Recovered:
         """Run the method. A projection that overshoots is repeated with shorter steps, as long as that helps."""
@@ -218,7 +218,7 @@ def matrix_sensing(
             result = retry
         return result
 
-    with trial_runs():
+    with suppress_divergence_warnings():
         result = mark_if_stopped(with_even_sides(op, solve, options) if has_defaults else solve(op))
     if throw:
         result.raise_for_status()
@@ -239,7 +239,7 @@ def warn_of_few(op: Operator, rank: int, psd: bool) -> None:
     count = math.prod(op.out_shape)
     freedom, unknowns = degrees_of_freedom(op.shape, rank, psd)
     if count < min(_MIN_OVERSAMPLING * freedom, unknowns):
-        warn(
+        warn_user(
             f"y: {count} measurements are {count / freedom:.2g} times the {freedom} degrees of freedom; "
             f"recovery needs at least {_MIN_OVERSAMPLING:g} times (in theory m of order n r, with unknown constants)"
         )

@@ -45,10 +45,10 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
-from ...core.algorithms.solver import GRADIENT, State
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, State
 from ...core.arrays import trees
 from ...core.errors import InputError, check_fraction, check_positive
-from ...core.results.calls import Calls, strong
+from ...core.results.calls import Calls, counts_as_int32
 from ...parts._number_types import Scalar
 from ...parts.control import in_place
 from ..losses import Squared
@@ -83,13 +83,13 @@ class OverparamMatrixSensing(StepSolver):
         if not (isinstance(problem.structure, TwoFactors) and isinstance(problem.loss, Squared)):
             kinds = f"{type(problem.structure).__name__} and {type(problem.loss).__name__}"
             raise InputError("problem", kinds, "a Recovery whose structure is TwoFactors and whose loss is Squared")
-        return self._state_at(problem, x, GRADIENT, switched_at=jnp.int32(-1), steps=jnp.int32(0))
+        return self._state_at(problem, x, ONE_GRADIENT_CALL, switched_at=jnp.int32(-1), steps=jnp.int32(0))
 
     def step(
         self, problem: Any, state: OverparamMatrixSensingState, *, key: Array | None
     ) -> OverparamMatrixSensingState:
         x = jax.tree.map(lambda a, g: (a - self.step_size * g).astype(a.dtype), state.x, state.gradient)
-        return self._state_at(problem, x, state.calls + GRADIENT, state.switched_at, state.steps + 1)
+        return self._state_at(problem, x, state.calls + ONE_GRADIENT_CALL, state.switched_at, state.steps + 1)
 
     def _state_at(
         self, problem: Recovery, x: Factors, calls: Calls, switched_at: Array, steps: Array
@@ -112,10 +112,10 @@ class OverparamMatrixSensing(StepSolver):
             factors, _, calls = current
             rescaled = trees.cast_like(orthogonalized(factors, column_norm), factors)
             _, gradient = unpenalized.value_and_gradient(rescaled)
-            return rescaled, gradient, calls + GRADIENT
+            return rescaled, gradient, calls + ONE_GRADIENT_CALL
 
-        # Apply `rescale` only if it is due. `strong` fixes the dtypes of the counts, which both cases must share.
-        x, gradient, calls = in_place(should_rescale, rescale, (x, gradient, strong(calls)))
+        # Apply `rescale` only if it is due. `counts_as_int32` fixes the dtypes of the counts, which both cases must share.
+        x, gradient, calls = in_place(should_rescale, rescale, (x, gradient, counts_as_int32(calls)))
         return OverparamMatrixSensingState(
             x,
             calls,

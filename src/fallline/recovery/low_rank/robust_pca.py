@@ -64,20 +64,20 @@ import numpy.typing as npt
 from jaxtyping import Array, Bool, Float
 
 from ..._deprecated import accepts_solver_options, serve_old_names
-from ...core.algorithms.solver import GRADIENT, Solver, State, evaluate
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
-from ...core.arrays.inputs import as_float64, as_floats, as_numpy, check_numbers
-from ...core.errors import InputError, check_flag, check_positive, is_traced, is_transformed
+from ...core.arrays.inputs import as_float64, as_floats, as_numpy, check_numeric_leaves
+from ...core.errors import InputError, check_flag, check_positive, is_inside_jax_transform, is_traced
 from ...core.objectives.problem import Problem
-from ...core.running._job import driver
+from ...core.running._job import accepts_run_options
 from ...core.running.options import RecordOptions
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
-from ...parts._ignored import warn_ignored
+from ...parts._ignored import warn_of_ignored_options
 from ...parts._number_types import Count, Scalar
 from ...parts.generators import generator
 from ...parts.linalg import leading_svd
-from ...parts.released_runs import began_in_release
+from ...parts.released_runs import is_legacy_checkpoint
 from ...parts.selection import threshold_of_largest
 from .._unmeasured import with_open_lines
 from ..losses import Loss
@@ -142,7 +142,7 @@ class Trimmed(Loss):
         `alpha` bounds the fraction of errors in each row and column, of which the loss leaves out `gamma` times as
         many. `seen` is the fraction of the entries that are observed.
         """
-        check_numbers("seen", seen)
+        check_numeric_leaves("seen", seen)
         check_positive("alpha", alpha)
         check_positive("gamma", gamma)
 
@@ -277,14 +277,14 @@ def _convert_matrix(y: Any, observed: Any) -> tuple[Any, Any]:
     masked array, is not masked there.
     """
     is_masked = np.ma.getmaskarray(y) if np.ma.is_masked(y) else None
-    y = as_floats("y", y, "a matrix of real numbers", ndim=2, finite=False)
+    y = as_floats("y", y, "a matrix of real numbers", ndim=2, requires_finite=False)
     if is_masked is not None and observed is None:
         observed = ~is_masked
 
     if observed is not None:
         observed = observed if isinstance(observed, jax.Array) else as_plain("observed", observed)
         if np.shape(observed) != np.shape(y) or observed.dtype != np.bool_:
-            raise InputError("observed", trees.describe(observed), f"booleans of the shape of y, {np.shape(y)}")
+            raise InputError("observed", trees.describe_array(observed), f"booleans of the shape of y, {np.shape(y)}")
         observed = observed if is_masked is None else observed & ~is_masked
         if not is_traced(observed) and not np.any(observed):
             raise InputError("observed", "no entry", "at least one")
@@ -300,7 +300,7 @@ def robust_pca_start(problem: RobustPCA, key: Array) -> Factors:
         raise InputError("problem", type(problem).__name__, "a RobustPCA problem")
     loss = problem.loss
     rank = problem.structure.rank
-    key = check_key(key, "the initial point")
+    key = as_random_key(key, "the initial point")
     left, values, right = trimmed_svd(jnp.asarray(problem.y), loss.start_fraction(), rank, key)
     roots = jnp.sqrt(values / loss.seen)
     return Factors(left * roots, right * roots)
@@ -328,12 +328,14 @@ class TrimmedGradient(Solver):
 
     def init(self, problem: Problem, x: Factors, *, key: Array | None) -> TrimmedGradientState:
         bounds = Factors(*(row_bound(factor, self.incoherence) for factor in x))
-        return TrimmedGradientState(**self._fields_at(problem, clip_rows(x, bounds)), bounds=bounds, calls=GRADIENT)
+        return TrimmedGradientState(
+            **self._fields_at(problem, clip_rows(x, bounds)), bounds=bounds, calls=ONE_GRADIENT_CALL
+        )
 
     def step(self, problem: Problem, state: TrimmedGradientState, *, key: Array | None) -> TrimmedGradientState:
         x = jax.tree.map(lambda a, g: (a - self.step_size * g).astype(a.dtype), state.x, state.gradient)
         evaluated = self._fields_at(problem, clip_rows(x, state.bounds))
-        return TrimmedGradientState(**evaluated, bounds=state.bounds, calls=state.calls + GRADIENT)
+        return TrimmedGradientState(**evaluated, bounds=state.bounds, calls=state.calls + ONE_GRADIENT_CALL)
 
     def _fields_at(self, problem: Problem, x: Factors) -> dict[str, Any]:
         """Evaluate the problem at `x`, and test whether the gradient is negligible beside the point."""
@@ -382,7 +384,7 @@ def trimmed_gradient(
 
 
 @accepts_solver_options("recovery:trimmed_gradient", data=("y", "rank"))
-@driver
+@accepts_run_options
 def robust_pca(
     y: npt.ArrayLike,
     rank: int,
@@ -433,8 +435,8 @@ def robust_pca(
 
     # The default method runs in NumPy. It needs concrete data, and none of the settings of gradient descent.
     uses_default_method = step_size is None and isinstance(incoherence, float) and incoherence == math.inf
-    uses_default_method = uses_default_method and not began_in_release(options.get("checkpoint"))
-    if uses_default_method and not (is_transformed() or is_traced((y, alpha, gamma, observed))):
+    uses_default_method = uses_default_method and not is_legacy_checkpoint(options.get("checkpoint"))
+    if uses_default_method and not (is_inside_jax_transform() or is_traced((y, alpha, gamma, observed))):
         return _solve_on_host(
             y, rank, alpha, gamma, observed, noise, steps, key, standardize, {**options, "stop": stop}
         )
@@ -444,7 +446,7 @@ def robust_pca(
     step_size = 0.5 if step_size is None else step_size
     observed = _convert_matrix(y, observed)[1]
     problem_type = cast(
-        type[RobustPCA], _ReleasedRobustPCA if began_in_release(options.get("checkpoint")) else RobustPCA
+        type[RobustPCA], _ReleasedRobustPCA if is_legacy_checkpoint(options.get("checkpoint")) else RobustPCA
     )
     problem = problem_type(y, rank, alpha, gamma=gamma, observed=observed)
 
@@ -456,7 +458,7 @@ def robust_pca(
         raise InputError("standardize", True, "False inside jit")
     units = np.where(column_sizes > 0, column_sizes, 1).astype(problem.y.dtype)
     solver = trimmed_gradient(step_size, incoherence=incoherence)
-    checked_key = check_key(key, "the initial point")
+    checked_key = as_random_key(key, "the initial point")
     names = getattr(y, "columns", None)
 
     def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
@@ -522,7 +524,7 @@ def _solve_on_host(
 
     # The loss and the structure are created only to check `alpha`, `gamma` and `rank`.
     Trimmed(0.1 if alpha is None else alpha, gamma)
-    warn_ignored("without `alpha`", gamma=alpha is None and gamma != 1.5)
+    warn_of_ignored_options("without `alpha`", gamma=alpha is None and gamma != 1.5)
     TwoFactors(rank).check(ObservedMatrix(rounded.shape, None))
     check_positive("noise", noise)
 

@@ -35,7 +35,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from ...core.algorithms.solver import GRADIENT, Solver, State, evaluate
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.errors import InputError, check_positive
 from ...core.objectives.problem import Problem
@@ -57,7 +57,7 @@ def scale_by_factor_grams() -> optax.GradientTransformation:
 
     def init(params: PyTree) -> optax.EmptyState:
         if not isinstance(params, Factors) and not (hasattr(params, "ndim") and params.ndim == 2):
-            raise InputError("params", trees.describe(params), "Factors(L, R), or one matrix of shape (n, r)")
+            raise InputError("params", trees.describe_array(params), "Factors(L, R), or one matrix of shape (n, r)")
         return optax.EmptyState()
 
     def update(updates: PyTree, state: optax.OptState, params: PyTree | None = None) -> tuple[PyTree, optax.OptState]:
@@ -90,7 +90,7 @@ class ScaledGradient(Solver):
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> State:
         _check_low_rank_problem(problem)
-        return State(**evaluate(problem, x), calls=GRADIENT)
+        return State(**evaluate(problem, x), calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:
         """Take a gradient step, preconditioned by the Gram matrices of the factors."""
@@ -98,7 +98,7 @@ class ScaledGradient(Solver):
         # The problem's gradient is the paper's divided by `unit`, and for one symmetric factor twice that.
         rate = self.step_size * problem.unit / (2 if isinstance(problem.structure, PSD) else 1)
         x = jax.tree.map(lambda a, d: (a - rate * d).astype(a.dtype), state.x, scaled)
-        return State(**evaluate(problem, x), calls=state.calls + GRADIENT)
+        return State(**evaluate(problem, x), calls=state.calls + ONE_GRADIENT_CALL)
 
 
 def _check_low_rank_problem(problem: Problem) -> None:

@@ -34,7 +34,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
-from ...core.algorithms.solver import GRADIENT, Solver, State
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.errors import InputError, check_count, check_positive
 from ...core.results.calls import Calls
@@ -77,12 +77,12 @@ class SingularValueProjection(Solver):
         width = min(n1, n2, problem.structure.rank + _EXTRA_VECTORS)
         block = jax.random.normal(jax.random.key(0), (n2, width), trees.real_dtype(x))
         block = block.at[:, : problem.structure.rank].set(x.right)
-        return self._state_at(problem, x, block, GRADIENT)
+        return self._state_at(problem, x, block, ONE_GRADIENT_CALL)
 
     def step(
         self, problem: Any, state: SingularValueProjectionState, *, key: Array | None
     ) -> SingularValueProjectionState:
-        return self._state_at(problem, state.following, state.block, state.calls + GRADIENT)
+        return self._state_at(problem, state.following, state.block, state.calls + ONE_GRADIENT_CALL)
 
     def _state_at(self, problem: Recovery, x: Factors, block: Array, calls: Calls) -> SingularValueProjectionState:
         """Evaluate the problem at `x`, and compute the next point: the truncated SVD of a gradient step on the matrix.

@@ -55,21 +55,21 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from ..._deprecated import accepts_solver_options
-from ...core.algorithms.solver import GRADIENT, Solver, State
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced, is_transformed
+from ...core.errors import InputError, check_choice, check_count, check_positive, is_inside_jax_transform, is_traced
 from ...core.results.status import Ending
 from ...core.running._job import (
-    driver,
+    accepts_run_options,
+    current_stop_reason,
     mark_if_stopped,
-    stopped_by,
 )
 from ...core.running.options import RecordOptions
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Scalar
-from ...parts.released_runs import began_in_release
+from ...parts.released_runs import is_legacy_checkpoint
 from ..losses import Absolute
 from ..operators import Operator, as_operator
 from ..problem import Recovery, check_problem
@@ -130,7 +130,7 @@ class SubGM(Solver):
         # In the paper the signal has the norm 1, and the entries of the measurement matrices have the variance 1.
         unit = {"geometric": 1, "spectral": 1, "loss": entry**2 / size, "constant": entry}[self.schedule]
         length = jnp.asarray(self.step_size, dtype) * unit
-        return SubGMState(**self._fields_at(problem, x, length, size), size=size, calls=GRADIENT)
+        return SubGMState(**self._fields_at(problem, x, length, size), size=size, calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: SubGMState, *, key: Array | None) -> SubGMState:
         """Take the step U ← U − η Q U, where Q is the subgradient with respect to UUᵀ, and η follows the schedule.
@@ -152,7 +152,7 @@ class SubGM(Solver):
         x = (state.x - step_size * (subgradient_matrix @ state.x)).astype(state.x.dtype)
         next_length = state.length * self.decay if self.schedule in _DECAYING else state.length
         fields = self._fields_at(problem, x, next_length, state.size)
-        return SubGMState(**fields, size=state.size, calls=state.calls + GRADIENT)
+        return SubGMState(**fields, size=state.size, calls=state.calls + ONE_GRADIENT_CALL)
 
     def _fields_at(self, problem: Any, x: Float[Array, "n r"], length: Array, size: Array) -> dict[str, Any]:
         """Return the state's fields at the factor `x` = U, for the next step's `length`.
@@ -258,13 +258,13 @@ def sign_rip(
     check_count("rank", rank, 1)
     check_count("samples", samples, 1)
     op = as_operator(op)
-    key = check_key(key, "the matrices")
+    key = as_random_key(key, "the matrices")
     PSD(rank).check(op)
 
     expected = f"numbers of the shape of the measurements, {op.out_shape}"
     s = jnp.zeros(op.out_shape) if noise is None else jnp.asarray(as_floats("noise", noise, expected))
     if s.shape != op.out_shape:
-        raise InputError("noise", trees.describe(s), expected)
+        raise InputError("noise", trees.describe_array(s), expected)
 
     # The formula is for measurement matrices whose entries have the variance 1.
     entry_size = jnp.sqrt(op.gain / op.count)
@@ -324,7 +324,7 @@ def subgradient(
 
 
 @accepts_solver_options("recovery:subgradient", data=("op", "y", "rank"))
-@driver
+@accepts_run_options
 def subgm_robust_recovery(
     op: Operator | PyTree,
     y: Array,
@@ -373,7 +373,7 @@ def subgm_robust_recovery(
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
     start = small_signs(alpha)
-    checked_key = check_key(key, "the initial point")
+    checked_key = as_random_key(key, "the initial point")
     has_defaults = step_size is None and decay is None and isinstance(stop, str)
     step_size = _DEFAULT_STEP_SIZE if step_size is None else step_size
     throw = options.pop("throw", False)
@@ -386,7 +386,7 @@ def subgm_robust_recovery(
 
     # There is a single run if the user chose the decay, for a checkpoint of an earlier release, and under JAX's
     # transformations. Otherwise the decay is slowed down until the signal has time to grow.
-    if decay is not None or began_in_release(options.get("checkpoint")) or is_transformed():
+    if decay is not None or is_legacy_checkpoint(options.get("checkpoint")) or is_inside_jax_transform():
         return run(problem, begin(problem, start, checked_key), solver, throw=throw, **settings)
     solve = functools.partial(_run_with_enough_time, start=start, solver=solver, settings=settings)
 
@@ -426,6 +426,6 @@ def _run_with_enough_time(problem: Recovery, start: Start, solver: SubGM, settin
         # Without a clear gain, go on only if the fit is still poor and the call has not been stopped.
         if longer_result.misfit <= result.misfit / 2:
             result = longer_result
-        elif result.status.converged or stopped_by():
+        elif result.status.converged or current_stop_reason():
             break
     return mark_if_stopped(result)

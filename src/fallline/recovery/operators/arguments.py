@@ -49,7 +49,7 @@ def as_plain(name: str, value: npt.ArrayLike, dtype: npt.DTypeLike | None = None
     try:
         return np.asarray(value, dtype)
     except (TypeError, ValueError, OverflowError):
-        raise InputError(name, trees.describe(value), "an array of numbers") from None
+        raise InputError(name, trees.describe_array(value), "an array of numbers") from None
 
 
 def as_indices(name: str, indices: npt.ArrayLike, below: int) -> Int[Array, " m"]:
@@ -57,7 +57,7 @@ def as_indices(name: str, indices: npt.ArrayLike, below: int) -> Int[Array, " m"
     array = cast(Array, as_plain(name, indices) if isinstance(indices, list | tuple) else indices)
     is_integer_array = hasattr(array, "dtype") and jnp.issubdtype(array.dtype, jnp.integer)
     if not is_integer_array or array.ndim != 1:
-        raise InputError(name, trees.describe(array), "integers of shape (m,)")
+        raise InputError(name, trees.describe_array(array), "integers of shape (m,)")
     if not len(array):
         raise InputError(name, "no entry", "at least one observed entry")
 

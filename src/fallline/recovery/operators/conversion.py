@@ -78,9 +78,9 @@ def as_operator(op: Operator | PyTree, name: str = "op") -> Operator:
         return wrapped
 
     expected = "an operator, a matrix of shape (m, n), an array of shape (m, *signal), or a Lineax operator"
-    rows = as_floats(name, op, expected, complex=True)
+    rows = as_floats(name, op, expected, allows_complex=True)
     if rows.ndim < 2:
-        raise InputError(name, trees.describe(op), expected)
+        raise InputError(name, trees.describe_array(op), expected)
     if rows.ndim == 2:
         return Dense(rows)
     return Dense(rows.reshape(len(rows), -1), signal=rows.shape[1:])

@@ -16,7 +16,7 @@ from jaxtyping import Array, Float
 
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, check_count, check_flag
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from .arguments import check_bytes, signal_shape
 from .operator import Operator
 
@@ -42,7 +42,9 @@ class Dense(Operator):
     is_complex: bool = eqx.field(static=True)
 
     def __init__(self, matrix: npt.ArrayLike, signal: tuple[int, ...] | None = None):
-        entries = as_floats("matrix", matrix, "a floating or complex array of shape (m, n)", ndim=2, complex=True)
+        entries = as_floats(
+            "matrix", matrix, "a floating or complex array of shape (m, n)", ndim=2, allows_complex=True
+        )
         if signal is not None:
             signal = signal_shape("signal", signal)
             if math.prod(signal) != entries.shape[1]:
@@ -179,7 +181,7 @@ def gaussian_measurements(
         raise InputError("dtype", dtype, "a floating or complex dtype")
     check_bytes("count", (count, *signal), dtype, instead="structured_sensing, which stores no matrix")
 
-    matrix = jax.random.normal(check_key(key, "the operator"), (count, math.prod(signal)), dtype)
+    matrix = jax.random.normal(as_random_key(key, "the operator"), (count, math.prod(signal)), dtype)
     if normalized:
         matrix = matrix / math.sqrt(count)
     return Dense(matrix, signal=None if len(signal) == 1 else signal)

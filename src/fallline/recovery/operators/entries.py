@@ -104,7 +104,7 @@ class Entries(Operator):
         self.rows = as_indices("rows", rows, below=n1)
         self.columns = as_indices("columns", columns, below=n2)
         if self.rows.shape != self.columns.shape:
-            raise InputError("columns", trees.describe(self.columns), f"as many as rows, {len(self.rows)}")
+            raise InputError("columns", trees.describe_array(self.columns), f"as many as rows, {len(self.rows)}")
 
         if is_traced((rows, columns)):
             self.by_row = None

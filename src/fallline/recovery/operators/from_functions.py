@@ -14,10 +14,10 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.errors import InputError, check_positive, in_one_line
-from ...core.objectives.host_calls import call_host
+from ...core.errors import InputError, check_positive, summarize_error
+from ...core.objectives.host_calls import call_on_host
 from ...core.objectives.host_functions import Flattener
-from ...core.tracing.program import Identity
+from ...core.tracing.program import IdentityKey
 from ...parts._number_types import Scalar
 from .arguments import signal_shape
 from .operator import Operator, check_adjoint
@@ -64,7 +64,7 @@ class FromFunctions(Operator):
         measurements = _try_function("forward", forward, x)
         backprojection = _try_function("backward", backward, measurements)
         if backprojection.shape != self.signal:
-            got = f"a function that returns {trees.describe(backprojection)}"
+            got = f"a function that returns {trees.describe_array(backprojection)}"
             raise InputError("backward", got, f"shape {self.signal}")
 
         # For the true adjoint, ⟨Ax, Ax⟩ = ⟨x, A*Ax⟩.
@@ -110,10 +110,10 @@ def _try_function(name: str, function: _Function, x: np.ndarray) -> np.ndarray:
     try:
         result = _to_numpy(function(x.copy()))
     except Exception as error:
-        raise InputError(name, f"a function that fails with {in_one_line(error)}", expected) from error
+        raise InputError(name, f"a function that fails with {summarize_error(error)}", expected) from error
     if not result.shape or not np.issubdtype(result.dtype, np.number):
         raise InputError(
-            name, f"a function that returns {trees.describe(result)}", "one that returns an array of numbers"
+            name, f"a function that returns {trees.describe_array(result)}", "one that returns an array of numbers"
         )
     return result
 
@@ -134,10 +134,10 @@ class _Linear:
             self.is_traceable = False
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Linear) and Identity(self.function) == Identity(other.function)
+        return isinstance(other, _Linear) and IdentityKey(self.function) == IdentityKey(other.function)
 
     def __hash__(self) -> int:
-        return hash(Identity(self.function))
+        return hash(IdentityKey(self.function))
 
     def __call__(self, x: Array, shape: tuple[int, ...], dtype: DTypeLike) -> Array:
         if self.is_traceable:
@@ -166,4 +166,6 @@ def on_host(function: _Function, like: Array | jax.ShapeDtypeStruct, x: Array) -
     def call_flat(vector: np.ndarray) -> np.ndarray:
         return output_layout.flatten(_to_numpy(function(input_layout.unflatten(vector))))
 
-    return trees.unflatten(call_host(call_flat, trees.flat_size(like), trees.flatten(x), written=(function,)), like)
+    return trees.unflatten(
+        call_on_host(call_flat, trees.flat_size(like), trees.flatten(x), user_functions=(function,)), like
+    )

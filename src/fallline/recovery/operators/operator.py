@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
-from ...core.compilation.compiling import one_off
+from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, is_traced
 from ...parts._number_types import Count
 
@@ -134,7 +134,7 @@ def check_adjoint(op: Operator, name: str = "op", most: float | None = None) -> 
         raise InputError(name, got, expected)
 
 
-@one_off
+@jit_run_once
 def row_norms(op: Operator) -> Float[Array, ...]:
     """Compute the squared norm of each row of the operator A, exactly if it is small, and else by an estimate.
 

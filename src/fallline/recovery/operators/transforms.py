@@ -14,9 +14,9 @@ from jaxtyping import Array, Float, Int
 
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import one_off
+from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, check_count, check_flag
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from .arguments import check_shape, signal_shape
 from .operator import Operator
 
@@ -33,9 +33,9 @@ class CodedDiffraction(Operator):
 
     def __init__(self, masks: Array | np.ndarray):
         expected = "a floating or complex array of shape (L, *signal)"
-        self.masks = as_floats("masks", masks, expected, complex=True)
+        self.masks = as_floats("masks", masks, expected, allows_complex=True)
         if self.masks.ndim < 2:
-            raise InputError("masks", trees.describe(self.masks), expected)
+            raise InputError("masks", trees.describe_array(self.masks), expected)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -66,7 +66,7 @@ class CodedDiffraction(Operator):
         # The inverse transform divides by n, the adjoint does not.
         return self.size * jnp.sum(self.masks * jnp.fft.ifftn(v, axes=self._axes), axis=0)
 
-    @one_off
+    @jit_run_once
     def squared_row_norms(self) -> Float[Array, "L ..."]:
         return jnp.sum(self._squares, axis=self._axes, keepdims=True)
 
@@ -164,7 +164,7 @@ def coded_diffraction(
     check_count("patterns", patterns, 1)
     check_flag("octanary", octanary)
     shape = signal_shape("shape", shape)
-    phase_key, magnitude_key = jax.random.split(check_key(key, "the operator"))
+    phase_key, magnitude_key = jax.random.split(as_random_key(key, "the operator"))
     masks_shape = (patterns, *shape)
     real_dtype = jax.dtypes.canonicalize_dtype(float)
 
@@ -186,7 +186,7 @@ def structured_sensing(key: Array | int, count: int, shape: tuple[int, int]) -> 
     if count > math.prod(shape):
         raise InputError("count", count, f"at most the entries of a matrix, {math.prod(shape)}")
 
-    sign_key, index_key = jax.random.split(check_key(key, "the operator"))
+    sign_key, index_key = jax.random.split(as_random_key(key, "the operator"))
     signs = jax.random.rademacher(sign_key, shape, jax.dtypes.canonicalize_dtype(float))
     indices = jax.random.permutation(index_key, math.prod(shape))[:count].astype(jnp.int32)
     return StructuredSensing(signs, chosen=indices)

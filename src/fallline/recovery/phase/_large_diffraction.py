@@ -19,8 +19,8 @@ import numpy as np
 import scipy
 from jaxtyping import Float, Inexact, PyTree
 
-from ...core.errors import check_count, check_positive, is_traced, is_transformed
-from ...core.running._job import map_points
+from ...core.errors import check_count, check_positive, is_inside_jax_transform, is_traced
+from ...core.running._job import using_point_transform
 from ...parts._threads import map_in_threads
 from ...parts.generators import generator
 from .._sweeps import Sweeps, resumes_state_without
@@ -124,7 +124,7 @@ def retrieve_on_host(
         return {"value": loss_unit * state.residual_norm**2 / 2, "gradient_norm": gradient_norm}
 
     first = _evaluate(patterns, start, patterns.zeros())
-    with map_points(lambda signal: patterns.signal_units * signal):
+    with using_point_transform(lambda signal: patterns.signal_units * signal):
         last = sweeps.run(first, descend, min(int(steps), _MAX_STEPS), has_settled, measure, lambda state: state.signal)
 
     misfit = last.residual_norm / data_norm
@@ -142,7 +142,7 @@ def _suits_host(op: CodedDiffraction, *arguments: object) -> bool:
     """Return whether the patterns are large, enough and concrete, and no checkpoint of the compiled method goes on."""
     if math.prod(op.out_shape) < _MIN_MEASUREMENTS or len(op.masks) < _MIN_MASKS:
         return False
-    is_concrete = not (is_transformed() or is_traced((op, arguments)))
+    is_concrete = not (is_inside_jax_transform() or is_traced((op, arguments)))
     return is_concrete and jax.default_backend() == "cpu" and not resumes_state_without("velocity")
 
 

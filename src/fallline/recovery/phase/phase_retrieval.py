@@ -59,19 +59,19 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import renamed_keywords
 from ...core.algorithms.optimizer import optimizer
-from ...core.algorithms.solver import GRADIENT, Solver, State, evaluate
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
-from ...core.errors import InputError, check_choice, check_flag, check_positive, is_traced, warn
+from ...core.errors import InputError, check_choice, check_flag, check_positive, is_traced, warn_user
 from ...core.results.calls import Calls
-from ...core.results.result import trial_runs
+from ...core.results.result import suppress_divergence_warnings
 from ...core.results.status import Ending
-from ...core.running._job import driver
+from ...core.running._job import accepts_run_options
 from ...core.running.options import RecordOptions
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Count, Scalar
 from ...parts.linalg import conjugate_gradient
-from ...parts.released_runs import began_in_release
+from ...parts.released_runs import is_legacy_checkpoint
 from .. import starts
 from .._gains import with_even_gains
 from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
@@ -119,7 +119,7 @@ class Alternating(Solver):
         return "alternating"
 
     def init(self, problem: Any, x: Array, *, key: Array | None) -> AlternatingState:
-        return AlternatingState(**evaluate(problem, x), calls=GRADIENT, products=jnp.int32(0))
+        return AlternatingState(**evaluate(problem, x), calls=ONE_GRADIENT_CALL, products=jnp.int32(0))
 
     def step(self, problem: Any, state: AlternatingState, *, key: Array | None) -> AlternatingState:
         """Fix the phases of the measurements A x, and solve the least-squares problem for x by conjugate gradients.
@@ -138,7 +138,7 @@ class Alternating(Solver):
         residual = -trees.flatten(state.gradient)
         solution, iterations = conjugate_gradient(apply_normal_matrix, start, residual, self.tolerance, self.most)
         evaluated = evaluate(problem, trees.unflatten(solution, state.x))
-        calls = state.calls + GRADIENT + Calls(gradient=iterations)
+        calls = state.calls + ONE_GRADIENT_CALL + Calls(gradient=iterations)
         return AlternatingState(**evaluated, calls=calls, products=state.products + iterations)
 
 
@@ -207,7 +207,7 @@ METHODS: dict[str, Method] = {
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def phase_retrieval(
     op: Operator | PyTree,
     y: Array,
@@ -255,7 +255,7 @@ def phase_retrieval(
     check_choice("method", method, METHODS)
     op = as_operator(op)
     definition = METHODS[method]
-    checked_key = check_key(key, "the initial point")
+    checked_key = as_random_key(key, "the initial point")
     start = definition.start if x0 is None else x0
     if real is not None:
         check_flag("real", real)
@@ -298,15 +298,17 @@ def phase_retrieval(
     if step_size is not None:
         return run(step_size)
     default_step_size = definition.own_step(real)
-    may_retry = method == "wirtinger" and not options.get("throw") and not began_in_release(options.get("checkpoint"))
+    may_retry = (
+        method == "wirtinger" and not options.get("throw") and not is_legacy_checkpoint(options.get("checkpoint"))
+    )
     if not may_retry:
         return run(default_step_size)
 
-    with trial_runs():
+    with suppress_divergence_warnings():
         solution = run(default_step_size)
     if is_traced(solution.status) or np.ndim(solution.status.code) or solution.status.ending != Ending.DIVERGED:
         return solution
-    warn(
+    warn_user(
         f"wirtinger diverged at step {int(solution.steps)} with step_size {default_step_size:g}; "
         f"run again with {_FALLBACK_STEP_SIZE:g}"
     )
@@ -326,7 +328,7 @@ def _warn_if_few(op: Operator, method: str, real: bool) -> None:
     definition = METHODS[method]
     if is_traced(count) or int(count) >= definition.enough(op.size, real):
         return
-    warn(
+    warn_user(
         f"y: {int(count)} measurements of {op.size} coordinates, {int(count) / op.size:.2g} of each, may be too few "
         f"for {method}: {definition.condition}"
     )

@@ -55,11 +55,11 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, Int
 
-from ...core.algorithms.solver import GRADIENT, State, evaluate
+from ...core.algorithms.solver import ONE_GRADIENT_CALL, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats, check_finite
-from ...core.errors import InputError, check_count, check_positive, is_traced, warn
-from ...core.running.setup import check_key
+from ...core.errors import InputError, check_count, check_positive, is_traced, warn_user
+from ...core.running.setup import as_random_key
 from ...parts._number_types import Scalar
 from ..losses import Intensity, square
 from ..operators import Dense, as_indices, as_plain
@@ -91,15 +91,15 @@ class RandomInitPhaseRetrieval(StepSolver):
     def init(self, problem: Any, x: Float[Array, " n"], *, key: Array | None) -> RandomInitState:
         _check_real_intensity_problem(problem, x)
         if self.signal is not None and np.shape(self.signal) != np.shape(x):
-            raise InputError("signal", trees.describe(self.signal), f"the shape of x0, {np.shape(x)}")
+            raise InputError("signal", trees.describe_array(self.signal), f"the shape of x0, {np.shape(x)}")
         measurement_count = math.prod(problem.op.out_shape)
         if measurement_count < problem.op.size:
-            warn(f"{measurement_count} measurements do not determine a signal of {problem.op.size} coordinates")
-        return RandomInitState(**self._fields_at(problem, x), calls=GRADIENT)
+            warn_user(f"{measurement_count} measurements do not determine a signal of {problem.op.size} coordinates")
+        return RandomInitState(**self._fields_at(problem, x), calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: RandomInitState, *, key: Array | None) -> RandomInitState:
         x = (state.x - self.step_size * state.gradient).astype(state.x.dtype)
-        return RandomInitState(**self._fields_at(problem, x), calls=state.calls + GRADIENT)
+        return RandomInitState(**self._fields_at(problem, x), calls=state.calls + ONE_GRADIENT_CALL)
 
     def _fields_at(self, problem: Any, x: Float[Array, " n"]) -> dict[str, Any]:
         """Evaluate the problem at `x`, and split `x` along and across the true signal if that is known."""
@@ -122,7 +122,7 @@ def _check_real_intensity_problem(problem: Recovery, x: npt.ArrayLike) -> None:
     if not isinstance(problem.loss, Intensity):
         raise InputError("problem", f"a Recovery with the loss {type(problem.loss).__name__}", "the loss Intensity")
     if jnp.iscomplexobj(x):
-        raise InputError("x0", trees.describe(x), "a real array: the method is for real signals")
+        raise InputError("x0", trees.describe_array(x), "a real array: the method is for real signals")
 
 
 def state_evolution(
@@ -145,7 +145,7 @@ def state_evolution(
     check_finite("alpha", along)
     check_finite("beta", across)
     if along.shape != across.shape:
-        raise InputError("beta", trees.describe(across), f"the shape of alpha, {along.shape}")
+        raise InputError("beta", trees.describe_array(across), f"the shape of alpha, {along.shape}")
 
     alphas = [along]
     betas = [across]
@@ -174,10 +174,10 @@ def leave_one_out(
     **Source:** Chen et al. (2019), the leave-one-out sequences.
     """
     check_problem(problem)
-    x0 = as_floats("x0", x0, f"an array of shape {problem.op.shape}", complex=True)
+    x0 = as_floats("x0", x0, f"an array of shape {problem.op.shape}", allows_complex=True)
     _check_real_intensity_problem(problem, x0)
     if np.shape(x0) != tuple(problem.op.shape):
-        raise InputError("x0", trees.describe(x0), f"an array of shape {problem.op.shape}")
+        raise InputError("x0", trees.describe_array(x0), f"an array of shape {problem.op.shape}")
     if not isinstance(solver, RandomInitPhaseRetrieval):
         raise InputError("solver", type(solver).__name__, "a solver from `random_init_phase_retrieval`")
     check_count("steps", steps, 0)
@@ -233,12 +233,12 @@ def random_signs(problem: Recovery, signal: Float[Array, " n"], key: Array) -> R
     """
     check_problem(problem)
     op = problem.op
-    key = check_key(key, "the signs")
+    key = as_random_key(key, "the signs")
     if not isinstance(op, Dense) or jnp.iscomplexobj(op.matrix):
         raise InputError("problem", f"a Recovery with {type(op).__name__} of {op.dtype}", "a real Dense operator")
     signal = as_floats("signal", signal, f"an array of shape {op.shape}")
     if np.shape(signal) != tuple(op.shape):
-        raise InputError("signal", trees.describe(signal), f"an array of shape {op.shape}")
+        raise InputError("signal", trees.describe_array(signal), f"an array of shape {op.shape}")
 
     # Replace each row's component along the signal by one of the same magnitude with a random sign.
     direction = jnp.reshape(signal, -1) / trees.norm(signal)
@@ -281,7 +281,7 @@ def random_init_phase_retrieval(step_size: float | None = None, signal: Any = No
         step_size = _DEFAULT_STEP_SIZE
     check_positive("step_size", step_size)
     if not is_traced(step_size) and step_size >= _RISKY_STEP_SIZE:
-        warn(f"step_size: {step_size:g} may diverge; take at most 0.2")
+        warn_user(f"step_size: {step_size:g} may diverge; take at most 0.2")
     if signal is not None:
         signal = as_floats("signal", signal, "a real floating array")
         if not is_traced(signal):

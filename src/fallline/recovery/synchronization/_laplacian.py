@@ -22,8 +22,8 @@ import numpy as np
 import scipy
 from jaxtyping import Inexact
 
-from ...core.running._host_loop import iterate
-from ...core.running._job import stopped_by
+from ...core.running._host_loop import run_host_loop
+from ...core.running._job import current_stop_reason
 from .groups import GROUPS
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def synchronize(
 
     # At a local minimum, the elements may wind around a cycle of the graph. Blocks with more columns have room to
     # unwind. Afterward, their d principal directions are rounded to the group again.
-    if not is_proved and steps_taken < steps and not stopped_by():
+    if not is_proved and steps_taken < steps and not current_stop_reason():
         wide_blocks = descend(_orthonormalize(eigenvectors)).x
         _, _, principal_axes = np.linalg.svd(wide_blocks.reshape(-1, wide_blocks.shape[2]), full_matrices=False)
         candidate = round_and_refine(wide_blocks @ _adjoint(principal_axes[:d]))
@@ -147,14 +147,14 @@ class _Laplacian:
 
     def descend(self, x: Blocks, tolerance: float, max_steps: int) -> tuple[_Point, int]:
         """Take steps from x in the host loop until they settle. Return the last point and the number of steps."""
-        loop = iterate(
+        loop = run_host_loop(
             "phase_synchronization",
             _Point(x, self.misfit(x), has_settled=False),
             lambda point, _: self.step(point, tolerance),
             max_steps,
             is_done=lambda point: point.has_settled,
-            measures=lambda point: {"value": self.total - point.misfit},
-            point=lambda point: point.x,
+            compute_metrics=lambda point: {"value": self.total - point.misfit},
+            get_point=lambda point: point.x,
         )
         return loop.state, loop.step
 

@@ -17,7 +17,7 @@ import numpy as np
 from jaxtyping import Array, Float, Inexact
 
 from ...core.arrays import trees
-from ...core.compilation.compiling import QuickProgram
+from ...core.compilation.compiling import QuickCompileJit
 from ...parts.linalg import Lanczos, extend_lanczos, lanczos_gap, tridiagonal_eigh
 
 __all__ = ["dual_bound"]
@@ -121,4 +121,4 @@ def _project_out(x: _Blocks, v: Inexact[Array, "n d 1"]) -> Inexact[Array, "n d 
     return v - jnp.einsum("nab,bc->nac", x, jnp.einsum("nab,nac->bc", jnp.conj(x), v)) / len(x)
 
 
-_compiled_extend = QuickProgram(_extend, ())
+_compiled_extend = QuickCompileJit(_extend, ())

@@ -51,11 +51,11 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Complex, Float, Int, PyTree
 
-from ...core.compilation.compiling import QuickProgram, one_off
+from ...core.compilation.compiling import QuickCompileJit, jit_run_once
 from ...core.errors import check_count, check_positive
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._job import driver, stopped_by
+from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
 from ...parts.endings import ended
 from ...parts.generators import generator
@@ -115,7 +115,7 @@ class Aligned(Result):
         return self.summary(str(self.status), f"{self.agreement:.0%} of the pairs agree", wrong)
 
 
-@driver
+@accepts_run_options
 def joint_alignment(
     first: npt.ArrayLike,
     second: npt.ArrayLike,
@@ -248,7 +248,7 @@ def _judge_answer(
     column for each difference, and `answer_log_likelihoods` its entries at the answer's differences.
     """
     # An interruption or a spent budget takes precedence.
-    early_stop = stopped_by()
+    early_stop = current_stop_reason()
     if early_stop:
         return ended("joint_alignment", early_stop, run.steps)
 
@@ -274,7 +274,7 @@ def _leading_eigenpairs(matrix: PairScores, starts: Complex[Array, "frequencies 
     return jax.vmap(solve_frequency)(matrix.spectra, starts)
 
 
-@one_off
+@jit_run_once
 def _low_rank_column(matrix: PairScores, eigenvalues: Array, eigenvectors: Array, item: Array) -> Float[Array, "n m"]:
     """Return an item's column in the approximation of the scaled matrix by one eigenvector for each frequency."""
     waves = eigenvalues[:, None] * eigenvectors * jnp.conj(eigenvectors[:, item])[:, None]
@@ -288,8 +288,8 @@ def _vote(matrix: PairScores, z: Float[Array, "n m"]) -> tuple[Int[Array, " n"],
     return labels, matrix(jax.nn.one_hot(labels, matrix.labels, dtype=z.dtype))
 
 
-_compiled_leading_eigenpairs = QuickProgram(_leading_eigenpairs, ())
-_compiled_vote = QuickProgram(_vote, ())
+_compiled_leading_eigenpairs = QuickCompileJit(_leading_eigenpairs, ())
+_compiled_vote = QuickCompileJit(_vote, ())
 
 
 def _estimate_inverse_temperature(

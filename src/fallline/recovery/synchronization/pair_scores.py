@@ -102,7 +102,7 @@ def as_scores(
     j = np.asarray(as_indices("second", second, _MAX_ITEMS))
     differences = as_plain("differences", differences)
     if i.shape != j.shape or differences.shape[:1] != i.shape:
-        got = f"{trees.describe(differences)} with first {trees.describe(i)} and second {trees.describe(j)}"
+        got = f"{trees.describe_array(differences)} with first {trees.describe_array(i)} and second {trees.describe_array(j)}"
         raise InputError("differences", got, "one for each pair")
     if np.any(i == j):
         item = i[i == j][0]
@@ -136,7 +136,9 @@ def _score_differences(differences: np.ndarray, labels: int | None, noise: npt.A
     assert labels is not None
     are_integers = differences.ndim == 1 and differences.dtype.kind in "iu"
     if not are_integers or np.min(differences) < 0 or np.max(differences) >= labels:
-        raise InputError("differences", trees.describe(differences), f"integers from 0 to {labels - 1}, or scores")
+        raise InputError(
+            "differences", trees.describe_array(differences), f"integers from 0 to {labels - 1}, or scores"
+        )
 
     possible = np.arange(int(labels))
     errors = (possible[:, None] - possible) % labels  # by the observed and the true difference
@@ -149,7 +151,7 @@ def _score_errors(noise: npt.ArrayLike | None, labels: int) -> Float[np.ndarray,
         return np.eye(labels)[0]
     probabilities = np.asarray(as_floats("noise", noise, f"{labels} probabilities", ndim=1), np.float64)
     if len(probabilities) != labels or np.min(probabilities) <= 0:
-        raise InputError("noise", trees.describe(probabilities), f"{labels} probabilities, all above 0")
+        raise InputError("noise", trees.describe_array(probabilities), f"{labels} probabilities, all above 0")
     return np.log(probabilities)
 
 

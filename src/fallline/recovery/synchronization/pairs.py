@@ -145,15 +145,15 @@ def _read_blocks(name: str, value: npt.ArrayLike) -> tuple[np.ndarray, int, int]
     if is_traced(value):
         raise InputError(name, "a traced array", "numbers; inside jit use projected_power")
 
-    blocks = np.asarray(as_floats(name, value, _EXPECTED, complex=True))
+    blocks = np.asarray(as_floats(name, value, _EXPECTED, allows_complex=True))
     n = len(np.atleast_1d(blocks))
     d = blocks.shape[-1] if blocks.ndim == 4 else 1
 
     expected_shape = (n, n) if d == 1 else (n, n, d, d)
     if n < 2 or blocks.shape != expected_shape:
-        raise InputError(name, trees.describe(blocks), _EXPECTED)
+        raise InputError(name, trees.describe_array(blocks), _EXPECTED)
     if d > 1 and np.iscomplexobj(blocks):
-        raise InputError(name, trees.describe(blocks), "real blocks")
+        raise InputError(name, trees.describe_array(blocks), "real blocks")
     return blocks, n, d
 
 
@@ -174,7 +174,7 @@ def _read_sparse_pairs(name: str, value: PyTree) -> Pairs:
     j = entries.col[is_pair]
     check_connected(name, i, j, n)
 
-    values = np.asarray(as_floats(name, entries.data[is_pair], _EXPECTED, complex=True))
+    values = np.asarray(as_floats(name, entries.data[is_pair], _EXPECTED, allows_complex=True))
     scale = float(np.max(np.abs(values)))
     _check_hermitian(name, float(abs(value - value.conj().T).max()) / scale, values)
 

@@ -54,13 +54,13 @@ from jaxtyping import Array, Float, Inexact, PyTree
 
 from ..._deprecated import renamed_keywords
 from ...core.arrays import trees
-from ...core.compilation.compiling import QuickProgram
+from ...core.compilation.compiling import QuickCompileJit
 from ...core.errors import InputError, check_choice, check_nonnegative
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._job import driver, stopped_by
+from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
-from ...core.running.setup import check_key
+from ...core.running.setup import as_random_key
 from ...parts.endings import ended
 from ...parts.generators import generator
 from ...parts.linalg import leading_eigenpairs
@@ -119,7 +119,7 @@ class Synchronized(Result):
 
 
 @renamed_keywords(init="x0")
-@driver
+@accepts_run_options
 def phase_synchronization(
     pairs: PyTree,
     group: str | None = None,
@@ -169,7 +169,7 @@ def phase_synchronization(
     if shift is not None:
         check_nonnegative("shift", shift)
     check_ending(tolerance, steps)
-    prng_key = check_key(key, "phase_synchronization")
+    prng_key = as_random_key(key, "phase_synchronization")
     rng = generator(prng_key, "phase_synchronization")
 
     def run_power_method() -> Estimate:
@@ -189,7 +189,7 @@ def phase_synchronization(
 
     # Hubs and uneven weights hide long paths from the bandwidth, so the Laplacian is still tried after a failure.
     estimate = run_power_method()
-    if not estimate.is_proved and not stopped_by() and matrix_bandwidth <= _MAX_BANDWIDTH:
+    if not estimate.is_proved and not current_stop_reason() and matrix_bandwidth <= _MAX_BANDWIDTH:
         second_estimate = synchronize(sparse, d, group, tolerance, steps, rng)
         if second_estimate.is_proved or second_estimate.value > estimate.value:
             estimate = second_estimate
@@ -231,7 +231,7 @@ def _judge_estimate(estimate: Estimate, noise: float) -> Status:
     `noise` is the estimated noise level, which is about 0.5 for random pairs. An interruption or a spent budget takes
     precedence over all other endings.
     """
-    early_stop = stopped_by()
+    early_stop = current_stop_reason()
     cause = ""
     if early_stop:
         ending = early_stop
@@ -336,8 +336,8 @@ def _min_eigenvalue(matrix: PairMatrix, random_blocks: Inexact[Array, "n d d"]) 
     return -leading_vector(lambda v: -matrix(v), random_blocks[:, :, :1])[0]
 
 
-_compiled_spectral_start = QuickProgram(_spectral_start, ())
-_compiled_min_eigenvalue = QuickProgram(_min_eigenvalue, ())
+_compiled_spectral_start = QuickCompileJit(_spectral_start, ())
+_compiled_min_eigenvalue = QuickCompileJit(_min_eigenvalue, ())
 
 
 def _estimate_noise(agreement: float, pairs: int, items: int) -> float:

@@ -38,14 +38,22 @@ import numpy.typing as npt
 from jax.tree_util import Partial
 from jaxtyping import Array, Bool, Float, Int
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.compilation.compiling import sized
-from ...core.errors import InputError, check_count, check_nonnegative, guard, is_traced, is_transformed
+from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.errors import (
+    InputError,
+    call_or_raise_input_error,
+    check_count,
+    check_nonnegative,
+    is_inside_jax_transform,
+    is_traced,
+)
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running import _host_loop
-from ...core.running._job import driver, early_ending, stop_flags
+from ...core.running._job import accepts_run_options, stop_flags, termination_from_flags
 from ...core.running.options import WatchOptions, check_options
 from ...parts._number_types import Count, Scalar
 from ...parts.endings import converged_if
@@ -78,7 +86,7 @@ class PowerRun(eqx.Module, Result):
 
     @property
     def status(self) -> Status:
-        otherwise = early_ending(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
+        otherwise = termination_from_flags(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
         return converged_if("projected_power", self.settled, self.steps, otherwise)
 
     @property
@@ -100,7 +108,7 @@ class PowerRun(eqx.Module, Result):
         return self.summary(f"{ending} at step {int(self.steps)}, {change}")
 
 
-@driver
+@accepts_run_options
 def projected_power(
     matrix: npt.ArrayLike | Map,
     project: Map,
@@ -129,15 +137,15 @@ def projected_power(
     **Raises:** `InputError` where an argument cannot be used.
     """
     check_options(options, WatchOptions)
-    start = jnp.asarray(as_floats("x0", x0, "a floating or complex array", complex=True))
+    start = jnp.asarray(as_floats("x0", x0, "a floating or complex array", allows_complex=True))
     if callable(matrix):
         product = matrix
     else:
         n = len(start) if start.ndim else 1
         expected = f"a function, or a matrix of shape (n, n), where x0 has n = {n} rows"
-        entries = np.asarray(as_floats("matrix", matrix, expected, ndim=2, complex=True))
+        entries = np.asarray(as_floats("matrix", matrix, expected, ndim=2, allows_complex=True))
         if start.ndim not in (1, 2) or entries.shape != (n, n):
-            raise InputError("matrix", trees.describe(entries), expected)
+            raise InputError("matrix", trees.describe_array(entries), expected)
         start = start.astype(jnp.result_type(start, entries))
         product = Partial(_multiply, Rows(entries))
 
@@ -172,7 +180,7 @@ def iterate(product: Map, project: Map, x0: Array, shift: Scalar, tolerance: Sca
     tolerance_array = np.asarray(tolerance, dtype)
     product = _as_pytree(product)
     project = _as_pytree(project)
-    if is_transformed():
+    if is_inside_jax_transform():
         return _run(product, project, x0, shift_array, tolerance_array, np.int32(steps))
 
     def run_chunk(previous: PowerRun, limit: int) -> PowerRun:
@@ -186,7 +194,7 @@ def iterate(product: Map, project: Map, x0: Array, shift: Scalar, tolerance: Sca
     # Before the first step: the point x0, no steps, an infinite change, and not settled.
     unknown_values = np.full(2, np.nan)
     start = PowerRun(*jax.device_put((x0, np.int32(0), np.full_like(shift_array, np.inf), np.False_, unknown_values)))
-    loop = _host_loop.iterate(
+    loop = _host_loop.run_host_loop(
         "projected_power",
         start,
         run_chunk,
@@ -194,8 +202,8 @@ def iterate(product: Map, project: Map, x0: Array, shift: Scalar, tolerance: Sca
         chunk=_STEPS_PER_CHUNK,
         count=lambda run: int(run.steps),
         is_done=lambda run: bool(run.settled) or math.isnan(run.change),
-        measures=lambda run: {"value": float(np.asarray(run.values)[1]), "change": float(run.change)},
-        point=lambda run: run.x,
+        compute_metrics=lambda run: {"value": float(np.asarray(run.values)[1]), "change": float(run.change)},
+        get_point=lambda run: run.x,
     )
 
     # Record whether the run was interrupted or ran out of time.
@@ -209,12 +217,14 @@ def _as_pytree(function: Map) -> Map:
 
 def _check_map(argument: str, function: Map, x0: Array) -> None:
     """Require a function that keeps the shape of x0, and does not make a real point complex."""
-    output = guard(argument, "a function", lambda: jax.eval_shape(function, x0))
+    output = call_or_raise_input_error(argument, "a function", lambda: jax.eval_shape(function, x0))
     if getattr(output, "shape", None) != x0.shape or (jnp.iscomplexobj(output) and not jnp.iscomplexobj(x0)):
-        raise InputError(argument, f"a function to {trees.describe(output)}", f"one to {trees.describe(x0)}, as x0 is")
+        raise InputError(
+            argument, f"a function to {trees.describe_array(output)}", f"one to {trees.describe_array(x0)}, as x0 is"
+        )
 
 
-@sized
+@jit_adaptive_effort
 def _run(product: Map, project: Map, x0: Array, shift: Array, tolerance: Array, max_steps: Array) -> PowerRun:
     """Iterate x ← project(product(x) + shift · x) in one compiled loop, from the projection of `x0`.
 
@@ -239,3 +249,6 @@ def _run(product: Map, project: Map, x0: Array, shift: Array, tolerance: Array, 
     final = jax.lax.while_loop(should_continue, step, start)
     values = jax.lax.map(lambda x: jnp.real(jnp.vdot(x, product(x))), jnp.stack([start.x, final.x]))
     return PowerRun(final.x, final.steps, final.change, final.settled, values)
+
+
+serve_old_names(__name__)
