@@ -60,8 +60,8 @@ class CompiledSolver:
     def solve_differentiably(self, checkpoint: Checkpoint | str | Path | None) -> Solution:
         """Solve the problem inside `jit`, `vmap` or a derivative, and return a solution that JAX can differentiate.
 
-        The iterations run on a copy of the problem without gradients. `attach_implicit_derivatives` then gives the solution its derivative
-        with respect to the problem's data, by the implicit function theorem.
+        The iterations run on a copy of the problem without gradients. `attach_implicit_derivatives` then gives the
+        solution its derivative with respect to the problem's data, by the implicit function theorem.
         """
         prepared = self.prepared
         method = self.method
@@ -73,8 +73,8 @@ class CompiledSolver:
         options = self.options if has_history else dataclasses.replace(self.options, record=())
         solution = loop.run(detached, start, method, steps=self.steps, checkpoint=checkpoint, **vars(options))
 
-        # No certificate can run in traced code, so cheap tests correct the status. `falls_beyond_newton_step` finds lower values
-        # past a point where the method's own test has converged, as at an inflection point.
+        # No certificate can run in traced code, so cheap tests correct the status. `falls_beyond_newton_step` finds
+        # lower values past a point where the method's own test has converged, as at an inflection point.
         if isinstance(method, InteriorPoint):
             solution = _mark_infeasible(solution)
         else:

@@ -160,7 +160,8 @@ class IterationMonitor:
     """Records the iterations of one run, and decides when it ends.
 
     A method calls the monitor with its initial point and after each iteration, and returns if the answer is true.
-    If it finds a `restart_state`, it continues from that. Wherever its state is complete, it calls `mark_restart_point`.
+    If it finds a `restart_state`, it continues from that. Wherever its state is complete, it calls
+    `mark_restart_point`.
     """
 
     def __init__(
@@ -375,7 +376,8 @@ class IterationMonitor:
         """Return whether a constrained run has oscillated about one value, without getting nearer stationary.
 
         The test is made at the end of each window of `_STALL_WINDOW` iterations, from the second one on. A row of
-        `self.history_rows` begins with an iteration's value and its stationarity, the norm of the Lagrangian's gradient.
+        `self.history_rows` begins with an iteration's value and its stationarity, the norm of the Lagrangian's
+        gradient.
         """
         ends_later_window = self.step % _STALL_WINDOW == 0 and self.step >= 2 * _STALL_WINDOW
         if self.problem.constraints is None or not ends_later_window:

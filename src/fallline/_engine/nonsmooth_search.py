@@ -169,9 +169,9 @@ class _PenaltyBFGS:
     def run_round(self, seed: int) -> float:
         """Run BFGS from a random point near the best one until its line search fails.
 
-        Return the norm of its last gradient. BFGS works in the scaled variables x / units, and `self.best_point` is updated
-        on the way. In the update of the inverse Hessian, s is the scaled step and y the change of the gradient (Nocedal
-        and Wright, (6.17)).
+        Return the norm of its last gradient. BFGS works in the scaled variables x / units, and `self.best_point` is
+        updated on the way. In the update of the inverse Hessian, s is the scaled step and y the change of the gradient
+        (Nocedal and Wright, (6.17)).
         """
         self._choose_units()
         x = self._perturb(self.best_point, seed)
@@ -197,8 +197,8 @@ class _PenaltyBFGS:
     def _line_search(self, current: _MeritPoint, direction: np.ndarray) -> _MeritPoint | None:
         """Return a point along a direction in the scaled variables that meets the weak Wolfe conditions, or None.
 
-        The function is the merit: the objective plus its penalties. `wolfe_line_search` chooses the step lengths, and calls
-        `differentiate` only on a trial whose value it accepts.
+        The function is the merit: the objective plus its penalties. `wolfe_line_search` chooses the step lengths, and
+        calls `differentiate` only on a trial whose value it accepts.
         """
         slope = float(current.gradient @ direction)
         if not slope < 0:
@@ -225,8 +225,8 @@ class _PenaltyBFGS:
 def nonsmooth_search(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     """Run BFGS on an exact penalty function from `x`, with restarts until it is feasible and stops improving.
 
-    The `monitor` records the best point after each iteration and may end the run, in which case `search.report_best_point` returns
-    True. After a round that ends infeasible, the penalties are raised.
+    The `monitor` records the best point after each iteration and may end the run, in which case
+    `search.report_best_point` returns True. After a round that ends infeasible, the penalties are raised.
     """
     monitor.may_stall = False  # the best value stagnates while the inverse Hessian learns the kinks
     search = _PenaltyBFGS(problem, x, monitor)

@@ -114,8 +114,8 @@ class DefaultSolver:
         """Complete a run: continue it if it was cut short, certify its end, and leave saddles. Return the result.
 
         If that neither converges nor is stopped by the user, the plan's second algorithm is tried with the remaining
-        steps. The first algorithm has a lower step limit for that reason. `self.run_algorithm(start, steps, before)` continues
-        the history of the run `before`.
+        steps. The first algorithm has a lower step limit for that reason. `self.run_algorithm(start, steps, before)`
+        continues the history of the run `before`.
         """
         first_limit = self._first_algorithm_step_limit(run.x)
         if run.status.ending is Ending.STEP_LIMIT and run.steps < first_limit:
@@ -152,8 +152,9 @@ class DefaultSolver:
     ) -> Run:
         """Run one algorithm from `start` for at most `steps` iterations, without a certificate.
 
-        The result continues the history and the step count of the run `previous_run`. By default the problem's plan chooses
-        the algorithm. A tentative run may be discarded, so the callback `each_step` and the checkpoints do not show it.
+        The result continues the history and the step count of the run `previous_run`. By default the problem's plan
+        chooses the algorithm. A tentative run may be discarded, so the callback `each_step` and the checkpoints do not
+        show it.
         """
         problem = self.problem
         start = problem.inside(start)

@@ -67,10 +67,12 @@ class BatchedFunction:
     """Evaluates a function at rows of flat points. `calls` counts the points, and `num_undefined` those with NaN.
 
     **Arguments:** `argument` — the name of the function's parameter in error messages; `point` — converts a flat point
-    to what the function takes; `vectorized` — whether it takes arrays with a last axis of points, as in SciPy; `should_stop` —
-    once true, a function that is called point by point is not called again, and its remaining values are infinite.
+    to what the function takes; `vectorized` — whether it takes arrays with a last axis of points, as in SciPy;
+    `should_stop` — once true, a function that is called point by point is not called again, and its remaining values
+    are infinite.
 
-    `has_returned_jax_array` says whether the last result was an array of JAX. The caller may then set `compiled_evaluation`.
+    `has_returned_jax_array` says whether the last result was an array of JAX. The caller may then set
+    `compiled_evaluation`.
     """
 
     def __init__(
@@ -85,9 +87,9 @@ class BatchedFunction:
     ):
         """Store how to evaluate `function` at many points, and check that the options fit together.
 
-        `unflatten` converts a flat point to what the function takes, and `argument_name` is the function's name among the
-        caller's parameters, for error messages. `workers` evaluate points in parallel, while a `vectorized` function
-        takes all in one call. Once `stop()` is true, calls point by point are skipped.
+        `unflatten` converts a flat point to what the function takes, and `argument_name` is the function's name among
+        the caller's parameters, for error messages. `workers` evaluate points in parallel, while a `vectorized`
+        function takes all in one call. Once `stop()` is true, calls point by point are skipped.
         """
         check_flag("vectorized", vectorized)
         self._map = make_parallel_map(workers)
@@ -111,8 +113,8 @@ class BatchedFunction:
     def __call__(self, points: Points) -> Values:
         """Return the function's value at each row of `points`, and count the calls and the NaN values.
 
-        Once `self.should_stop()` is true, the remaining points may be skipped, and get infinity. An exception of the user's
-        function is raised as an `InputError`.
+        Once `self.should_stop()` is true, the remaining points may be skipped, and get infinity. An exception of the
+        user's function is raised as an `InputError`.
         """
         try:
             values = self._evaluate(points)

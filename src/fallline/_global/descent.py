@@ -24,8 +24,8 @@ class _StopDescent(Exception):
 def run_local_descent(objective: CubeObjective, start: Point) -> None:
     """Run L-BFGS-B from a point of the unit cube, and append its lowest (value, point) to `objective.local_minima`.
 
-    `_DescentObjective` supplies the scaled values and the gradients by differences, and remembers the lowest point. It ends the
-    run by raising `_StopDescent`, for example when it stalls above the best value of the whole search.
+    `_DescentObjective` supplies the scaled values and the gradients by differences, and remembers the lowest point. It
+    ends the run by raising `_StopDescent`, for example when it stalls above the best value of the whole search.
     """
     from scipy import optimize
 

@@ -167,8 +167,8 @@ def _run_cma_es(
 ) -> Point:
     """Run CMA-ES from `start` with this initial standard deviation, and return the best point of its last generation.
 
-    The population is `population_factor` times the default one. The run ends when its values stall, or when the population has
-    collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy.
+    The population is `population_factor` times the default one. The run ends when its values stall, or when the
+    population has collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy.
     """
     from cmaes import CMA
 

@@ -85,8 +85,8 @@ def _choose_sample_size(dimension: int, calls: int) -> int:
 def _explore_and_finish(objective: CubeObjective, random: np.random.Generator) -> None:
     """Share most of the calls equally among the search methods, and spend the rest on refining the best point.
 
-    `objective` keeps the best point. It raises `BudgetSpent` once its calls reach `objective.max_calls`, which ends each of
-    the two endless loops.
+    `objective` keeps the best point. It raises `BudgetSpent` once its calls reach `objective.max_calls`, which ends
+    each of the two endless loops.
     """
     budget = objective.max_calls
     objective.max_calls = max(objective.calls, budget - int(_FINISH_FRACTION * budget))

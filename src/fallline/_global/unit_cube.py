@@ -78,8 +78,8 @@ class CubeObjective:
     def __call__(self, points: Points) -> Values:
         """Return the values at rows of points of the unit cube, with infinity for NaN, and keep the best point so far.
 
-        `BudgetSpent` is raised if `_should_stop()` is true, or if the limit of calls does not cover all points. In that case
-        those that it covers are evaluated first.
+        `BudgetSpent` is raised if `_should_stop()` is true, or if the limit of calls does not cover all points. In that
+        case those that it covers are evaluated first.
         """
         affordable = points[: self.max_calls - self.calls]
         is_first_batch = self.calls == 0  # always evaluated, so that a search has a result

@@ -99,8 +99,9 @@ class LowerLevel:
     def minimize(self, preconditioner_factor: PreconditionerFactor) -> _Newton:
         """Minimize the lower objective g in y by Newton's steps, each halved until it lowers g. Return the last state.
 
-        The Newton systems are solved by conjugate gradients. `preconditioner_factor` is the factor P of their preconditioner P Pᵀ, or
-        None. The state has the best `y`, the next `step` from there, and whether the iteration converged (`is_solved`).
+        The Newton systems are solved by conjugate gradients. `preconditioner_factor` is the factor P of their
+        preconditioner P Pᵀ, or None. The state has the best `y`, the next `step` from there, and whether the iteration
+        converged (`is_solved`).
         """
         rounding = _ROUNDING_EPSILONS * self.eps
 
@@ -144,8 +145,8 @@ class LowerLevel:
     def solve(self, preconditioner_factor: PreconditionerFactor) -> LowerSolution:
         """Minimize the lower objective g over y, and compute the hypergradient of the upper objective f there.
 
-        By implicit differentiation it is ∇_x f − ∇²_xy g · z, where z solves ∇²_yy g · z = ∇_y f. `preconditioner_factor` is the factor
-        P of the preconditioner P Pᵀ for the linear systems, or None.
+        By implicit differentiation it is ∇_x f − ∇²_xy g · z, where z solves ∇²_yy g · z = ∇_y f.
+        `preconditioner_factor` is the factor P of the preconditioner P Pᵀ for the linear systems, or None.
         """
         problem = self.problem
         newton = self.minimize(preconditioner_factor)

@@ -130,7 +130,8 @@ class _Penalty(Solver):
         calls = Calls(upper_gradient=0, lower_gradient=0)
         curvatures = None
         if self.lower_step_size is None:
-            # The gradients are pairs (in x, in y). `estimate_max_curvature` takes `NUM_POWER_ITERATIONS` power iterations.
+            # The gradients are pairs (in x, in y). `estimate_max_curvature` takes `NUM_POWER_ITERATIONS` power
+            # iterations.
             upper_rows = problem.curvature_rows(problem.upper_data)
             lower_rows = problem.curvature_rows(problem.lower_data)
             upper_curvature, _ = estimate_max_curvature(lambda y: problem.upper_gradient(outer, y, upper_rows)[1], y)
@@ -164,7 +165,8 @@ class _Penalty(Solver):
         refreshing it.
 
         γ is the user's if there is one, in which case no curvatures were measured. Otherwise it is half the inverse of
-        the largest curvature of σ f + g with its proximal term. The preconditioner is refreshed every `REFRESH_INTERVAL` steps.
+        the largest curvature of σ f + g with its proximal term. The preconditioner is refreshed every
+        `REFRESH_INTERVAL` steps.
         """
         if state.curvatures is None:
             assert self.lower_step_size is not None
@@ -176,7 +178,8 @@ class _Penalty(Solver):
             state.metric, _make_penalized_gradient(problem, x, sigma, proximal_weight), y, is_due
         )
 
-        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no preconditioner is used.
+        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no
+        # preconditioner is used.
         max_curvature = preconditioned_curvature(
             metric, problem.batch_size, lower_curvature + sigma * upper_curvature + proximal_weight / 2
         )

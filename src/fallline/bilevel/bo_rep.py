@@ -163,7 +163,8 @@ class BoRep(Solver):
             metric = compute_preconditioner(lower_gradient, y, is_wanted=jnp.isinf(self.radius))
             calls += Calls(lower_gradient=0 if metric is None else NUM_INITIAL_HESSIANS * len(metric.root))
 
-        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no preconditioner is used.
+        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no
+        # preconditioner is used.
         rate = _choose_rate(
             self.lower_step_size, preconditioned_curvature(metric, problem.batch_size, largest_curvature)
         )

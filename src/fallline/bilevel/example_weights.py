@@ -336,8 +336,8 @@ def _bound_curvature(rows: Float[Array, "n d"], weights: Float[Array, " n"]) -> 
 def _fit_weighted_softmax(rows: Array, labels: Array, weights: Array, classes: int) -> Model:
     """Fit the softmax regression for fixed weights of the rows, by Nesterov's accelerated gradient descent.
 
-    The model is a pair (slopes, offsets). The slopes have a ridge penalty of strength `FITTING_RIDGE`, which is also the
-    strong convexity that sets the momentum.
+    The model is a pair (slopes, offsets). The slopes have a ridge penalty of strength `FITTING_RIDGE`, which is also
+    the strong convexity that sets the momentum.
     """
 
     def objective(model: Model) -> Array:
@@ -365,8 +365,8 @@ def _solve_bilevel(data: _Data, key: Array, classes: int) -> tuple[Array, Model,
     """Learn the examples' weights by the bilevel solver BO-REP, once with all trusted rows and once without each fold.
 
     The runs advance side by side, on a leading axis of the states, with the run on all trusted rows first. Each point
-    is a pair (logits of the weights, model). Return that first run's weights and model, the marks of `_evaluate_runs` for
-    the correctly classified trusted rows, and the number of steps.
+    is a pair (logits of the weights, model). Return that first run's weights and model, the marks of `_evaluate_runs`
+    for the correctly classified trusted rows, and the number of steps.
     """
     data = jax.device_put(data)
     solver, states = _start_runs(data, key, classes=classes)

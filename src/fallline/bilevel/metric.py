@@ -74,8 +74,9 @@ def improve_preconditioner_factor(
 def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Array = True) -> Metric | None:
     """Compute a preconditioner P Pᵀ ≈ H⁻¹, for the Hessian H at y of the function with this `gradient`.
 
-    Return None if y is a scalar or has more than `MAX_PRECONDITIONED_SIZE` entries. The result is marked as used only if it `is_wanted`,
-    and H is positive definite and badly conditioned. Otherwise its factor P (`root`) is the identity.
+    Return None if y is a scalar or has more than `MAX_PRECONDITIONED_SIZE` entries. The result is marked as used only
+    if it `is_wanted`, and H is positive definite and badly conditioned. Otherwise its factor P (`root`) is the
+    identity.
     """
     size = trees.flat_size(y)
     if not 1 < size <= MAX_PRECONDITIONED_SIZE:

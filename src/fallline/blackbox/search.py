@@ -200,8 +200,8 @@ def _compare_runs(
     """Build the result from the best point of each run. The search has converged if most of the planned runs agree.
 
     `outcomes` are the runs that took place, each with its lowest point first and the values of its initial,
-    space-filling `sample_values`. `function` has counted the calls. `early_ending` is the reason why the search was stopped
-    from outside, such as Ctrl-C or a time limit, or None.
+    space-filling `sample_values`. `function` has counted the calls. `early_ending` is the reason why the search was
+    stopped from outside, such as Ctrl-C or a time limit, or None.
     """
     points = np.array([outcome.points[0] for outcome in outcomes])
     values = np.array([outcome.values[0] for outcome in outcomes])

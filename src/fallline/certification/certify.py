@@ -148,7 +148,8 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
     if gradient_certificate:
         return gradient_certificate
 
-    # `open_host_problem` converts the problem to functions of one NumPy vector, and `certify_point` runs all tests on it.
+    # `open_host_problem` converts the problem to functions of one NumPy vector, and `certify_point` runs all tests on
+    # it.
     with open_host_problem(spec) as problem, reraising_callback_errors():
         x = problem.form.flatten(problem.like).astype(np.float64)
         setup_calls = Calls(hvp=problem.objective.calls["hvp"])  # spent on estimating the sparsity of the Hessian
@@ -206,8 +207,8 @@ def _certify_module(
         _, lower, upper = spec.clipped_point_and_bounds(prepared.x)  # as flat vectors, or both None
         certificate = certify_by_spectrum(prepared, lower, upper, limits, start_time).certificate
 
-        # Without bounds or constraints, `certify_by_spectrum` has already tested a minimum by the values around it. With them,
-        # that test follows here.
+        # Without bounds or constraints, `certify_by_spectrum` has already tested a minimum by the values around it.
+        # With them, that test follows here.
         if _is_unconstrained(spec) or not certificate.is_minimum:
             return certificate
         if lower is None:

@@ -100,8 +100,8 @@ def _as_json(fit: SingleFit) -> dict[str, Any]:
 def _print_fit(fit: SingleFit, record: Mapping[str, Any], report_folder: Path | None) -> None:
     """Print the data that were read, the solution, and any other local minima.
 
-    `record` is the fit's JSON record, and `report_folder` the folder of its report, if one was written. If the fit has not
-    converged, advice goes to stderr.
+    `record` is the fit's JSON record, and `report_folder` the folder of its report, if one was written. If the fit has
+    not converged, advice goes to stderr.
     """
     solution = fit.result.solution
     print_file_readings([fit.columns.reading])
@@ -156,8 +156,8 @@ def _describe_search(fit: SingleFit) -> str:
     names = list(solution.x)
     is_global_minimum = solution.certificate and solution.certificate.verdict is Verdict.GLOBAL_MINIMUM
 
-    # `find_linear_names` lists the parameters in which the model is linear. If that is all of them, and the loss is not a robust
-    # one (which would have a scale), the problem is convex.
+    # `find_linear_names` lists the parameters in which the model is linear. If that is all of them, and the loss is not
+    # a robust one (which would have a scale), the problem is convex.
     is_convex = fit.model.find_linear_names(names) == names and fit.result.loss_scale is None
     if is_global_minimum or is_convex:
         return "No parameters fit better."

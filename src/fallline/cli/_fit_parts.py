@@ -40,8 +40,8 @@ class FitRequest(NamedTuple):
 class StackedDataSets(NamedTuple):
     """The rows of all data sets, one below the other, each with the label of its set and its line.
 
-    `inputs` have the names that the formula uses; `axis_labels` are their labels with units. `empty_reasons` has, by label, why a
-    column has no rows.
+    `inputs` have the names that the formula uses; `axis_labels` are their labels with units. `empty_reasons` has, by
+    label, why a column has no rows.
     """
 
     labels: np.ndarray
@@ -74,8 +74,8 @@ def equation_for_each(
 ) -> tuple[Formula, Formula, list[str]]:
     """Parse an equation for `--each`, in which y is a placeholder for each selected column in turn.
 
-    `items` are the values of `--each`, each a comma-separated list of column selectors. `reserved_columns` names columns with
-    another role (`--by`, `--sigma`), and `parameters` names that the user has declared to be parameters.
+    `items` are the values of `--each`, each a comma-separated list of column selectors. `reserved_columns` names
+    columns with another role (`--by`, `--sigma`), and `parameters` names that the user has declared to be parameters.
 
     Return the left side, the model, and the selected columns without duplicates.
     """
@@ -156,8 +156,8 @@ class _ColumnData(NamedTuple):
 def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence[str]) -> StackedDataSets:
     """Build one data set for each column in `fitted_columns`, and stack the rows of all sets into one `StackedDataSets`.
 
-    Each row is labeled with its column's name and, with `--group_columns`, with its group too. Empty columns get no rows, and are
-    listed in `StackedDataSets.empty_reasons` with that reason.
+    Each row is labeled with its column's name and, with `--group_columns`, with its group too. Empty columns get no
+    rows, and are listed in `StackedDataSets.empty_reasons` with that reason.
     """
     input_names = input_columns(table, request.model)
 

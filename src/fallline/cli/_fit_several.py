@@ -117,9 +117,10 @@ def show_data_set_fits(
 ) -> int:
     """Show the fits of the equation `left_side` = `model` to several data sets, and return the exit code.
 
-    `data_set_fits` has the result for each data set, `data_sets` their stacked rows, and `heading` the command line and the
-    formula as text. A report is written if the folder `report_folder` is given. The exit code is 0 if every data set with rows
-    has converged.
+    `data_set_fits` has the result for each data set, `data_sets` their stacked rows, and `heading` the command line and
+    the
+    formula as text. A report is written if the folder `report_folder` is given. The exit code is 0 if every data set
+    with rows has converged.
     """
     record = {
         **heading,
@@ -232,8 +233,8 @@ def _make_outputs(
 ) -> dict[str, OutputFile]:
     """Build the report's two CSV files, by file name: the parameters of each data set, and all data rows.
 
-    `data_set_fits` has the result for each data set, `left_side` is the left side of the equation, and `fitted` the model's value
-    for each row of `data_sets`. Each table is first collected as a list of (heading, column) pairs.
+    `data_set_fits` has the result for each data set, `left_side` is the left side of the equation, and `fitted` the
+    model's value for each row of `data_sets`. Each table is first collected as a list of (heading, column) pairs.
     """
     parameter_table: NamedColumns = [("data set", [member.label for member in data_set_fits])]
     for name in data_set_fits[0].values:

@@ -105,8 +105,8 @@ def _run_method_claims(
 ) -> dict[str, Any]:
     """Run the experiments for the claims of a method, and return the method's evidence as a JSON record.
 
-    `print_progress` prints a line of progress. A claim in `method.revised` was reworded after its results had been seen, so it is
-    confirmed on fresh seeds, except at the smoke scale.
+    `print_progress` prints a line of progress. A claim in `method.revised` was reworded after its results had been
+    seen, so it is confirmed on fresh seeds, except at the smoke scale.
     """
     measure = functools.partial(_run_claim, scale=scale, quiet=quiet)
     findings: list[Finding] = []

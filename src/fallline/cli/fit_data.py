@@ -29,7 +29,8 @@ class FitColumns(NamedTuple):
     """The rows of a fit: each column's `values`, the `targets` that are fitted, and the line of each row.
 
     A column of dates has numbers in `values`, its unit and origin in `labels`, and its dates as text in `dates`.
-    The column of standard errors has those of the `targets`. `group_labels` has a label for each row, if rows are grouped.
+    The column of standard errors has those of the `targets`. `group_labels` has a label for each row, if rows are
+    grouped.
     """
 
     values: dict[str, np.ndarray]
@@ -69,9 +70,9 @@ def read_equation(
 ) -> tuple[Formula, Formula]:
     """Parse an equation over the columns of a table, and return its left side and its model.
 
-    `sigma_column` and `group_columns` name the columns of standard errors and of group labels, and `parameters` the names declared to be
-    parameters. If parsing fails and the table's header came from a comment line, the columns are renamed in place to
-    their positional names (x, y, column3, …), and parsing is tried again.
+    `sigma_column` and `group_columns` name the columns of standard errors and of group labels, and `parameters` the
+    names declared to be parameters. If parsing fails and the table's header came from a comment line, the columns are
+    renamed in place to their positional names (x, y, column3, …), and parsing is tried again.
     """
     try:
         return _parse_for_table(text, table, sigma_column, parameters, group_columns)
@@ -100,7 +101,8 @@ def _parse_for_table(
     """Parse an equation into (left side, model), and choose the fitted column if the text has no left side.
 
     The choice is the first column of measurements, as opposed to text, dates or row numbers. If there is none, the
-    parser's first choice stands, unless that is the table's index. The columns `sigma_column` and `group_columns` are never chosen.
+    parser's first choice stands, unless that is the table's index. The columns `sigma_column` and `group_columns` are
+    never chosen.
     """
     names = [*table.names, *table.aliases]
     reserved = (
@@ -148,8 +150,8 @@ def read_columns(
 ) -> FitColumns:
     """Read the columns that the equation `left_side` = `model` needs, as numbers, and evaluate its left side.
 
-    `sigma_column` names the column of standard errors, and `group_columns` the columns of group labels. Only rows that have all these
-    values and lie within `ranges` are kept.
+    `sigma_column` names the column of standard errors, and `group_columns` the columns of group labels. Only rows that
+    have all these values and lie within `ranges` are kept.
 
     Dates become the number of `unit`s since `origin`, by default since the earliest date. If several fits must share a
     time axis, `shared_time_columns` names the date columns from which the default unit and origin are chosen.
@@ -295,7 +297,8 @@ def _compute_targets(columns: FitColumns, left_side: Formula) -> np.ndarray:
 def _prepare_errors(columns: FitColumns, left_side: Formula, model: Formula, sigma_column: str) -> FitColumns:
     """Check that the standard errors in the column `sigma_column` are positive, and convert them to errors of the left side.
 
-    If the left side is an expression such as log(y), the returned columns hold the propagated errors under `sigma_column`.
+    If the left side is an expression such as log(y), the returned columns hold the propagated errors under
+    `sigma_column`.
     """
     is_positive = columns.values[sigma_column] > 0
     if not is_positive.all():
@@ -323,8 +326,8 @@ def _propagate_errors(
 ) -> np.ndarray:
     """Propagate standard errors through the left side f(y) of the equation, to first order: σ_f = |f′(y)| σ_y.
 
-    `values` holds the columns by name, `sigma_column` names the column of σ_y, and `line_numbers` has each row's line in the file,
-    for error messages.
+    `values` holds the columns by name, `sigma_column` names the column of σ_y, and `line_numbers` has each row's line
+    in the file, for error messages.
     """
     fitted_column, *other_columns = left_side.names
     if other_columns:
@@ -361,8 +364,8 @@ def _parse_time(flag: str, text: str, is_time_of_day: bool) -> np.datetime64:
     """Parse a date, or with `is_time_of_day` a time of day as h, h:mm or h:mm:ss. An error names the `flag`."""
     try:
         if is_time_of_day:
-            # Pad to h:mm:ss, which `approximate_cell_value` converts to seconds. A time of day is stored as that many seconds
-            # after the epoch.
+            # Pad to h:mm:ss, which `approximate_cell_value` converts to seconds. A time of day is stored as that many
+            # seconds after the epoch.
             missing_fields = 2 - text.count(":")
             seconds = approximate_cell_value(text + ":00" * missing_fields)
             time = np.datetime64(round(seconds * 1e6), "us")

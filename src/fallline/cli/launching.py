@@ -128,7 +128,8 @@ class _LaunchSupervisor:
             if self.processes.is_output_closed:
                 raise BrokenPipeError
 
-            # Look for a failed process after each message, and for a hung one (`_find_blocking_process`) at regular intervals.
+            # Look for a failed process after each message, and for a hung one (`_find_blocking_process`) at regular
+            # intervals.
             failure = self._first_failure()
             is_check_due = time.monotonic() - last_check_time >= _CHECK_SECONDS
             if failure is None and is_check_due and self.processes.living_ranks():
@@ -142,8 +143,8 @@ class _LaunchSupervisor:
         """If any process has failed, return the failure of the one that most likely caused it; otherwise None.
 
         The blame goes first to a process with an error of its own, then to one that exited normally but too early, and
-        last to one that only lost its connection to another (`has_lost_peer`). `processes.script_exits` maps ranks to how they
-        ended, in the order of ending, and grows while messages are handled. A negative exit code is a signal.
+        last to one that only lost its connection to another (`has_lost_peer`). `processes.script_exits` maps ranks to
+        how they ended, in the order of ending, and grows while messages are handled. A negative exit code is a signal.
         """
         ends = self.processes.script_exits
         failed = [rank for rank, end in ends.items() if end.exit_code]
@@ -168,8 +169,8 @@ class _LaunchSupervisor:
     def _find_blocking_process(self) -> _Failure | None:
         """Return a failure if a process holds up the run, and None otherwise.
 
-        Such a process has been suspended by a signal for `heartbeat_seconds` seconds, has exited without connecting to the
-        others, or keeps the others waiting.
+        Such a process has been suspended by a signal for `heartbeat_seconds` seconds, has exited without connecting to
+        the others, or keeps the others waiting.
         """
         idle_times = self.processes.idle_times
         idle_times.update(2 * _CHECK_SECONDS)
@@ -195,9 +196,10 @@ class _LaunchSupervisor:
     def _check_waiting(self, idle_seconds: dict[int, float], joined_ranks: set[int]) -> _Failure | None:
         """Return a failure if processes have waited too long for another one, and None otherwise.
 
-        `idle_seconds` maps the rank of each living process to how long it has been idle, and `joined_ranks` has the ranks
-        that have connected to the others. The limit is `patience_seconds` seconds while some process is busy, and `heartbeat_seconds`
-        seconds if all are idle.
+        `idle_seconds` maps the rank of each living process to how long it has been idle, and `joined_ranks` has the
+        ranks
+        that have connected to the others. The limit is `patience_seconds` seconds while some process is busy, and
+        `heartbeat_seconds` seconds if all are idle.
         """
         idle_ranks = {rank for rank, seconds in idle_seconds.items() if seconds >= _IDLE_SECONDS}
         busy_ranks = idle_seconds.keys() - idle_ranks
@@ -207,8 +209,8 @@ class _LaunchSupervisor:
         if not (is_out_of_patience or are_all_idle_too_long):
             return None
 
-        # `request_locations` signals all processes, and collects in `answering_ranks` the ranks that reply. A process that waits for another
-        # one is blocked inside JAX, and cannot reply.
+        # `request_locations` signals all processes, and collects in `answering_ranks` the ranks that reply. A process
+        # that waits for another one is blocked inside JAX, and cannot reply.
         ended_count_before = len(self.processes.script_exits)
         self.processes.request_locations()
         waiting_ranks = (idle_ranks & joined_ranks) - self.processes.answering_ranks

@@ -117,9 +117,9 @@ class Processes:
     def handle_next_message(self, seconds: float) -> None:
         """Handle the next message, if one arrives within `seconds`.
 
-        A message is a JSON object with a "rank", and is one of three kinds: a reply to `request_locations` (the key "answers"), the
-        exit code of a process that has exited ("gone"), or the end of its script (the exit "code", and the error
-        message in "words").
+        A message is a JSON object with a "rank", and is one of three kinds: a reply to `request_locations` (the key
+        "answers"), the exit code of a process that has exited ("gone"), or the end of its script (the exit "code", and
+        the error message in "words").
         """
         # A timeout of 0 would make the socket non-blocking, and a negative one is an error.
         self._socket.settimeout(max(seconds, 1e-3))

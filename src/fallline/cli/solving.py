@@ -350,7 +350,8 @@ def _describe_run(
 ) -> dict[str, Any]:
     """Return the JSON record of a run's arguments, with the problem's own metrics at the final point as "measure".
 
-    `solver` has the solver's name and options. `target.describe_readings()` adds an account of the data files that were read.
+    `solver` has the solver's name and options. `target.describe_readings()` adds an account of the data files that were
+    read.
     """
     return {
         "command": _format_command(call),

@@ -60,7 +60,8 @@ _UNUSABLE_OPTIMIZERS = {"dpsgd", "schedule_free", "sophia", "optimistic_adam"}
 class CommandProblem:
     """A problem from the command line, with its start and what reports need.
 
-    `chosen_options` has the problem's options, and `initial_point_source` its start. The other fields are those of `Instance`.
+    `chosen_options` has the problem's options, and `initial_point_source` its start. The other fields are those of
+    `Instance`.
     """
 
     name: str
@@ -218,8 +219,10 @@ def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], source:
 def confirm_foreign_code(name: str, record_file: Path, working_directory: Path, *, trust: bool) -> None:
     """Ask the user before running the Python file of the problem `name`, if it may come from somebody else.
 
-    `name` is `file.py:function`, or a built-in problem, which needs no check. `record_file` is the JSON file in a run's folder
-    that records the problem, and `working_directory` is the working directory in which the run started. `trust` skips the question.
+    `name` is `file.py:function`, or a built-in problem, which needs no check. `record_file` is the JSON file in a run's
+    folder
+    that records the problem, and `working_directory` is the working directory in which the run started. `trust` skips
+    the question.
 
     **Raises:** `InputError` if the answer is no, or if there is no terminal to ask.
     """

@@ -92,8 +92,8 @@ class ParameterPart:
     def find_peers(self, group: ProcessGroup | None) -> ProcessGroup | None:
         """Return the group of the processes in `group` that hold the same shard of their worker as this one.
 
-        A worker is one copy of the model, which may be sharded over several processes. `self.shard_coordinates` has this
-        process's coordinates within its worker. All processes in `group` must call this together.
+        A worker is one copy of the model, which may be sharded over several processes. `self.shard_coordinates` has
+        this process's coordinates within its worker. All processes in `group` must call this together.
 
         **Raises:** `InputError` if the workers are not sharded alike.
         """

@@ -280,8 +280,8 @@ def _check_sizes(rows: int, columns: int, sparsity: int, components: int, batch_
 def _loss_result(objective: LinearObjective, outcome: _Outcome, unscaled_x: Vector) -> GraphSignal:
     """Build the result of a run with the user's loss. It is a poor fit unless the loss is below that of x = 0.
 
-    `objective` and `outcome.x` belong to the rescaled problem that was solved. `unscaled_x` is the same point in the user's
-    units.
+    `objective` and `outcome.x` belong to the rescaled problem that was solved. `unscaled_x` is the same point in the
+    user's units.
     """
     mean_loss = objective.value(outcome.x)
     baseline = objective.value(0 * outcome.x)
@@ -383,8 +383,9 @@ def _run_hard_thresholding(
 ) -> _Outcome:
     """Iterate x ← tail(x − step_size · head(gradient)) from 0, with the gradients of random blocks of rows.
 
-    `head_projection` and `tail_projection` are approximate projections onto sparse supports, and `objective` is the objective. Run for at most
-    `passes` passes over the data. Return the best point, how the run ended, and the number of passes.
+    `head_projection` and `tail_projection` are approximate projections onto sparse supports, and `objective` is the
+    objective. Run for at most `passes` passes over the data. Return the best point, how the run ended, and the number
+    of passes.
     """
     n, p = objective.A.shape
     blocks = np.array_split(rng.permutation(n), n // batch_size)
@@ -434,7 +435,8 @@ def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> 
     if misfit < state.least:
         state = state._replace(best=state.x, least=misfit)
 
-    # `objective.exact_fit_level` is the misfit that counts as 0. Finish with the exact optimum on the support that was found.
+    # `objective.exact_fit_level` is the misfit that counts as 0. Finish with the exact optimum on the support that was
+    # found.
     if state.least <= objective.exact_fit_level:
         polished, _ = objective.refit_on_support(state.best != 0)
         return state._replace(best=polished, ending=Ending.CONVERGED)
@@ -459,8 +461,9 @@ def _finish_stalled_run(
 def _exchange_nodes(objective: LinearObjective, x: Vector, tail_projection: Projection) -> Vector:
     """Improve the support of x by local search, and return the best point on the final support.
 
-    A move adds the nodes with the largest gradients, refits, prunes back to the sparsity with the projection `tail_projection`,
-    and refits again. `objective.refit_on_support(mask)` returns the best point with that support, and its misfit.
+    A move adds the nodes with the largest gradients, refits, prunes back to the sparsity with the projection
+    `tail_projection`, and refits again. `objective.refit_on_support(mask)` returns the best point with that support,
+    and its misfit.
     """
     x, misfit = objective.refit_on_support(x != 0)
     full_gradient = objective.make_block_gradient(np.arange(len(objective.y)))

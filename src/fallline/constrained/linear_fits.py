@@ -202,8 +202,8 @@ class LinearObjective:
     def make_block_gradient(self, rows: np.ndarray) -> Callable[[Vector], Vector]:
         """Build the function that computes, at a point x, the gradient of the losses of the rows with these indices.
 
-        `scaled_loss_derivatives(predictions, y)` is the derivative of each row's loss in its prediction, divided by the loss's
-        curvature.
+        `scaled_loss_derivatives(predictions, y)` is the derivative of each row's loss in its prediction, divided by the
+        loss's curvature.
         """
         y = self.y[rows]
         can_select_rows = hasattr(self.A, "__getitem__")
@@ -259,8 +259,8 @@ class SmoothLoss(LinearObjective):
     def __init__(self, A: Matrix, y: np.ndarray, loss: RowLoss):
         """Check and compile the user's loss, and measure its value and its curvature at predictions of 0.
 
-        This sets `initial_loss`, the mean loss of x = 0; `curvature`, the estimated largest second derivative of a row's loss;
-        and `divergence_limit`, the size of an entry of x at which a run counts as diverged.
+        This sets `initial_loss`, the mean loss of x = 0; `curvature`, the estimated largest second derivative of a
+        row's loss; and `divergence_limit`, the size of an entry of x at which a run counts as diverged.
         """
         super().__init__(A, y)
         _check_loss(loss, y)

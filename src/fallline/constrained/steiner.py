@@ -115,8 +115,8 @@ class Graph:
 class _MoatGrowth:
     """The growth phase of Goemans and Williamson's algorithm, as a simulation of events.
 
-    At a given time, the moat around node w of cluster c has the width min(time, `stop_time[c]`) − `paused_time[w]`. An edge
-    is due when the moats of its two nodes add up to its cost. An entry of the queue may be too early but never too
+    At a given time, the moat around node w of cluster c has the width min(time, `stop_time[c]`) − `paused_time[w]`. An
+    edge is due when the moats of its two nodes add up to its cost. An entry of the queue may be too early but never too
     late: an edge's time is computed again when it comes up, and when one of its moats grows for longer than assumed.
     """
 

@@ -26,9 +26,9 @@ _MAX_NOTES = 6  # on rows that were left out, so that the summary stays short
 def choose_blocks(read_lines: GridReader, file: str, options: TableOptions, argument: str) -> CellGrid:
     """Return the cells of a file's one table, or of the blocks that the option `block` asks for.
 
-    A block is one of several tables below each other. `read_lines(options, lines)` splits a range of lines into cells, or the
-    whole file for None. A file with clearly separate blocks needs the option; the error calls it `argument`, and shows
-    its name as `file`.
+    A block is one of several tables below each other. `read_lines(options, lines)` splits a range of lines into cells,
+    or the whole file for None. A file with clearly separate blocks needs the option; the error calls it `argument`, and
+    shows its name as `file`.
     """
     # Blocks are not sought in a file without numeric columns or rows, or if the user has said where its table ends.
     grid = read_lines(options, None)

@@ -395,8 +395,8 @@ def _keep_tables(blocks: list[Block], layout: TableLayout) -> list[Block]:
 def _is_table(block: Block, longest: Block, layout: TableLayout) -> bool:
     """Return whether a block is a table like the file's `longest` one, and not a list of settings or results.
 
-    A block's `names` are those of its columns. Its `first_row_extent` gives the columns in which the filled cells of its first row
-    start and end, and the kind of the first of them.
+    A block's `names` are those of its columns. Its `first_row_extent` gives the columns in which the filled cells of
+    its first row start and end, and the kind of the first of them.
     """
     names = block.column_names
     has_same_shape = block.first_row_extent == longest.first_row_extent

@@ -66,7 +66,8 @@ def read_dates(
     """Convert a column, whose missing cells are null, to dates or times. Return None unless most cells have one.
 
     `order` is "dmy", "mdy" or "ymd", or None to infer it. `first_year` is the earliest year that two digits can mean.
-    `clock_format`, or else the `column_name` of the column, says whether 1:30 is h:mm or m:ss. Times with a zone are given in UTC.
+    `clock_format`, or else the `column_name` of the column, says whether 1:30 is h:mm or m:ss. Times with a zone are
+    given in UTC.
 
     **Raises:** `AmbiguousError` where day and month can be swapped, and neither reading is the more regular one.
     """

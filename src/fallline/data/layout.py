@@ -42,7 +42,8 @@ class TableLayout:
     """Where a table is in its file, and what form its rows have.
 
     A typical row is one of the first rows that has `width` cells, and values but no text in the numeric columns.
-    `fit_score` and `mean_text_length` describe these rows, so that the layouts for different delimiters can be compared.
+    `fit_score` and `mean_text_length` describe these rows, so that the layouts for different delimiters can be
+    compared.
     """
 
     delimiter: str
@@ -98,8 +99,8 @@ def _split_quoted_row(lines: Sequence[str], delimiter: str) -> tuple[list[str], 
 def sniff_layout(lines: Sequence[str], options: TableOptions) -> TableLayout:
     """Find the layout of a text file from its first lines, by trying each delimiter unless one is declared.
 
-    The user's options declare a delimiter, or a first line such as `sep=;`. A layout's `fit_score` sums the positions of
-    the rows that fit it, and its `mean_text_length` measures how much of these rows is not values.
+    The user's options declare a delimiter, or a first line such as `sep=;`. A layout's `fit_score` sums the positions
+    of the rows that fit it, and its `mean_text_length` measures how much of these rows is not values.
     """
     declaration = re.fullmatch(r'"?sep=([\t;,| ])"?', lines[0], re.IGNORECASE)  # as Excel reads it
     declared_delimiter = options.delimiter_mark or (declaration and declaration[1])
@@ -129,8 +130,8 @@ def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
     """Choose among the layouts that different delimiters give for one file.
 
     The contenders are those whose `fit_score`, a weighted count of the rows that fit, is at least half the best. Of
-    these, the one that leaves the least `mean_text_length` among the values wins, and then one that has a header. `_NO_DELIMITER`
-    stands for reading each line as a single cell.
+    these, the one that leaves the least `mean_text_length` among the values wins, and then one that has a header.
+    `_NO_DELIMITER` stands for reading each line as a single cell.
     """
     best_support = max(layout.fit_score for layout in layouts.values())
     if not best_support:  # the file has no values at all
@@ -602,8 +603,9 @@ class _LayoutSample:
     def start_layout(self) -> TableLayout:
         """Return a layout with the form of the typical rows, but as yet without a header or any row of data.
 
-        Its `first_data_line` line of data lies beyond the sample. `fit_score` and `mean_text_length` serve to compare delimiters: the sum of
-        the typical rows' positions, and their mean number of characters of text, counting a delimiter for each cell.
+        Its `first_data_line` line of data lies beyond the sample. `fit_score` and `mean_text_length` serve to compare
+        delimiters: the sum of the typical rows' positions, and their mean number of characters of text, counting a
+        delimiter for each cell.
         """
         text_length = 0
         for index in self.typical_rows:

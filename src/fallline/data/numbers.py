@@ -91,9 +91,10 @@ def read_numbers(
 ) -> NumberColumn:
     """Convert a column to numbers.
 
-    `decimal` is the decimal separator if the user has set it, `missing_marks` are the user's marks of missing values, and
-    `delimiter` is that of the file. If the column does not show its decimal separator, `get_table_decimals()` is asked for those
-    that the table's columns use.
+    `decimal` is the decimal separator if the user has set it, `missing_marks` are the user's marks of missing values,
+    and
+    `delimiter` is that of the file. If the column does not show its decimal separator, `get_table_decimals()` is asked
+    for those that the table's columns use.
 
     **Raises:** `AmbiguousError` where nothing tells 1,303 from 1.303.
     """

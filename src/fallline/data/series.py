@@ -29,8 +29,8 @@ _MAX_LISTED_GAPS = 4  # so that the note stays short
 class TimeSeries(NamedTuple):
     """The values of the column `name`, oldest first.
 
-    `times` are their dates or numbers, from the column `time_column`, or their row numbers. `next_times(n)` returns the next
-    n times.
+    `times` are their dates or numbers, from the column `time_column`, or their row numbers. `next_times(n)` returns the
+    next n times.
     """
 
     name: str

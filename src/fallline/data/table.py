@@ -248,8 +248,8 @@ class Table:
     def index_column(self) -> str | None:
         """The name of the first column if it labels the rows, or else None.
 
-        Unless the option `index_column` decides, it does so if the header leaves it without a name, or if it has a name such
-        as `id` and holds increasing integers.
+        Unless the option `index_column` decides, it does so if the header leaves it without a name, or if it has a name
+        such as `id` and holds increasing integers.
         """
         name = self.names[0]
         if self.options.index is not None:
@@ -440,8 +440,8 @@ class Table:
     ) -> ColumnSelection:
         """Convert the named columns to numbers, dates and texts, and keep the rows in which none of them is missing.
 
-        With `keeps_missing`, rows with missing values stay, and missing numbers are NaN. `series_labels` has a label for each row;
-        times of day run on past midnight only among rows with the same label.
+        With `keeps_missing`, rows with missing values stay, and missing numbers are NaN. `series_labels` has a label
+        for each row; times of day run on past midnight only among rows with the same label.
 
         **Raises:** `InputError` for a faulty row, unless the options say to skip it, and if no row is left.
         """

@@ -84,8 +84,8 @@ def _confirm_totals(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Decide which rows with a label such as `Total` in a text column are totals, since the label may be a category.
 
-    `has_label` masks these rows and `is_kept` all rows of the table. Return two masks with an entry for each labeled row:
-    whether it is confirmed, and whether its label speaks of a mean.
+    `has_label` masks these rows and `is_kept` all rows of the table. Return two masks with an entry for each labeled
+    row: whether it is confirmed, and whether its label speaks of a mean.
     """
     rows = np.flatnonzero(has_label)
     labels = grid.columns[column].filter(pa.array(has_label))

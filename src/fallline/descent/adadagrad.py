@@ -308,7 +308,8 @@ class AdAdaGrad(Solver):
 
         requested_size = jnp.where(is_test_due, self.test.candidate(statistics), state.candidate)
 
-        # Count one call for each micro-batch (`batch.num_micro_batches`), twice if the test needed a second pass over them.
+        # Count one call for each micro-batch (`batch.num_micro_batches`), twice if the test needed a second pass over
+        # them.
         passes_over_batch = 1 + is_test_due * self._needs_second_pass
         return AdAdaGradState(
             x=x,
@@ -353,9 +354,9 @@ class AdAdaGrad(Solver):
         def add_mean_gradient(j: Array, sums: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
             return batch.accumulate_mean(j, x, *sums)
 
-        # If a test is due, the first loop runs over the `batch.num_micro_batches` micro-batches with per-example gradients.
-        # Otherwise the cheaper second loop does. The other loop gets a count of 0, since `cond` would run both under
-        # `vmap`.
+        # If a test is due, the first loop runs over the `batch.num_micro_batches` micro-batches with per-example
+        # gradients. Otherwise the cheaper second loop does. The other loop gets a count of 0, since `cond` would run
+        # both under `vmap`.
         zero = jnp.int32(0)
         per_example_iterations = zero
         variance = None

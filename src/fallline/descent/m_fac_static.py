@@ -352,8 +352,8 @@ class _PrunableModel:
 
         rows: list[np.ndarray] = []
 
-        # `using_parameters` loads the parameters into the module, `flat_gradient_of` differentiates a loss, and `split_by_name` splits the flat gradient
-        # by parameter. The graph is retained, since the losses may share it.
+        # `using_parameters` loads the parameters into the module, `flat_gradient_of` differentiates a loss, and
+        # `split_by_name` splits the flat gradient by parameter. The graph is retained, since the losses may share it.
         with model.using_parameters(model.point(flat_params), j):
             for loss in iterate_losses(self.gradients(model.module, j)):
                 gradient = model.split_by_name(model.flat_gradient_of(loss, retain=True))

@@ -155,8 +155,8 @@ def _compute_factored_moments(
     """Compute the losses of the rows and the moments of their gradients, without forming the outer products.
 
     `factored(x, row)` returns one example's loss, followed by the leaves of its gradient. Each leaf is either an array,
-    or the two `OuterProductFactors` of an outer product. The moments are the count, the mean and the total of the squared
-    deviations, over the rows that `is_example` marks as not being padding.
+    or the two `OuterProductFactors` of an outer product. The moments are the count, the mean and the total of the
+    squared deviations, over the rows that `is_example` marks as not being padding.
     """
     losses, *leaves = jax.vmap(factored, (None, 0))(x, rows)
     weights = is_example.astype(trees.real_dtype(x))

@@ -141,8 +141,8 @@ def _run_measurements_and_trials(
 ) -> Diagnosis:
     """Measure noise and curvature, try other hyperparameters, and return the diagnosis with the findings of the rules.
 
-    `empty_diagnosis` is the empty diagnosis, which is returned if measuring is impossible; the reason is then recorded among
-    the signs of `inspection`.
+    `empty_diagnosis` is the empty diagnosis, which is returned if measuring is impossible; the reason is then recorded
+    among the signs of `inspection`.
     """
     training = inspection.training
     try:

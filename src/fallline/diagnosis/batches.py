@@ -51,8 +51,9 @@ def read_batches(
 ) -> list[PyTree]:
     """Copy the first batches from a loader or a sequence, and check that the loss works on each.
 
-    Reading ends once there are 64 batches and 2,048 examples, or `max_batches` batches. From three batches on, it also ends at
-    1 GB, or when `is_out_of_time()` reports the time limit. A last batch that is smaller than all others is dropped.
+    Reading ends once there are 64 batches and 2,048 examples, or `max_batches` batches. From three batches on, it also
+    ends at 1 GB, or when `is_out_of_time()` reports the time limit. A last batch that is smaller than all others is
+    dropped.
 
     **Raises:** `InputError` for what is no iterable of batches, and for a batch on which the loss fails.
     """

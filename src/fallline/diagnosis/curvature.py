@@ -60,8 +60,8 @@ def compute_hessian_extremes(
     """Compute extreme eigenvalues of the Hessian H of the mean loss on the given batch indices, by Lanczos' method.
 
     With `sqrt_rates`, the square roots of an optimizer's per-coordinate rates, the matrix is diag(root) H diag(root).
-    `num_largest` and `num_smallest` count the eigenvalues at each end, `tolerance` is their relative accuracy, `max_steps` limits
-    the Hessian products, and `with_vectors` asks for the two extreme eigenvectors.
+    `num_largest` and `num_smallest` count the eigenvalues at each end, `tolerance` is their relative accuracy,
+    `max_steps` limits the Hessian products, and `with_vectors` asks for the two extreme eigenvectors.
     """
     # The start vector is as large as the model. Popping it from a list leaves no reference here, so it can be freed.
     start_holder = [_choose_start_vector(training, batches[0], sqrt_rates)]
@@ -90,9 +90,10 @@ def measure_extreme_curvatures(
 ) -> tuple[Extremes, Estimate, Estimate]:
     """Return the ends of the Hessian's spectrum on `batches`, and estimates of the largest and smallest curvature.
 
-    The spectrum has the `num_eigenvalues` largest eigenvalues and the smallest one. For a small model (`budget.computes_eigenvectors`), the
-    two curvatures are measured along the extreme eigenvectors on the `held_out_batches` batches, which avoids selection bias.
-    For a large model they are the eigenvalues themselves, with their error bounds.
+    The spectrum has the `num_eigenvalues` largest eigenvalues and the smallest one. For a small model
+    (`budget.computes_eigenvectors`), the
+    two curvatures are measured along the extreme eigenvectors on the `held_out_batches` batches, which avoids selection
+    bias. For a large model they are the eigenvalues themselves, with their error bounds.
     """
     wants_eigenvectors = training.budget.computes_eigenvectors
     tolerance = 0.02 if wants_eigenvectors else 0.05

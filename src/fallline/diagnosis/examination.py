@@ -75,8 +75,8 @@ class Examination:
     def run(self, eigenvalues: int, layer_curvature: bool) -> None:
         """Make all measurements and trials, and record them in the diagnosis `diagnosis`.
 
-        A trial continues the training for `trial_steps` steps with one thing changed. `eigenvalues` is the number of the
-        Hessian's largest eigenvalues to compute, and `layer_curvature` asks for the curvature of each layer too.
+        A trial continues the training for `trial_steps` steps with one thing changed. `eigenvalues` is the number of
+        the Hessian's largest eigenvalues to compute, and `layer_curvature` asks for the curvature of each layer too.
         """
         training = self.training
         self._measure_layers()
@@ -116,7 +116,8 @@ class Examination:
     def _measure_layers(self) -> None:
         """Measure whether the model uses its inputs, and which units of each layer are dead, copies, or cut off.
 
-        The results go into the diagnosis. This consumes `_gradient_statistics`, and sets the masks `_data_dependent_mask` and `_packed_dead_mask`.
+        The results go into the diagnosis. This consumes `_gradient_statistics`, and sets the masks
+        `_data_dependent_mask` and `_packed_dead_mask`.
         """
         training = self.training
         gradients = self._gradient_statistics
@@ -236,8 +237,8 @@ class Examination:
     def _try_remedies_for_stall(self) -> None:
         """If no cause of a stall is confirmed yet, or units are dead, try stronger remedies and record their trials.
 
-        They are a hundred times the learning rate, new weights, and training on a single batch. `find_confirmed_causes` returns the
-        findings that the trials so far confirm.
+        They are a hundred times the learning rate, new weights, and training on a single batch. `find_confirmed_causes`
+        returns the findings that the trials so far confirm.
         """
         training = self.training
         lacks_cause = not find_confirmed_causes(self.diagnosis, training)

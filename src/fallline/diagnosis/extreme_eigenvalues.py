@@ -102,8 +102,8 @@ def extreme_eigenvalues(
             expected = "finite ones: look for square roots at 0"
             raise InputError("loss", got="one whose second derivatives are not finite", expected=expected)
 
-        # A run that is no longer `alive` has exhausted its Krylov space. `_compute_distinct_ritz_values` returns the Ritz values,
-        # ascending, with their error bounds and their vectors as coefficients in the Lanczos basis.
+        # A run that is no longer `alive` has exhausted its Krylov space. `_compute_distinct_ritz_values` returns the
+        # Ritz values, ascending, with their error bounds and their vectors as coefficients in the Lanczos basis.
         has_ended = steps == max_steps or not bool(run.alive)
         if has_ended or (steps >= min_steps and steps % check_interval == 0):
             values, errors, coefficients = _compute_distinct_ritz_values(run)

@@ -84,8 +84,8 @@ def _draw_initial_values(layer: Layer, rng: np.random.Generator, gain: float) ->
 def reinitialize_parameters(training: Training, coordinate_mask: np.ndarray | None = None) -> PyTree:
     """Return the parameters with new initial values: 0 for biases, 1 for scales, and random weights.
 
-    By default all are new, with the weights of `torch.nn.Linear`. With the mask `coordinate_mask`, only those coordinates are,
-    and get He's larger weights, as ReLU units need.
+    By default all are new, with the weights of `torch.nn.Linear`. With the mask `coordinate_mask`, only those
+    coordinates are, and get He's larger weights, as ReLU units need.
 
     Source: K. He et al., *Delving Deep into Rectifiers*, ICCV 2015.
     """
@@ -105,7 +105,8 @@ def _rescale_to_flat_vector(training: Training) -> np.ndarray:
     """Return a copy of the parameters as a flat vector, with each array of an unusual size reset to a usual one.
 
     Weights that are too large or too small are scaled to PyTorch's default size, and all-zero weights are drawn anew.
-    Biases far from 0 and normalization scales far from 1 are reset. `compute_relative_weight_size` measures weights relative to 1/√fan-in.
+    Biases far from 0 and normalization scales far from 1 are reset. `compute_relative_weight_size` measures weights
+    relative to 1/√fan-in.
     """
     parameters = training.model.flat(training.x).copy()
     generator = np.random.default_rng(0)
@@ -148,8 +149,8 @@ def perturb_weights(training: Training, reports: Sequence[LayerReport]) -> PyTre
 def mark_data_dependent_parameters(training: Training, gradients: GradientStatistics) -> np.ndarray:
     """Return a mask of the parameters that react to the data: their gradient differs between batches.
 
-    `gradients.data_dependent_mask` is that mask at the present point. If some array has no such entry, a random nearby point is
-    tested too, because a zero-initialized layer lets no gradient through to the layers before it.
+    `gradients.data_dependent_mask` is that mask at the present point. If some array has no such entry, a random nearby
+    point is tested too, because a zero-initialized layer lets no gradient through to the layers before it.
     """
     if all(gradients.data_dependent_mask[layer.place].any() for layer in training.layers):
         return gradients.data_dependent_mask
@@ -194,9 +195,10 @@ def build_layer_reports(
 ) -> list[LayerReport]:
     """Return a report on each array of parameters: its size, and how many units are usable, dead or copies.
 
-    A unit is a neuron or a channel, that is, one row of `_reshape_to_unit_rows`. The masks are flat, like `mean_gradient`: `data_dependent_mask`
-    marks the parameters whose gradient depends on the batch, and `revivable_mask` those for which it could with other
-    weights. A unit is dead if it could react but does not. The curvature is filled in later.
+    A unit is a neuron or a channel, that is, one row of `_reshape_to_unit_rows`. The masks are flat, like
+    `mean_gradient`: `data_dependent_mask` marks the parameters whose gradient depends on the batch, and
+    `revivable_mask` those for which it could with other weights. A unit is dead if it could react but does not. The
+    curvature is filled in later.
     """
     x = training.model.flat(training.x)
     usable_units = _mark_units(training.layers, revivable_mask)
@@ -264,8 +266,8 @@ def add_movement_to_reports(
 ) -> list[LayerReport]:
     """Return the reports with how far each array has moved from the present parameters to `x`, the end of a trial.
 
-    Only entries in the mask `data_dependent_mask`, whose gradient depends on the data, count. `moved` is their root mean square
-    change, and `idle` says that hardly any of them changed.
+    Only entries in the mask `data_dependent_mask`, whose gradient depends on the data, count. `moved` is their root
+    mean square change, and `idle` says that hardly any of them changed.
     """
     start = training.model.flat(training.x)
     end = training.model.flat(x)

@@ -253,8 +253,8 @@ def estimate_input_dependence(
 ) -> Estimate | None:
     """Estimate how much shuffled labels raise the loss at `x`: about 0 if the model ignores its inputs.
 
-    `batches` are indices, and `true_label_losses` has their losses with the true labels. Return None if too few of them have
-    labels that can be shuffled.
+    `batches` are indices, and `true_label_losses` has their losses with the true labels. Return None if too few of them
+    have labels that can be shuffled.
     """
     candidates = {i: shuffle_labels(training.batches[i], seed=i) for i in batches}
     shuffled = {i: batch for i, batch in candidates.items() if batch is not None}

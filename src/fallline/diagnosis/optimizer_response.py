@@ -45,8 +45,8 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
     """Measure how an Optax optimizer's updates depend on present and past gradients, as a linear filter.
 
     Starting from `state` at the parameters `x`, it runs three steps with gradients near 0, and differentiates their
-    updates with respect to an impulse in the gradient of one step. `_fit_linear_filter` turns these responses into a rate for
-    each coordinate and the coefficients of the momentum.
+    updates with respect to an impulse in the gradient of one step. `_fit_linear_filter` turns these responses into a
+    rate for each coordinate and the coefficients of the momentum.
     """
 
     def respond(impulse_step: int, impulse: Array) -> list[Array]:
@@ -78,9 +78,10 @@ def _fit_linear_filter(
 ) -> Response:
     """Fit the filter update(t) = −R Σₖ cₖ gradient(t − k), with c₀ = 1 and cₖ = c₁ ρᵏ⁻¹, to impulse responses.
 
-    `response_to_impulse_0`, `response_to_impulse_1` and `response_to_impulse_2` each have the updates of steps 0, 1 and 2, in response to an impulse of ones at step
-    0, 1 or 2. `response_to_signs` is the update of step 0 in response to an impulse of alternating signs. The result has the
-    rates R, Σ (−1)ᵏ cₖ as `alternating`, and Σ cₖ as `total`.
+    `response_to_impulse_0`, `response_to_impulse_1` and `response_to_impulse_2` each have the updates of steps 0, 1 and
+    2, in response to an impulse of ones at step
+    0, 1 or 2. `response_to_signs` is the update of step 0 in response to an impulse of alternating signs. The result
+    has the rates R, Σ (−1)ᵏ cₖ as `alternating`, and Σ cₖ as `total`.
     """
     # R drifts between steps, since averages of squares decay without gradients. Dividing a delayed response by the
     # immediate response at the same step cancels R.

@@ -69,8 +69,10 @@ __all__ = [
 def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return what is wrong with a training, causes before their effects.
 
-    These are the `find_confirmed_causes` that a trial has confirmed. Without any, and if trials were made, the model's progress is
-    explained by elimination. A trial is a short continuation of the training with one change, or none (`UNCHANGED_TRIAL`).
+    These are the `find_confirmed_causes` that a trial has confirmed. Without any, and if trials were made, the model's
+    progress is
+    explained by elimination. A trial is a short continuation of the training with one change, or none
+    (`UNCHANGED_TRIAL`).
     """
     confirmed = find_confirmed_causes(diagnosis, training)
     if confirmed or UNCHANGED_TRIAL not in diagnosis.trials:
@@ -117,9 +119,10 @@ def derive_suspicions(diagnosis: Diagnosis, training: Training) -> list[Finding]
 def find_confirmed_causes(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return the findings that a trial or a control experiment has confirmed, each cause before its effects.
 
-    Each rule returns a list of findings, which may be empty. `confirm_dead_layer` blames a dead layer, `find_harmful_decay` the weight decay,
-    `find_excessive_step_noise` too large steps (a high rate or a small batch), and `find_rate_too_low` too low a rate. `diagnosis.uninformed` is the
-    loss of an all-zero network.
+    Each rule returns a list of findings, which may be empty. `confirm_dead_layer` blames a dead layer,
+    `find_harmful_decay` the weight decay,
+    `find_excessive_step_noise` too large steps (a high rate or a small batch), and `find_rate_too_low` too low a rate.
+    `diagnosis.uninformed` is the loss of an all-zero network.
     """
     setup_faults = [*_find_blocked_gradients(diagnosis, training), *_confirm_uneven_inputs(diagnosis, training)]
     initialization = _find_bad_weight_size(diagnosis, training)
@@ -326,8 +329,9 @@ def _find_unstarted_training(diagnosis: Diagnosis, training: Training) -> list[F
 def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text: str, gain: float) -> Finding:
     """Return the finding for a model that a short trial beats by `gain`, with advice on the likely reason.
 
-    `outcome_text` says in words what that trial reached; the trial "now" is the present loss. `training.has_schedule_ended` means
-    that the schedule's rate is 0, and `is_fresh` that the optimizer has never made a step.
+    `outcome_text` says in words what that trial reached; the trial "now" is the present loss.
+    `training.has_schedule_ended` means that the schedule's rate is 0, and `is_fresh` that the optimizer has never made
+    a step.
     """
     name = "not trained"
     sentence = f"the loss is {diagnosis.trials['now'].loss}, but {outcome_text} in {diagnosis.steps} steps"
@@ -353,8 +357,8 @@ def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text
 def _has_shown_input_dependence(diagnosis: Diagnosis, current_dependence: Estimate) -> bool:
     """Return whether the model has shown that its inputs predict its labels, now or in a trial on all training batches.
 
-    The evidence is its dependence: how much shuffled labels raise the loss. `current_dependence` is that at the present weights.
-    `is_significant_change` tests that a change is significant and above a fraction of the loss's scale.
+    The evidence is its dependence: how much shuffled labels raise the loss. `current_dependence` is that at the present
+    weights. `is_significant_change` tests that a change is significant and above a fraction of the loss's scale.
     """
     present_trial = diagnosis.trials["now"]
 
@@ -387,8 +391,8 @@ def _has_shown_input_dependence(diagnosis: Diagnosis, current_dependence: Estima
 def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if no trial can predict the labels from the inputs, although the model can memorize one batch.
 
-    A `dependence` is how much shuffled labels raise the loss, and is None without labels. `SINGLE_BATCH_TRIAL` names the trial
-    that trains on a single batch: there the loss must fall clearly, and by using the inputs.
+    A `dependence` is how much shuffled labels raise the loss, and is None without labels. `SINGLE_BATCH_TRIAL` names
+    the trial that trains on a single batch: there the loss must fall clearly, and by using the inputs.
     """
     if diagnosis.dependence is None or not has_trial_helped(diagnosis, SINGLE_BATCH_TRIAL, MIN_CLEAR_GAIN):
         return []

@@ -47,8 +47,10 @@ class TorchOptimizerAdapter:
     def __init__(self, optimizer: object, state: object, model: TorchModel, restarts: bool = False):
         """Check that `optimizer` belongs to `model` and needs no closure, and describe its present state as `current_run`.
 
-        `state` must be None or the optimizer itself. `unoptimized_names` names the parameters that the optimizer does not hold.
-        With `restarts`, a schedule that has decayed to 0 sets `is_schedule_restarted`, so that steps use half of its peak rate.
+        `state` must be None or the optimizer itself. `unoptimized_names` names the parameters that the optimizer does
+        not hold.
+        With `restarts`, a schedule that has decayed to 0 sets `is_schedule_restarted`, so that steps use half of its
+        peak rate.
         """
         self._torch = import_torch()
         if not isinstance(optimizer, self._torch.optim.Optimizer):
@@ -74,8 +76,8 @@ class TorchOptimizerAdapter:
             expected = "the optimizer of this module's parameters: make it after copying or reloading the module"
             raise InputError("optimizer", got="one of other parameters", expected=expected)
 
-        # `get_peak_rate` is the peak rate that a scheduler has noted in a group, or 0. `NEGLIGIBLE_RATE_FRACTION` times that counts as a rate of
-        # 0.
+        # `get_peak_rate` is the peak rate that a scheduler has noted in a group, or 0. `NEGLIGIBLE_RATE_FRACTION` times
+        # that counts as a rate of 0.
         scheduled = [group for group in self.user_optimizer.param_groups if get_peak_rate(group)]
         is_at_zero = bool(scheduled) and all(
             group["lr"] <= NEGLIGIBLE_RATE_FRACTION * get_peak_rate(group) for group in scheduled
@@ -168,8 +170,8 @@ class TorchOptimizerAdapter:
     def _apply_scaled_step(self, optimizer: Optimizer, rate_factor: float, use_weight_decay: bool) -> None:
         """Call `optimizer.step()` with `rate_factor` times the learning rate, and without weight decay unless `use_weight_decay`.
 
-        The options of the parameter groups are changed for this step, and restored after it. `_get_group_rate` is a group's
-        present rate, or half of its peak if the schedule was restarted.
+        The options of the parameter groups are changed for this step, and restored after it. `_get_group_rate` is a
+        group's present rate, or half of its peak if the schedule was restarted.
         """
         original_options: list[dict[str, object]] = []
         for group in optimizer.param_groups:

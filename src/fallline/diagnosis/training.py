@@ -61,9 +61,10 @@ class Training:
     """The loss of a model on some batches.
 
     `x` is the present point. `loss(x, i)`, `gradient(x, i)` and `product(x, v, i)` are of batch `i`. `run` is the state
-    of the training now, and `follow` makes one step from it. Each of these first calls `before_each_pass`, which may raise
-    `DiagnosisInterrupted`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule whose rate
-    is 0 continues at half of its peak rate. A step takes the mean gradient of `batches_per_step` batches.
+    of the training now, and `follow` makes one step from it. Each of these first calls `before_each_pass`, which may
+    raise
+    `DiagnosisInterrupted`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule
+    whose rate is 0 continues at half of its peak rate. A step takes the mean gradient of `batches_per_step` batches.
 
     Vectors are tensors on the model's device in PyTorch. `own` and `host` convert between them and NumPy.
     """
@@ -219,8 +220,8 @@ class Training:
     def hessian(self, batches: Sequence[int]) -> Generator[Callable[[Vector], Vector]]:
         """Open a context that yields v ↦ Hv, for the Hessian H of the mean loss over the given batch indices at `x`.
 
-        For a single batch, all products share the work of its gradient. Each product calls `before_each_pass`, which may stop the
-        run.
+        For a single batch, all products share the work of its gradient. Each product calls `before_each_pass`, which
+        may stop the run.
         """
         if len(batches) > 1:
             yield lambda v: average_vectors_in_place(self.product(self.x, v, i) for i in batches)

@@ -64,8 +64,8 @@ def run_trial(
 ) -> PyTree:
     """Continue the optimizer's `run` for `steps` steps that cycle through the indices `batches`. Return the parameters.
 
-    Each step has `rate_factor` times the learning rate, averages `batch_factor` times as many batches as usual, and has weight decay
-    if `use_weight_decay`. A NaN loss ends the trial early.
+    Each step has `rate_factor` times the learning rate, averages `batch_factor` times as many batches as usual, and has
+    weight decay if `use_weight_decay`. A NaN loss ends the trial early.
     """
     batches_per_step = batch_factor * training.batches_per_step
     last_loss = 0.0
@@ -92,8 +92,9 @@ def run_trial_updating_idle(
 ) -> PyTree:
     """Continue the training for `steps` steps, while a separate Adam with this `adam_rate` trains the coordinates in `idle_mask`.
 
-    `idle_mask` masks the coordinates that the user's optimizer does not move. Adam's progress is kept as an offset from that
-    optimizer's parameters; gradients are taken at their sum, which is returned. `batches` are indices to cycle through.
+    `idle_mask` masks the coordinates that the user's optimizer does not move. Adam's progress is kept as an offset from
+    that optimizer's parameters; gradients are taken at their sum, which is returned. `batches` are indices to cycle
+    through.
     """
     run = training.run
     is_idle = training.own(idle_mask)
@@ -125,7 +126,8 @@ def evaluate_trial(
 ) -> tuple[Trial, np.ndarray]:
     """Return the trial that ended at `x` after so many steps, and its losses on the held-out batches.
 
-    Its gain is over the `baseline_losses` losses, and 0 without them. With `measure_dependence` the effect of shuffled labels is measured.
+    Its gain is over the `baseline_losses` losses, and 0 without them. With `measure_dependence` the effect of shuffled
+    labels is measured.
     """
     end_losses = compute_batch_losses(training, x, held_out_batches)
     rise = estimate_input_dependence(training, x, held_out_batches, end_losses) if measure_dependence else None

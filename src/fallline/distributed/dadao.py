@@ -236,9 +236,9 @@ def _apply_event(
     """Apply one event to the nodes of this device: a gradient step if its pair is (i, i), else a gossip of i and j.
 
     `nodes` has the shape (nodes of this device, 6, d), for each node's vectors x, x̃, y, ỹ, z and z̃, which `_X`, `_Y`
-    and so on index. `data` has the nodes' examples, and the model `template` gives the shapes. The event is the pair with
-    the two matrices that advance its nodes to the time of the event. There, node i adds a jump and node j subtracts it.
-    As the body of a `scan`, the function returns (new nodes, None).
+    and so on index. `data` has the nodes' examples, and the model `template` gives the shapes. The event is the pair
+    with the two matrices that advance its nodes to the time of the event. There, node i adds a jump and node j
+    subtracts it. As the body of a `scan`, the function returns (new nodes, None).
     """
     workers = problem.workers
     pair, flows = event

@@ -404,8 +404,9 @@ def _mean_clipped_gradient(
 ) -> Float[Array, " d"]:
     """Return the weighted mean over a client's batch of the examples' gradients at x, each clipped to `radius`.
 
-    If `reference_x` is another model rather than None, an example's gradient there is subtracted before the clipping, and
-    `each_radius`, if given, first clips both gradients. Each example has its own dropout mask. The result is a vector.
+    If `reference_x` is another model rather than None, an example's gradient there is subtracted before the clipping,
+    and `each_radius`, if given, first clips both gradients. Each example has its own dropout mask. The result is a
+    vector.
     """
     key_data = None
     if batch.key is not None:  # as plain integers, the keys can be padded and sliced with the rows

@@ -484,7 +484,8 @@ class Federation(Method):
         """Create the memories of the server and of all clients, and set the counters to zero.
 
         `missed` counts for each client the requests that it failed to answer, and `unanswered` marks the clients that
-        were asked since the last reply. The server uses the first half of the split key, and `init_memory_of_client` the second.
+        were asked since the last reply. The server uses the first half of the split key, and `init_memory_of_client`
+        the second.
         """
         assert isinstance(problem, Sharded) and key is not None
         count = problem.workers.count

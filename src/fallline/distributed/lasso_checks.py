@@ -121,9 +121,10 @@ def describe_possible_decrease(
 ) -> str:
     """Test whether the nodes' models `v` are a minimum, by trying to lower the objective with a single step.
 
-    Return a sentence that reports a clear decrease, or "" if there is none or the test does not apply. `penalty_subgradients` has each
-    node's subgradient of the penalty as ADMM found it, `clusters` labels the nodes with equal models, and `template` is a
-    model that gives the shapes.
+    Return a sentence that reports a clear decrease, or "" if there is none or the test does not apply.
+    `penalty_subgradients` has each
+    node's subgradient of the penalty as ADMM found it, `clusters` labels the nodes with equal models, and `template` is
+    a model that gives the shapes.
     """
     if v.shape[1] > MAX_DENSE_PARAMETERS:  # too many parameters for the dense decomposition of the trial steps
         return ""

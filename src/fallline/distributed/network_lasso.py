@@ -377,8 +377,8 @@ class NetworkLasso(OnGraph):
     def answer(self, problem: Problem, state: LassoState, key: Array) -> Answer:
         """Return the mean of the nodes' models as the common one, and each node's cluster mean as its personal one.
 
-        `to_original_units` converts models of standardized features back to the user's units. `explain_failure` is empty unless the run
-        has met its tolerance and a trial step shows that the models are still no minimum.
+        `to_original_units` converts models of standardized features back to the user's units. `explain_failure` is
+        empty unless the run has met its tolerance and a trial step shows that the models are still no minimum.
         """
         cluster_models, labels = self.cluster_models(state)
         _, template = _nodes_and_model(problem, state.x)

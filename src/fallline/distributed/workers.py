@@ -128,9 +128,9 @@ class Workers(eqx.Module):
     ) -> tuple[PyTree, PyTree]:
         """Call `work(entry, memory, shared) -> (result, memory)` for each entry along the leading axis of `stacked`.
 
-        `stacked_memories` has the memories, stacked in the same way, and `shared` is the same for all calls. Return the stacked
-        results and the new memories. Small work runs under `vmap`. For large shared arrays, or with `exact`, the
-        entries take turns in a loop, which overwrites their memories one at a time.
+        `stacked_memories` has the memories, stacked in the same way, and `shared` is the same for all calls. Return the
+        stacked results and the new memories. Small work runs under `vmap`. For large shared arrays, or with `exact`,
+        the entries take turns in a loop, which overwrites their memories one at a time.
         """
         if self.can_vectorize(shared):
             return jax.vmap(work, in_axes=(0, 0, None))(stacked, stacked_memories, shared)

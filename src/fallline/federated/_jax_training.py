@@ -300,8 +300,8 @@ def _export_client_model(user_model: UserModel, models: _Models, client: int) ->
 def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Evaluation:
     """Compute each client's losses on its held-out rows, or on its training rows if nothing was held out.
 
-    The losses are those `before` and `after` the training, and that of a `constant_losses` prediction. They stay NaN for a
-    client without such rows, or with data that are not finite.
+    The losses are those `before` and `after` the training, and that of a `constant_losses` prediction. They stay NaN
+    for a client without such rows, or with data that are not finite.
     """
     rows = data.testing if data.has_test_rows else data.training
     evaluation = Evaluation.unknown(len(rows))

@@ -120,8 +120,8 @@ class Ferret(FedAvg):
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps, and return its reply and its last local model.
 
-        The reply's message is a pair: the change, as `make_client_message` gives it, and the slope and curvature from which the
-        server chooses its step size. The second is None if the user has set that step size.
+        The reply's message is a pair: the change, as `make_client_message` gives it, and the slope and curvature from
+        which the server chooses its step size. The second is None if the user has set that step size.
         """
         reply, y = super().train_locally(context, key, order, first)
         if self.server_step_size is not None:

@@ -323,8 +323,8 @@ class Ferret(FedAvg):
 def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array) -> tuple[Sketch, Array | None]:
     """Scale each chosen client's sketch by its weight, so that the sketches add up to the mean change.
 
-    `replies.mean` has the stacked messages here: the sketches, and rows (slope, curvature) or None. Also return the slope
-    and the curvature of the sum, or None if they were not measured.
+    `replies.mean` has the stacked messages here: the sketches, and rows (slope, curvature) or None. Also return the
+    slope and the curvature of the sum, or None if they were not measured.
     """
     xp = network.xp
     sketches, measurements = replies.mean
@@ -402,8 +402,8 @@ def ferret(
     check_flag("shared", shared)
     check_flag("dense", dense)
 
-    # `make_fed_avg_fields` checks the options as `fed_avg` does, which needs a server step size. Here None means that it is
-    # measured in each round, so it is filled in afterward.
+    # `make_fed_avg_fields` checks the options as `fed_avg` does, which needs a server step size. Here None means that
+    # it is measured in each round, so it is filled in afterward.
     if server_step_size is None:
         fields = make_fed_avg_fields(step_size, options)
         fields["server_step_size"] = None

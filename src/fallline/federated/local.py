@@ -117,8 +117,8 @@ class FedAvg(Federation):
         """Take a client's local steps, and return its reply to the server and its last local model.
 
         `visit` has the client, its memory and what the server sent. Subclasses change the steps through the hooks
-        `start`, `local_direction` and `make_client_message`. With `order` and `first`, step k draws its batch from the first `first[k]`
-        examples in that order.
+        `start`, `local_direction` and `make_client_message`. With `order` and `first`, step k draws its batch from the
+        first `first[k]` examples in that order.
         """
         client = context.client
         batch_key, step_key = split_keys(key, 2)
@@ -342,7 +342,8 @@ def make_fed_avg_fields(
 ) -> dict[str, Any]:
     """Check options as `fed_avg` takes them, and return the fields of `FedAvg` for the constructor of a subclass.
 
-    The options in `excluded` are refused. `with_units` has the subclass's own arguments, as for `choose_tunable_settings`.
+    The options in `excluded` are refused. `with_units` has the subclass's own arguments, as for
+    `choose_tunable_settings`.
     """
     allowed = inspect.signature(fed_avg).parameters.keys() - set(excluded)
     for name in options:

@@ -37,9 +37,9 @@ def handle_message(
 ) -> NodeMessage:
     """Answer one letter of the server. `storage` is all that the node has stored, and `use_model` gets its final model.
 
-    A letter has JSON `words` and arrays. Its "kind" is "hello", or names the method of `_Node` that handles it. `storage`
-    is updated in place. If the node no longer has the state that a letter refers to, it answers with an error that says
-    so.
+    A letter has JSON `words` and arrays. Its "kind" is "hello", or names the method of `_Node` that handles it.
+    `storage` is updated in place. If the node no longer has the state that a letter refers to, it answers with an error
+    that says so.
 
     **Raises:** `InputError` for data that are not finite, do not fit the loss, or have another number of rows than the
     server says; and with a private method, for a request that does not follow those that were answered.
@@ -125,9 +125,9 @@ class _Node:
         """Join the run as the client that the node has stored, and check that its data still have the size that it
         stated.
 
-        `storage` is the node's storage, whose "roster" has its number and the sizes of all clients. `header` is the JSON of
-        the current letter. Its "taken" counts the replies that the server has accepted, and selects the memory to go on
-        from.
+        `storage` is the node's storage, whose "roster" has its number and the sizes of all clients. `header` is the
+        JSON of the current letter. Its "taken" counts the replies that the server has accepted, and selects the memory
+        to go on from.
         """
         self.agreement = agreement
         self.site = site

@@ -68,7 +68,8 @@ class Server:
     """Runs the rounds.
 
     **Arguments:**
-    - `deliver_messages`: takes a letter for each of some nodes, and returns the answers that came in time; `log_line`: takes sentences.
+    - `deliver_messages`: takes a letter for each of some nodes, and returns the answers that came in time; `log_line`:
+      takes sentences.
     - `list_connected_nodes`: returns the nodes that can be reached now, by default `nodes`.
     - `patience`: the seconds for which the run waits while no node answers.
     - `checkpoint`: a folder, in which the run is saved after every round, and from which it resumes.
@@ -90,7 +91,8 @@ class Server:
         metrics: MetricLog | None = None,
     ):
         """Greet the nodes and number them, and start a new run or resume that of the checkpoint."""
-        # `deliver_messages` delivers letters to nodes and returns their answers, and `log_line` writes a line to the log.
+        # `deliver_messages` delivers letters to nodes and returns their answers, and `log_line` writes a line to the
+        # log.
         self.agreement = agreement.for_one_party()
         self.metrics = metrics or MetricLog({}, DEFAULT_RECORD_INTERVAL)
         self.deliver_messages = deliver_messages
@@ -302,7 +304,8 @@ class Server:
         pending = range(len(self.nodes)) if chosen is None else chosen
         answers = {}
         for _ in range(2):  # a client that answers that it has lost its state gets a second try
-            # `client_versions` has an entry for each client that has been started. `_start_clients` returns only the failures.
+            # `client_versions` has an entry for each client that has been started. `_start_clients` returns only the
+            # failures.
             answers |= self._start_clients([client for client in pending if client not in self.client_versions])
             started = [client for client in pending if client in self.client_versions]
             letters = {
@@ -325,8 +328,8 @@ class Server:
     def _start_clients(self, chosen: Sequence[int]) -> dict[int, NodeMessage]:
         """Send the chosen clients their role and the present model. Return the answers of those who fail, by client.
 
-        For the others, record in `client_versions` that they have this version of the model, and before the first round record
-        their initial loss in `initial_losses`.
+        For the others, record in `client_versions` that they have this version of the model, and before the first round
+        record their initial loss in `initial_losses`.
         """
         if not chosen:
             return {}
@@ -547,8 +550,8 @@ class Server:
     def _save_checkpoint(self, *, begins_private_round: bool) -> None:
         """Write the state and the server's bookkeeping to a checkpoint, if there is a folder.
 
-        `begins_private_round` says that a private round is about to begin. Such a checkpoint must be written, or a resumed run would
-        spend that round's privacy twice. A failure to write any other one is only logged.
+        `begins_private_round` says that a private round is about to begin. Such a checkpoint must be written, or a
+        resumed run would spend that round's privacy twice. A failure to write any other one is only logged.
         """
         if self.checkpoint is None:
             return
@@ -562,7 +565,8 @@ class Server:
             "taken": self.committed_reply_counts,
             "before": self.initial_losses,
             "step_size": self.step_size,
-            STAGED_HEADER_FIELD: not self.agreement.is_legacy_run,  # false for a run that began in release 0.3.0 or earlier
+            # false for a run that began in release 0.3.0 or earlier
+            STAGED_HEADER_FIELD: not self.agreement.is_legacy_run,
             "buffers": self._encode_buffers(),
             **self.metrics.as_header(),
         }
@@ -576,8 +580,8 @@ class Server:
     def _load_checkpoint(self) -> tuple[dict[str, Any], dict[str, Any] | None]:
         """Read the arrays and the header of the latest checkpoint. The header is None if there is none.
 
-        For a run that began in release 0.3.0 or earlier, `self.agreement` is replaced by that release's agreement. Raise
-        an `InputError` if the checkpoint belongs to a run with other settings.
+        For a run that began in release 0.3.0 or earlier, `self.agreement` is replaced by that release's agreement.
+        Raise an `InputError` if the checkpoint belongs to a run with other settings.
         """
         files = [] if self.checkpoint is None else self.checkpoint.files()
         if not files:

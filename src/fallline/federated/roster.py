@@ -26,9 +26,10 @@ NO_ANSWER = NodeMessage({"error": "it did not answer"})
 class Roster:
     """Greets the nodes, and numbers those that agree: in the order of the word `"place"` of their answers, if any.
 
-    A client is known by its place and its number of rows. `client_identities` has these pairs, `nodes` each client's present node
-    or None, and `data_description` the form and the columns of the data. `known` has seats and table of a run that is resumed.
-    `suits_model(data_description)` says whether the server can work with a description of the data.
+    A client is known by its place and its number of rows. `client_identities` has these pairs, `nodes` each client's
+    present node
+    or None, and `data_description` the form and the columns of the data. `known` has seats and table of a run that is
+    resumed. `suits_model(data_description)` says whether the server can work with a description of the data.
 
     **Raises:** `RunError` if no node agrees.
     """
@@ -44,9 +45,9 @@ class Roster:
     ):
         """Greet the nodes, and give each one that agrees with the server's `terms` the number of a client.
 
-        `deliver_messages` delivers letters and returns the answers, and `log_line` writes a line to the log. In a resumed run, `known`
-        has each client's seat, which is its stated place and its number of rows. A node then becomes the client whose
-        seat it states.
+        `deliver_messages` delivers letters and returns the answers, and `log_line` writes a line to the log. In a
+        resumed run, `known` has each client's seat, which is its stated place and its number of rows. A node then
+        becomes the client whose seat it states.
         """
         self._settings_fingerprint = terms
         self._deliver_messages = deliver_messages
@@ -161,7 +162,8 @@ class Roster:
     def _check_columns(self, node: int, greeting: _Greeting) -> bool:
         """Return whether each table of a node has the run's columns, in any order. If not, refuse the node.
 
-        A node that has them in another order is added to `self.reordered_nodes`. Data without named columns always pass.
+        A node that has them in another order is added to `self.reordered_nodes`. Data without named columns always
+        pass.
         """
         node_columns = greeting.get("columns")
         run_columns = self.data_description["columns"]

@@ -69,8 +69,8 @@ def prove_global_minimum(fit: Fit, task: Task, seconds: float, progress: bool | 
             solver.problem, options, start_time, known_point=solver.solve(fit.values)
         )
 
-    # The summary of the search for starts no longer applies if the proof has led to a lower minimum. `MIN_RELATIVE_DECREASE` is the
-    # relative difference from which two values count as different.
+    # The summary of the search for starts no longer applies if the proof has led to a lower minimum.
+    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different.
     is_same_minimum = solved.run.value >= fit.value * (1 - MIN_RELATIVE_DECREASE)
     search = fit.search if is_same_minimum else Search()
     result = Fit(solver, solved, search, curves=fit.curves, reader=task.reader, build_problem=build_problem, task=task)

@@ -401,9 +401,9 @@ def judge_fit_residuals(
 ) -> Judgment:
     """Judge by its residuals whether one fit is worth a search for a better minimum, and whether it needs warnings.
 
-    `num_parameters` is the number of free parameters. The fit is given by the model's `predicted` values or by the solver's
-    weighted `residuals`. A fit of counts needs the former, and one with errors in x needs both. A fit that is not
-    finite is suspect, without a warning.
+    `num_parameters` is the number of free parameters. The fit is given by the model's `predicted` values or by the
+    solver's weighted `residuals`. A fit of counts needs the former, and one with errors in x needs both. A fit that is
+    not finite is suspect, without a warning.
     """
     is_counts = problem.loss == "poisson"
     with np.errstate(all="ignore"):

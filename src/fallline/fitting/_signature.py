@@ -50,9 +50,9 @@ def find_parameters(
 ) -> SignatureParameters:
     """Decide which arguments of a model `function(x, ...)` are parameters of the fit.
 
-    The evidence is its signature, the initial values `p0`, and trial calls at the `inputs`. The `declared_names` names are
-    parameters in any case. An argument with an integer default is held as a setting, with a warning, if the model needs
-    an integer there; without `inputs` to test that, it always is.
+    The evidence is its signature, the initial values `p0`, and trial calls at the `inputs`. The `declared_names` names
+    are parameters in any case. An argument with an integer default is held as a setting, with a warning, if the model
+    needs an integer there; without `inputs` to test that, it always is.
     """
     arguments = _list_arguments(function)
     start_names = _list_start_names(p0)
@@ -145,9 +145,9 @@ def _select_named_parameters(
 ) -> tuple[list[Parameter], list[Parameter]]:
     """Choose the parameters of a fit among the named `arguments` of a model function.
 
-    A candidate is `declared_names` by the user, or is not bound by `functools.partial` and has a numeric default or none.
-    Return the parameters, and the candidates that are held instead, because trial calls at the `inputs` show that the
-    model needs their integer default to stay an integer.
+    A candidate is `declared_names` by the user, or is not bound by `functools.partial` and has a numeric default or
+    none. Return the parameters, and the candidates that are held instead, because trial calls at the `inputs` show that
+    the model needs their integer default to stay an integer.
     """
     bound_names = _get_bound_names(function)
     candidates = []

@@ -24,8 +24,8 @@ def parse_equation(
     """Parse an equation such as `signal = a*exp(-k*time)`, and return its two sides as formulas: (target, model).
 
     The target is the expression of `columns` that is fitted. Without a left side, or with one such as `f(x)`, it is the
-    column `y`, or else the first that the model does not use and that is not `reserved_columns` (the standard errors, an
-    index). Every name in the model that is no column is a parameter. `parameters` are the names that the user has
+    column `y`, or else the first that the model does not use and that is not `reserved_columns` (the standard errors,
+    an index). Every name in the model that is no column is a parameter. `parameters` are the names that the user has
     declared as such, for example by an initial value; they are never taken for a constant or a misspelled column.
 
     **Raises:** `InputError` for text that is no formula, for a model without a parameter or, unless it is one constant,

@@ -263,8 +263,8 @@ def _read_start_and_bounds(
 
     An initial value is NaN if neither `p0` nor the model's signature has one. A fixed parameter gets equal bounds.
     """
-    # `model.to_parameter_vector` orders values by parameter along the last axis. Only the start may have further axes, with a row
-    # for each of several data sets.
+    # `model.to_parameter_vector` orders values by parameter along the last axis. Only the start may have further axes,
+    # with a row for each of several data sets.
     start = model.to_parameter_vector("p0", p0)
     start = np.where(np.isnan(start), model.to_parameter_vector("model", model.defaults), start)
     lower_bounds = model.to_parameter_vector("lower", lower, fill_value=-np.inf)

@@ -54,8 +54,8 @@ class Formula:
     def derive_units(self, known_names: Sequence[str]) -> dict[str, np.ndarray]:
         """Find the units of the formula's parameters by dimensional analysis, given the names whose units are `known_names`.
 
-        The result maps each other name to its powers of the units of the `known_names` names and, last, of the formula's
-        value. In `a*exp(-b*x)` with the known name x, b has the powers (-1, 0) and a has (0, 1).
+        The result maps each other name to its powers of the units of the `known_names` names and, last, of the
+        formula's value. In `a*exp(-b*x)` with the known name x, b has the powers (-1, 0) and a has (0, 1).
         """
         unknown = [name for name in self.names if name not in known_names]
 

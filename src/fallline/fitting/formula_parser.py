@@ -208,8 +208,8 @@ class _Parser:
     def parse_atom(self) -> Tree:
         """Parse a number, a name, a call, a root, or a sum in brackets or absolute-value bars.
 
-        Return its tree. `accept_sign` consumes the next token if it is one of the given signs. Each name that is read is
-        appended to `self.names`.
+        Return its tree. `accept_sign` consumes the next token if it is one of the given signs. Each name that is read
+        is appended to `self.names`.
         """
         opening_bracket = self.accept_sign(*_BRACKETS)
         if opening_bracket:
@@ -313,7 +313,8 @@ class _Parser:
         if word not in self.column_by_spelling and _RESERVED_FUNCTION_NAME.fullmatch(word):
             raise self.make_error(f"a bracket: {word} is a function")
 
-        # Columns and declared parameters go before constants. `column_by_spelling` maps each spelling to the column's own name.
+        # Columns and declared parameters go before constants. `column_by_spelling` maps each spelling to the column's
+        # own name.
         if word in self.column_by_spelling or word in self.parameters:
             return self.column_by_spelling.get(word, word)
         if word in _PI_SPELLINGS:

@@ -480,9 +480,9 @@ def _restore_signs(
 ) -> BatchResults:
     """Flip the signs of fitted parameters back to those of their initial values, where the model's symmetry allows it.
 
-    `batch_results` has the results of a batch, with a row for each data set of `block`; a parameter without an initial value
-    (NaN) is to be positive. The symmetry is tested once for each pattern of wrong signs, and applied to all fits with
-    that pattern. Return the results with the parameters and the inverse curvature flipped.
+    `batch_results` has the results of a batch, with a row for each data set of `block`; a parameter without an initial
+    value (NaN) is to be positive. The symmetry is tested once for each pattern of wrong signs, and applied to all fits
+    with that pattern. Return the results with the parameters and the inverse curvature flipped.
     """
     has_wrong_sign = (batch_results.parameters * np.nan_to_num(initial_values, nan=1.0) < 0) & batch_results.is_minimum[
         :, None
@@ -527,8 +527,8 @@ def _check_residuals(
 ) -> Iterator[tuple[np.ndarray, ResidualChecks]]:
     """Test the residuals of the fits in these `rows` of a block, and yield the rows of each chunk with their `ResidualChecks`.
 
-    `batch_results` has the results of the batch. `point_counts` and `total_squares`, the weighted sums of squares about the
-    mean, have an entry for each row of the block. The chunks are small enough for the processor's cache.
+    `batch_results` has the results of the batch. `point_counts` and `total_squares`, the weighted sums of squares about
+    the mean, have an entry for each row of the block. The chunks are small enough for the processor's cache.
     """
     if not len(rows):
         return
@@ -585,9 +585,9 @@ def _compute_null_deviance(block: DataBlock, rows: np.ndarray, point_counts: np.
 def _make_block(data: DataSet, is_not_padding: np.ndarray | None) -> tuple[DataBlock, np.ndarray]:
     """Turn data sets that are stored as rows into a `DataBlock` of finite floats, for a compiled batch of fits.
 
-    `is_not_padding` masks the points that are not padding, or is None without padding. The block's `is_present` are that mask
-    without the missing points. Also return a mask of the usable rows; the others have bad data, and are fitted alone to
-    get their error message.
+    `is_not_padding` masks the points that are not padding, or is None without padding. The block's `is_present` are
+    that mask without the missing points. Also return a mask of the usable rows; the others have bad data, and are
+    fitted alone to get their error message.
     """
 
     def to_floats(array: np.ndarray) -> np.ndarray:

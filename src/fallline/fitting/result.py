@@ -340,8 +340,8 @@ class Fit(Result):
         if inverse is None:  # the model has no derivative at the bound
             return uncertainty
 
-        # Embed the result among all parameters, with NaN for the fixed ones. `flat_directions` has as rows the directions that the
-        # data do not determine.
+        # Embed the result among all parameters, with NaN for the fixed ones. `flat_directions` has as rows the
+        # directions that the data do not determine.
         count = len(self._x)
         covariance = np.full((count, count), np.nan)
         covariance[np.ix_(active_set.is_free, active_set.is_free)] = dense(inverse.matrix) * self._noise_variance

@@ -231,8 +231,8 @@ def joined(
 ) -> HostProblem:
     """Join the data sets of a global fit into one least-squares problem in all parameters, which have these `names`.
 
-    `starts` has a row of initial values for each data set. `copy_counts` has the number of copies of each parameter of the
-    model: 1 if it is shared, and otherwise the number of data sets. Each curve's `places` are the indices of its
+    `starts` has a row of initial values for each data set. `copy_counts` has the number of copies of each parameter of
+    the model: 1 if it is shared, and otherwise the number of data sets. Each curve's `places` are the indices of its
     parameters in the joint vector.
     """
     part_problems = [hosted_fit(task, curve.residuals, start) for curve, start in zip(curves, starts, strict=True)]

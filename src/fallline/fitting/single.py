@@ -146,8 +146,8 @@ def search_minima_in_groups(
 
     Each group is an array with a row of parameters for each point, all of which are taken to give the same curve. In
     the first few groups, the first row has the most natural signs and magnitudes. The list is empty if the model was
-    never finite. `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a point to
-    improve on.
+    never finite. `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a
+    point to improve on.
     """
     try:
         minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
@@ -249,7 +249,8 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
     """Fit from a complete set of initial values, and search for a better minimum if the result looks poor.
 
     The fit from the user's values is preferred unless the search does clearly better. A run is the solver's rough
-    result after a limited number of steps; `finish_and_certify` continues it to its end, certifies it, and returns a `Fit`.
+    result after a limited number of steps; `finish_and_certify` continues it to its end, certifies it, and returns a
+    `Fit`.
     """
     # The solver's variables are the parameters divided by `local.units`.
     local_fit = _LocalFit(task, curve, start, options)
@@ -323,7 +324,8 @@ def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
     is_infeasible = fit_from_start.status.ending is Ending.INFEASIBLE
     old_value = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
 
-    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. A tie goes to a converged fit.
+    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. A tie goes to a
+    # converged fit.
     if not fit_from_start.success:
         factor = 1 + MIN_RELATIVE_DECREASE if searched_fit.success else 1 - MIN_RELATIVE_DECREASE
         return bool(searched_fit.value < old_value * factor)
@@ -382,7 +384,8 @@ def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], co
     ranking = sorted(range(len(runs)), key=rank)
     lowest = runs[ranking[0]].value
 
-    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. If the lowest is NaN, nothing ties.
+    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. If the lowest is NaN,
+    # nothing ties.
     tied = [
         index for index, run in enumerate(runs) if abs(run.value - lowest) <= MIN_RELATIVE_DECREASE * lowest
     ] or ranking[:1]

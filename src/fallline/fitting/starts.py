@@ -119,8 +119,8 @@ def _weigh_data(problem: Residuals, evaluator: ResidualEvaluator) -> tuple[np.nd
 class _InitialValueSearch:
     """One search for the minima of a fit.
 
-    `full_projection` and `sample_projection` give the objective as a function of the nonlinear parameters, on all data points and on a
-    sample of them. `candidates` collects the points at which local runs have ended.
+    `full_projection` and `sample_projection` give the objective as a function of the nonlinear parameters, on all data
+    points and on a sample of them. `candidates` collects the points at which local runs have ended.
     """
 
     def __init__(
@@ -134,9 +134,12 @@ class _InitialValueSearch:
     ):
         """Measure the model's cost, and find the data's peaks and frequencies and the linear parameters.
 
-        `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a point to refine, or
-        None. Parameters are referred to by their indices: `free_indices` ones are not fixed by equal bounds, `nonlinear_indices` ones
-        are the free ones that cannot be solved for, and `unknown_indices` ones are the nonlinear ones without an initial value.
+        `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a point to
+        refine, or
+        None. Parameters are referred to by their indices: `free_indices` ones are not fixed by equal bounds,
+        `nonlinear_indices` ones
+        are the free ones that cannot be solved for, and `unknown_indices` ones are the nonlinear ones without an
+        initial value.
         """
         self.problem = problem
         self.hint = hint
@@ -395,7 +398,8 @@ class _InitialValueSearch:
         """Draw all unknown parameters in independent groups, and return two starts from each group.
 
         One is the group's best draw, improved by redrawing some parameters at a time. The other is its first finite
-        draw, which is unbiased and may lead to another minimum. `any_magnitude_fraction` of the draws may have any magnitude.
+        draw, which is unbiased and may lead to another minimum. `any_magnitude_fraction` of the draws may have any
+        magnitude.
         """
         groups = np.arange(num_groups)
         group_size = int(_DRAWS_PER_GROUP * self.draw_fraction)

@@ -92,8 +92,8 @@ def _compute_curvature_along_step(
     """Compute Jᵀr″ for geodesic acceleration, where r″ is the second derivative of the residuals along a step.
 
     J is the Jacobian of the residuals r. `point_and_step` has the parameters p, followed by the step v. With h =
-    `GEODESIC_PROBE_FRACTION`, r″ ≈ 2 (r(p + h v) − r(p) − h J v) / h², as in the default solver. The result is 0 where that difference is
-    lost in rounding errors. `static` and `constants` are the two halves of the traced problem.
+    `GEODESIC_PROBE_FRACTION`, r″ ≈ 2 (r(p + h v) − r(p) − h J v) / h², as in the default solver. The result is 0 where
+    that difference is lost in rounding errors. `static` and `constants` are the two halves of the traced problem.
     """
     p, step = jnp.split(point_and_step, 2)
     residuals = functools.partial(_compute_residuals, static, constants, data)
@@ -227,10 +227,10 @@ class BatchFitter:
     def _polish_and_certify(self, block: DataBlock, x: np.ndarray, normal_equations: NormalEquations) -> BatchResults:
         """Take one Newton step from each row of parameters `x`, and certify which of the fits are at a minimum.
 
-        `normal_equations` has the objective ½‖r‖², its gradient and JᵀJ (`gram`) at x, for each data set of the block. A minimum
-        is certified if the step is tiny, and the exact Hessian is positive definite, well conditioned, and hardly
-        changes along the step. Only certified fits keep the step. The result also has χ², and the inverse curvature for
-        the standard errors, which is NaN for parameters that are fixed or at a bound.
+        `normal_equations` has the objective ½‖r‖², its gradient and JᵀJ (`gram`) at x, for each data set of the block.
+        A minimum is certified if the step is tiny, and the exact Hessian is positive definite, well conditioned, and
+        hardly changes along the step. Only certified fits keep the step. The result also has χ², and the inverse
+        curvature for the standard errors, which is NaN for parameters that are fixed or at a bound.
         """
         lower = self.task.lower
         upper = self.task.upper

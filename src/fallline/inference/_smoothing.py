@@ -276,8 +276,8 @@ def _compute_model_evidences(
     error_models = _list_error_models(period)
     log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_size_priors
 
-    # Filtering by the AR polynomial `ar_polynomial` over the MA polynomial `ma_polynomial`, and dividing by the noise's scale, makes the errors
-    # white. That scale is the square root of the season's size.
+    # Filtering by the AR polynomial `ar_polynomial` over the MA polynomial `ma_polynomial`, and dividing by the noise's
+    # scale, makes the errors white. That scale is the square root of the season's size.
     season_sizes = _compute_season_amplitudes(y, period, growth)
     noise_scales = np.sqrt(season_sizes[:, None])
     regressors_and_y = np.column_stack([_build_design_matrix(season_sizes, period), _standardize(y)])
@@ -332,7 +332,8 @@ class _RidgeFit(NamedTuple):
     **Fields:**
     - `noise`, `design`: the relative size of the noise and the regressors, at the times of the series and after it.
     - `innovations`: the regressors and the standardized series, filtered by a/m.
-    - `cholesky_factor`, `prior_deviations`: the result of `_factor_ridge_systems`, and the prior standard deviations that went into it.
+    - `cholesky_factor`, `prior_deviations`: the result of `_factor_ridge_systems`, and the prior standard deviations
+      that went into it.
     - `residuals`: the whitened residuals of the posterior mean.
     """
 

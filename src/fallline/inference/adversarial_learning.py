@@ -74,8 +74,8 @@ class TrainingOptions(WatchOptions, total=False):
 class _ExtraLossTerm(NamedTuple):
     """A term that is added to the adversarial loss.
 
-    Its `form` is "explicit" for a squared error or a likelihood, "implicit" for a critic with `num_critic_inputs` inputs,
-    and None if the term is left out.
+    Its `form` is "explicit" for a squared error or a likelihood, "implicit" for a critic with `num_critic_inputs`
+    inputs, and None if the term is left out.
     """
 
     form: str | None
@@ -281,9 +281,9 @@ def _train_adversarially(
 ) -> AdversarialModel:
     """Train the decoder and the encoder in `conditionals` on the samples `x`, in turns with their critics.
 
-    A GAN has None for its encoder. `latent_size` is the size of a latent vector, and `network_factory` makes the critics. `extra_terms`
-    are added to the adversarial `loss`, and `pairs` holds samples with their known latent vectors. The keywords are
-    those that `alice` describes under `training`.
+    A GAN has None for its encoder. `latent_size` is the size of a latent vector, and `network_factory` makes the
+    critics. `extra_terms` are added to the adversarial `loss`, and `pairs` holds samples with their known latent
+    vectors. The keywords are those that `alice` describes under `training`.
     """
     check_choice("loss", loss, LOSSES)
     check_nonnegative("noise", noise)

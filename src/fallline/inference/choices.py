@@ -1,7 +1,7 @@
 """One run of a NumPyro program, in which each random choice is made as its gradient estimator (strategy) requires.
 
-A `ProgramRun` draws the values, and notes the choices through which no derivative flows. Running the program again with the
-same key and some of those choices changed gives the continuations that `expectation` combines.
+A `ProgramRun` draws the values, and notes the choices through which no derivative flows. Running the program again with
+the same key and some of those choices changed gives the continuations that `expectation` combines.
 """
 
 from __future__ import annotations

@@ -27,9 +27,9 @@ def find_common_shift(
 ) -> Float[Array, " d"]:
     """Find one vector that lowers `loss(modes + vector)`, the mean loss of all tasks, by a damped Newton step.
 
-    `modes` has a row of parameters for each task. `quadratic_models` stacks the quadratic models of the tasks' losses, each with
-    its `center`, its gradient there (`slope`) and its Hessian (`curvature`). The result is 0 if these models predict
-    too little gain.
+    `modes` has a row of parameters for each task. `quadratic_models` stacks the quadratic models of the tasks' losses,
+    each with its `center`, its gradient there (`slope`) and its Hessian (`curvature`). The result is 0 if these models
+    predict too little gain.
     """
     gradient = jnp.mean(
         quadratic_models.slope + jnp.einsum("tij,tj->ti", quadratic_models.curvature, modes - quadratic_models.center),

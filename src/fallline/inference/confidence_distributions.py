@@ -345,7 +345,8 @@ def likelihood_draws(
     check_num_draws("draws", draws, flat.size)
     rng = generator(key, "likelihood_draws")
 
-    # The observed information is the Hessian of the loss. `call_or_raise_input_error` turns a failure of `loss` into an `InputError`.
+    # The observed information is the Hessian of the loss. `call_or_raise_input_error` turns a failure of `loss` into an
+    # `InputError`.
     gradient_of = jax.grad(lambda vector: loss(unravel(vector), *args))
     derivatives = jax.jit(lambda vector: (gradient_of(vector), jax.jacfwd(gradient_of)(vector)))
     gradient, information = call_or_raise_input_error("loss", "a likelihood", lambda: derivatives(flat))

@@ -1,7 +1,7 @@
 """The training of a critic, a function that tells two samples apart: alone, or in turns with a generator.
 
-A `Game` has players, the critic first, and a loss for each of them. `train_players` runs it in `minimize`, where the players
-take steps of Adam in turn. `Contrast` is the game of a critic alone, on two fixed samples.
+A `Game` has players, the critic first, and a loss for each of them. `train_players` runs it in `minimize`, where the
+players take steps of Adam in turn. `Contrast` is the game of a critic alone, on two fixed samples.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ Players = tuple[PyTree, ...]
 class Game(Problem):
     """A problem with one random loss for each of a tuple of players.
 
-    The point `x` of a run holds the arrays of the players, and `rebuild(x)` returns the players themselves. `train_players` sets
-    `rebuild`. A run records the loss of the first player, always on the same batch.
+    The point `x` of a run holds the arrays of the players, and `rebuild(x)` returns the players themselves.
+    `train_players` sets `rebuild`. A run records the loss of the first player, always on the same batch.
     """
 
     oracles: ClassVar[frozenset[str]] = frozenset({"value", "minibatch"})
@@ -153,9 +153,9 @@ class Turns(Solver):
     def init(self, problem: Problem, x: Players, *, key: Array | None) -> TurnsState:
         """Start Adam for each player, and take the initial players as the best so far if the game can validate.
 
-        `x` holds the arrays of each player, which `problem.rebuild` turns into modules. `problem.compute_validation_loss` returns their
-        validation loss, or None without validation rows. The state stores the players to return as `kept`, and the
-        lowest validation loss as `least`.
+        `x` holds the arrays of each player, which `problem.rebuild` turns into modules.
+        `problem.compute_validation_loss` returns their validation loss, or None without validation rows. The state
+        stores the players to return as `kept`, and the lowest validation loss as `least`.
         """
         assert isinstance(problem, Game)
         adam_states = tuple(optax.scale_by_adam().init(player) for player in x)
@@ -410,8 +410,8 @@ def read_sample_matrix(
 ) -> Float[np.ndarray, "n d"]:
     """Return a sample of shape (n, ...) as a matrix with one flat row for each of its n members.
 
-    The sample must be finite and have at least `min_rows` rows, each of `num_columns` numbers if that is given. With `as_float64`
-    the matrix is of float64. Otherwise an `InputError` is raised for the argument `name`.
+    The sample must be finite and have at least `min_rows` rows, each of `num_columns` numbers if that is given. With
+    `as_float64` the matrix is of float64. Otherwise an `InputError` is raised for the argument `name`.
     """
     if is_traced(sample):
         raise InputError(name, got="a traced array", expected="samples outside jit")

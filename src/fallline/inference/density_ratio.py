@@ -127,8 +127,8 @@ class NetworkFactory:
     ) -> PyTree:
         """Return a network from `num_inputs` numbers to `num_outputs` numbers, or to a scalar.
 
-        This is a new multilayer perceptron if `user_network` is None. Otherwise it is `user_network`, the user's argument `name`,
-        after a check that it has weights and the right shapes.
+        This is a new multilayer perceptron if `user_network` is None. Otherwise it is `user_network`, the user's
+        argument `name`, after a check that it has weights and the right shapes.
         """
         if user_network is None:
             # Build only the perceptron's structure with Equinox, and fill in weights drawn by NumPy.
@@ -162,8 +162,8 @@ class NetworkFactory:
     def make_critic(self, user_network: str | PyTree, num_inputs: int) -> PyTree:
         """Return a critic that maps `num_inputs` numbers to a scalar.
 
-        `user_network` is the user's module, which is checked and returned, or the name "network" or "quadratic". The critics
-        of both names start as the zero function.
+        `user_network` is the user's module, which is checked and returned, or the name "network" or "quadratic". The
+        critics of both names start as the zero function.
         """
         if not isinstance(user_network, str):
             return self.make_dense_network("critic", user_network, num_inputs, "scalar")

@@ -157,8 +157,8 @@ class Evidence(Problem):
         def mean_loss(task_parameters: Array) -> Array:
             return episodes.map_over_tasks(lambda loss, theta: loss(theta), size, task_parameters).mean()
 
-        # `map_over_tasks` applies a function to the loss of each task, and stacks the results. The new prior has the mean and
-        # the total variance of the posteriors.
+        # `map_over_tasks` applies a function to the loss of each task, and stacks the results. The new prior has the
+        # mean and the total variance of the posteriors.
         values, means, variances, mode_errors, quadratics = episodes.map_over_tasks(fit_posterior, size)
         mean = means.mean(axis=0)
         log_spread = jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2

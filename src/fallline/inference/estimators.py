@@ -100,7 +100,8 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
             validate_data(self, masked_to_nan(X), reset=False, dtype=np.float64, skip_check_array=needs_no_check)
         )
 
-        # The training rows were kept only if their columns are dependent. `find_rows_outside_span` lists the rows outside their span.
+        # The training rows were kept only if their columns are dependent. `find_rows_outside_span` lists the rows
+        # outside their span.
         if self._seen is not None:
             undetermined = self._fit.find_rows_outside_span(self._seen, rows)
             if len(undetermined):

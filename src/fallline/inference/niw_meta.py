@@ -448,8 +448,8 @@ def _describe_collinearity(
     """Return a list with a warning if the first tasks hardly tell two parameters apart, or else an empty one.
 
     The prior treats the parameters as independent. The test is the correlation in the Hessian, at the parameters
-    `mean`, of the loss on the pooled rows of these tasks. `trace_task_losses(task)` returns the user's loss, traced for the task's
-    shapes.
+    `mean`, of the loss on the pooled rows of these tasks. `trace_task_losses(task)` returns the user's loss, traced for
+    the task's shapes.
     """
     if len(mean) < 2:
         return []

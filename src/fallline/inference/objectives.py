@@ -418,7 +418,8 @@ def _sum_log_weight(terms: Sequence[Term]) -> Term:
     """
     run = get_current_run()
 
-    # `minibatch_scales` maps each subsampled plate to its factor. Among the plates that hold all terms, prefer such a one.
+    # `minibatch_scales` maps each subsampled plate to its factor. Among the plates that hold all terms, prefer such a
+    # one.
     subsampled = run.minibatch_scales
     common_plates = [
         name for name, _ in terms[0].plates if all(term.find_plate_axis(name) is not None for term in terms)

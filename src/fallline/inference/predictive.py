@@ -291,7 +291,8 @@ def check_num_draws(argument: str, draws: int, numbers_per_draw: float) -> None:
 def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -> tuple[Any, dict[str, np.ndarray]]:
     """Return the family of a frozen SciPy distribution, and its parameters by name, broadcast to one shape.
 
-    Raise `InputError` for the `argument` if `frozen_distribution` is no such distribution, or if any of its parameters is invalid.
+    Raise `InputError` for the `argument` if `frozen_distribution` is no such distribution, or if any of its parameters
+    is invalid.
     """
     family: Any = getattr(frozen_distribution, "dist", None)
     if not isinstance(family, scipy.stats.rv_continuous | scipy.stats.rv_discrete):

@@ -153,8 +153,8 @@ class NewtonRefinement:
     def take_newton_steps(self, max_steps: int) -> float:
         """Take up to `max_steps` Newton steps, if the first gains more than `gain_tolerance`. Return what one more would gain.
 
-        This updates the current point, `num_steps` and `oracle_calls`. The steps end early after several small gains in a row, or
-        if the gain is infinite, which stands for derivatives that are not finite.
+        This updates the current point, `num_steps` and `oracle_calls`. The steps end early after several small gains in
+        a row, or if the gain is infinite, which stands for derivatives that are not finite.
         """
         proposal, gain = self.propose_newton_point()
         if not self.gain_tolerance < gain < np.inf:
@@ -278,7 +278,8 @@ class NewtonRefinement:
         """Estimate the loss, its gradient, and its Hessian's product with `vector`, with the noise of one seed.
 
         `point` and `vector` are flat. If second derivatives turn out not to exist, this clears
-        `_has_second_derivatives`, and the product is meaningless from then on. The oracle calls are added to `oracle_calls`.
+        `_has_second_derivatives`, and the product is meaningless from then on. The oracle calls are added to
+        `oracle_calls`.
         """
         dtype = self._flat_point.dtype
 
@@ -314,9 +315,9 @@ def _compute_estimates(
 ) -> tuple[Array, Array, Array]:
     """Compute a few estimates of the loss at a flat `point`, their mean gradient, and its derivative along `vector`.
 
-    The problem comes split into its array `leaves` and its `static` part. `template` is a pytree with the structure of the
-    parameters. `key` and `seed` fix the noise. Without `with_product`, `vector` itself is returned as a placeholder for
-    the Hessian-vector product.
+    The problem comes split into its array `leaves` and its `static` part. `template` is a pytree with the structure of
+    the parameters. `key` and `seed` fix the noise. Without `with_product`, `vector` itself is returned as a placeholder
+    for the Hessian-vector product.
     """
     problem = static.join(leaves)
 

@@ -281,8 +281,9 @@ def bound_step_information(
 ) -> tuple[_Values, _Values]:
     """Bound the information of one step about its batch, in nats, by (d/2) log(1 + p/d) and by p/2.
 
-    The `signal_to_noise` p = η² L² / σ² is the squared ratio of the longest step to the noise. The first bound is the capacity of
-    d Gaussian channels. It is the same for SGHMC, because in (V_t, W_t − V_t) only the first part depends on the batch.
+    The `signal_to_noise` p = η² L² / σ² is the squared ratio of the longest step to the noise. The first bound is the
+    capacity of d Gaussian channels. It is the same for SGHMC, because in (V_t, W_t − V_t) only the first part depends
+    on the batch.
     """
     return dimension / 2 * log1p(signal_to_noise / dimension), signal_to_noise / 2
 

@@ -33,8 +33,8 @@ _UNSUPPORTED_FEATURES = (
 class AttentionSamples(NamedTuple):
     """Samples of one query each. Tokens that several queries share are repeated.
 
-    `attention_mask` marks the tokens to which a query may attend. `query_shape` is the shape of the user's queries, without their
-    last axis.
+    `attention_mask` marks the tokens to which a query may attend. `query_shape` is the shape of the user's queries,
+    without their last axis.
     """
 
     tokens: Float[np.ndarray, "n tokens d"]

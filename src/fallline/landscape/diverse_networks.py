@@ -119,7 +119,8 @@ def diversity(
     rank 3
     ```
     """
-    # The Jacobian is J = U S Vᵀ. `singular_values` is the diagonal of S in ascending order, and `left_singular_vectors` is U.
+    # The Jacobian is J = U S Vᵀ. `singular_values` is the diagonal of S in ascending order, and `left_singular_vectors`
+    # is U.
     linearization = linearize(predict, model, inputs)
     singular_values = linearization.singular_values
     residuals = linearization.predictions - as_targets(targets, linearization)

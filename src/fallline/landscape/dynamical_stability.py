@@ -319,7 +319,8 @@ def _check_model_and_data(predict: Predict, params: PyTree, inputs: PyTree, targ
         raise InputError("predict", got=repr(predict), expected="a function of params and inputs")
     function_name = getattr(predict, "__name__", "a function")
 
-    # Trace the model without running it. `call_or_raise_input_error` reports an exception in it as an error of the argument `predict`.
+    # Trace the model without running it. `call_or_raise_input_error` reports an exception in it as an error of the
+    # argument `predict`.
     output = call_or_raise_input_error("predict", function_name, lambda: jax.eval_shape(predict, params, inputs))
     if getattr(output, "shape", None) != (example_count,) or jnp.shape(targets) != (example_count,):
         shapes = f"{jax.tree.map(trees.describe_array, output)} for targets {trees.describe_array(targets)}"
@@ -456,7 +457,8 @@ def propagate_second_moment(
 ) -> Float[Array, "p p"]:
     """Map the second moment S of the deviation from a minimum through one step of linearized SGD, to T(S).
 
-    `prediction_gradients` are the gradients gᵢ of the predictions, and `noise_weight` is the weight c of the noise, such as 1 / batch size.
+    `prediction_gradients` are the gradients gᵢ of the predictions, and `noise_weight` is the weight c of the noise,
+    such as 1 / batch size.
     """
     n = prediction_gradients.shape[0]
     hessian = prediction_gradients.T @ prediction_gradients / n

@@ -28,9 +28,9 @@ def find_flat_side_min_curvature(
 ) -> tuple[Float[np.ndarray, " n"], float]:
     """Find the direction of least curvature that leaves kinks only toward sides where the loss is flat to first order.
 
-    `conditions` has the first-order conditions at `x`. Its `normals` has one row for each kink at `x`, and `flat` lists the
-    pairs (kink, is the positive side) along which the loss does not change to first order. The direction stays on all
-    other kinks, and is orthogonal to the rows of `conditions.asleep`. Return it as a unit vector over the flattened
+    `conditions` has the first-order conditions at `x`. Its `normals` has one row for each kink at `x`, and `flat` lists
+    the pairs (kink, is the positive side) along which the loss does not change to first order. The direction stays on
+    all other kinks, and is orthogonal to the rows of `conditions.asleep`. Return it as a unit vector over the flattened
     parameters, with its curvature. The curvature is infinite if no direction was found.
     """
     flat_kinks = sorted({kink for kink, _ in conditions.flat})

@@ -146,9 +146,9 @@ def _solve_by_working_set(
 def _minimize_frobenius(constraints: BilinearConstraints) -> Matrix | None:
     """Find the matrix W of least Frobenius norm with dₖᵀ W zₖ ≥ cₖ or = cₖ, or return None if there is none.
 
-    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution is W = Σ uₖdₖzₖᵀ (`apply_adjoint`), and the
-    multipliers u solve a quadratic program with the Gram matrix of the dₖzₖᵀ. If its solver fails, two slower and more
-    robust methods are tried in turn.
+    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution is W = Σ uₖdₖzₖᵀ (`apply_adjoint`), and
+    the multipliers u solve a quadratic program with the Gram matrix of the dₖzₖᵀ. If its solver fails, two slower and
+    more robust methods are tried in turn.
     """
     rows, queries, bounds, is_equality = constraints
     gram = (rows @ rows.T) * (queries @ queries.T)

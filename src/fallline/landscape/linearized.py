@@ -36,8 +36,8 @@ _Rebuild = Callable[[PyTree], PyTree]
 class Linearization(NamedTuple):
     """A model's m predictions at the parameters `point`, and the decomposition J = U S Vᵀ of their Jacobian.
 
-    `predictions` has the predictions in one vector, and `output_shape` is the shape in which the model returns them. `left_singular_vectors` is
-    U. `singular_values` is S in ascending order, with 0 for what is within rounding errors.
+    `predictions` has the predictions in one vector, and `output_shape` is the shape in which the model returns them.
+    `left_singular_vectors` is U. `singular_values` is S in ascending order, with 0 for what is within rounding errors.
     """
 
     point: PyTree

@@ -106,8 +106,8 @@ class _NormalSpace(NamedTuple):
 class _LocalModel(NamedTuple):
     """The quadratic model of the loss and the linearized active kinks, in coordinates divided by `coordinate_scales`.
 
-    Arrays over the active kinks are padded to the number n of coordinates. A padded entry of `active_indices` is the number of
-    all kinks, which is out of range.
+    Arrays over the active kinks are padded to the number n of coordinates. A padded entry of `active_indices` is the
+    number of all kinks, which is out of range.
     """
 
     active_indices: Int[Array, " n"]
@@ -172,8 +172,8 @@ class Polish(Solver):
             expected = f"at most {_MAX_COORDINATES}: each step computes a dense Hessian"
             raise InputError("x0", got=f"{size} coordinates", expected=expected)
 
-        # Tracing the objective makes `kinks` record its nonsmooth operations: their `operation_names`, whether a side of each can
-        # be chosen (`has_sides`), and the operations that it cannot analyze (`unlocated_kinks`).
+        # Tracing the objective makes `kinks` record its nonsmooth operations: their `operation_names`, whether a side
+        # of each can be chosen (`has_sides`), and the operations that it cannot analyze (`unlocated_kinks`).
         kinks = Pieces()
         objective = Kinked.of(problem).objective
         jax.eval_shape(lambda x: kinks.gaps(objective, x), x)
@@ -226,7 +226,8 @@ class Polish(Solver):
         eps = jnp.finfo(flat_x.dtype).eps
         negligible_decrease = jnp.maximum(eps, self.tolerance) * jnp.abs(state.value)
 
-        # The model's coordinates are the point's divided by `model.coordinate_scales`. An infinite radius asks for a new one.
+        # The model's coordinates are the point's divided by `model.coordinate_scales`. An infinite radius asks for a
+        # new one.
         model = _build_local_model(kinked, state)
         point_size = jnp.maximum(jnp.linalg.norm(flat_x / model.coordinate_scales), jnp.linalg.norm(model.gradient))
         needs_radius = jnp.isinf(state.radius) | (state.radius == 0)
@@ -291,8 +292,9 @@ class Polish(Solver):
 def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalModel:
     """Expand the loss's smooth piece to second order and the active kinks to first order, in scaled coordinates.
 
-    `piecewise_loss` gives access to the smooth pieces of the loss. In the state, `gaps` are the pre-activations z of the kinks
-    z = 0, `held` marks the active kinks, and `twins` maps each kink to the one that stands for all its copies.
+    `piecewise_loss` gives access to the smooth pieces of the loss. In the state, `gaps` are the pre-activations z of
+    the kinks z = 0, `held` marks the active kinks, and `twins` maps each kink to the one that stands for all its
+    copies.
     """
     # Gather the active kinks into arrays of a fixed length, the number of coordinates. The padding has an index out of
     # range, and a pre-activation and a multiplier of 0.
@@ -327,8 +329,9 @@ def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalMode
 def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
     """Step back onto the active kinks, and from there minimize the quadratic model along them, within the radius.
 
-    The normal step is the shortest one that makes the linearized pre-activations (`model.preactivations`) of the active kinks 0.
-    The tangent step keeps them there, and only its length is bounded by `radius`. Both are in the model's coordinates.
+    The normal step is the shortest one that makes the linearized pre-activations (`model.preactivations`) of the active
+    kinks 0. The tangent step keeps them there, and only its length is bounded by `radius`. Both are in the model's
+    coordinates.
     """
     normal_space = model.normal_space
     n = len(model.gradient)

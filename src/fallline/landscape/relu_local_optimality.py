@@ -295,8 +295,8 @@ def _judge_first_order(
     rank of their normals. A kink's limit is its jump as a multiple of its normal. `is_balanced` says that dependent
     kinks have multipliers strictly between 0 and their limits. Slopes up to `tolerance` count as 0.
 
-    The verdict has a unit descent direction, or a reason why nothing can be decided (`undecided_reason`), or the sides of kinks
-    on which the loss is flat to first order.
+    The verdict has a unit descent direction, or a reason why nothing can be decided (`undecided_reason`), or the sides
+    of kinks on which the loss is flat to first order.
     """
     slope_along_kinks = float(np.linalg.norm(residual_gradient))
     if slope_along_kinks > tolerance:

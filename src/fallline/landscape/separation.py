@@ -75,7 +75,8 @@ def find_min_norm_point(
 
     The rows where `is_equality` is set are equalities, and must be linearly independent.
 
-    **Raises:** `InputError` for the `argument_name` that the rows came from, if rounding errors keep the method from ending.
+    **Raises:** `InputError` for the `argument_name` that the rows came from, if rounding errors keep the method from
+    ending.
     """
     # Sort the columns by size, since QR is accurate for small ones too if the large ones come first.
     column_order = np.argsort(-np.max(np.abs(rows), axis=0))

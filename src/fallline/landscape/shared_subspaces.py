@@ -66,8 +66,9 @@ def predict_units_by_lasso(
 ) -> SparsePrediction:
     """Predict the later units from the first `num_predictors` by a lasso for each penalty, and measure the errors on held-out data.
 
-    `full_covariance` is the covariance of all units on all examples, and `training_covariance` that on the training examples, which are the
-    fraction `training_fraction` of them. `one_to_one` is an error to compare with, which is only passed on.
+    `full_covariance` is the covariance of all units on all examples, and `training_covariance` that on the training
+    examples, which are the fraction `training_fraction` of them. `one_to_one` is an error to compare with, which is
+    only passed on.
     """
     # Second moments of the standardized units. Those of the held-out examples follow by subtraction.
     deviations = np.where(full_covariance.deviations[0] > 0, full_covariance.deviations[0], np.inf)
@@ -93,8 +94,8 @@ def solve_lasso_path(
 ) -> Float[np.ndarray, "l p q"]:
     """Solve the lasso min_W ½ tr(Wᵀ gram W) − tr(Wᵀ products) + λ ‖W‖₁ for each penalty λ, and stack the solutions.
 
-    `gram` has the second moments of the predictors, and `cross_moments` their mean products with the targets. For λ = 0 the
-    solution is that of least squares, by the pseudoinverse of `gram`.
+    `gram` has the second moments of the predictors, and `cross_moments` their mean products with the targets. For λ = 0
+    the solution is that of least squares, by the pseudoinverse of `gram`.
     """
     eigenvalues, eigenvectors = np.linalg.eigh(gram)
     lipschitz = max(float(eigenvalues[-1]), np.finfo(float).tiny)

@@ -156,8 +156,8 @@ def transformers_as_svm(
 def _read_selection(selected: ArrayLike, samples: AttentionSamples) -> _Selection:
     """Convert the user's selected tokens, which are one index for each query or a mask, to a mask (samples, tokens).
 
-    `samples.query_shape` is the shape in which the user arranged the queries. Every query must select at least one token, and
-    only tokens to which it may attend (`samples.attention_mask`).
+    `samples.query_shape` is the shape in which the user arranged the queries. Every query must select at least one
+    token, and only tokens to which it may attend (`samples.attention_mask`).
     """
     sample_count, length, _ = samples.tokens.shape
     expected = f"a number from 0 to {length - 1} for each query, or a mask over the tokens"
@@ -309,8 +309,8 @@ def _split_off_bounded_part(
     unselected one. Raise an `InputError` if that lead is negligible beside `largest_score`. The user's `threshold`,
     which chose the selected tokens, is needed only for the messages.
     """
-    # Each constraint compares a sample's first selected token with another token. `evaluate_left_sides` evaluates these differences
-    # for a matrix, and `least` holds the values that they must have.
+    # Each constraint compares a sample's first selected token with another token. `evaluate_left_sides` evaluates these
+    # differences for a matrix, and `least` holds the values that they must have.
     constraints = _build_margin_constraints(samples, selection)
     is_equality = constraints.is_equality  # these compare two selected tokens
     bounded_part = np.zeros_like(matrix)

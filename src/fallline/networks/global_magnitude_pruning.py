@@ -297,8 +297,8 @@ def gradual_pruning(
         def choose_mask(mask: PyTree) -> PyTree:
             """Keep the largest updated weights, as many as the cubic schedule allows after this step.
 
-            `arrays` are the prunable parameters, each with its position `leaf_index` among all leaves. The surplus over the
-            final number of weights decays cubically to 0.
+            `arrays` are the prunable parameters, each with its position `leaf_index` among all leaves. The surplus over
+            the final number of weights decays cubically to 0.
             """
             total = sum(array.values.size for array in arrays.values())
             final_count = count_kept_weights(arrays, sparsity, minimum)

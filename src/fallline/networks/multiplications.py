@@ -94,7 +94,8 @@ def count_torch_multiplications(module: Module, x: PyTree, names: Collection[str
             return
         weights = [argument for argument in jax.tree.leaves((args, kwargs)) if id(argument) in name_by_id]
         for weight in weights:
-            # Only the products in `_OUTPUT_AXIS_BY_OP` can be counted, and only if the weights are not their first operand.
+            # Only the products in `_OUTPUT_AXIS_BY_OP` can be counted, and only if the weights are not their first
+            # operand.
             if function_name not in _OUTPUT_AXIS_BY_OP or weight is args[0]:
                 got = f"the layer {layer_stack[-1]}, whose multiplications cannot be counted"
                 raise InputError("model", got, expected="linear and convolutional layers, or no `x`")

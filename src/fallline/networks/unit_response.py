@@ -78,8 +78,9 @@ def _ascend_on_sphere(
 ) -> Array:
     """Maximize `merit_function` on the unit sphere by normalized gradient ascent from each row of `starts`.
 
-    `merit_function` gives one nonnegative number for each row. The step length falls geometrically from `first_step_length` by the
-    factor `_STEP_DECAY` in all. Return the single best point that any of the ascents has visited.
+    `merit_function` gives one nonnegative number for each row. The step length falls geometrically from
+    `first_step_length` by the factor `_STEP_DECAY` in all. Return the single best point that any of the ascents has
+    visited.
     """
 
     def step(t: Array, carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:

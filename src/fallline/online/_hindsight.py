@@ -124,8 +124,8 @@ def _search_best_fixed_point(
 def _refine_by_newton(problem: Problem, feasible_set: FeasibleSet, x: PyTree) -> tuple[PyTree, bool]:
     """Take projected Newton steps while they lower the loss. Return the last point, and whether it is stationary.
 
-    The steps start from the projection of `x` onto the set `feasible_set`. A point counts as stationary if Newton's method
-    predicts a negligible decrease there.
+    The steps start from the projection of `x` onto the set `feasible_set`. A point counts as stationary if Newton's
+    method predicts a negligible decrease there.
     """
     x, value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, np.asarray(trees.flatten(x)))
     eps = float(jnp.finfo(value.dtype).eps)

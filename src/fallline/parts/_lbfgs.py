@@ -45,8 +45,8 @@ class Memory(NamedTuple):
     ) -> Float[Array, " n"]:
         """Multiply the vector `g` by the estimated inverse Hessian, with the two-loop recursion of L-BFGS.
 
-        `initial_inverse` multiplies by the initial estimate. By default that is the multiple sᵀy / yᵀy of the identity, where s
-        is the newest step and y its change of the gradient.
+        `initial_inverse` multiplies by the initial estimate. By default that is the multiple sᵀy / yᵀy of the identity,
+        where s is the newest step and y its change of the gradient.
         """
 
         def first_loop(vector: Array, pair: Memory) -> tuple[Array, Array]:

@@ -64,7 +64,8 @@ def wolfe_line_search(
     - `evaluate(length)`: returns a trial point, its value, and gᵀs. If gᵀs is NaN, the search ends.
     - `differentiate(trial)`: returns the point with its gradient, and g₊ᵀs. It is called only after a sufficient
       decrease.
-    - `curvature`: the c₂ of the condition g₊ᵀs ≥ c₂ gᵀs; `value_rounding_error`: a rise of the value that does not count.
+    - `curvature`: the c₂ of the condition g₊ᵀs ≥ c₂ gᵀs; `value_rounding_error`: a rise of the value that does not
+      count.
     - `is_smooth`: whether to interpolate, and to accept Armijo's condition alone once a step was too long. Otherwise
       the length is doubled and bisected (Lewis and Overton 2013).
     """
@@ -111,8 +112,8 @@ def try_step_length(
     gᵀs with the gradient g at the start. `differentiate(trial)` returns the point with its gradient g₊, and g₊ᵀs. The
     search is over if the value falls enough (Armijo) and g₊ᵀs ≥ `curvature` · gᵀs.
 
-    `max_trials` is the limit on trial points, and a rise by `value_rounding_error` does not count. With `is_smooth`, lengths are
-    interpolated instead of bisected, and Armijo's condition suffices once a step was too long.
+    `max_trials` is the limit on trial points, and a rise by `value_rounding_error` does not count. With `is_smooth`,
+    lengths are interpolated instead of bisected, and Armijo's condition suffices once a step was too long.
     """
     xp, select, cond, _ = backend_of(value)  # NumPy's or JAX's
     zero = xp.zeros_like(value)

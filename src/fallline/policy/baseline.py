@@ -86,9 +86,10 @@ def compute_action_weights(
     """Compute the weight of each action's log-probability in the policy gradient.
 
     It is the return from that step on, minus the value that the baseline, a ridge regression, predicts. With
-    `gae_lambda` it is the generalized advantage estimate instead. `baseline_equations` is the regression's Gram matrix with its
-    right-hand side as a last column, or None for no baseline. `observation_statistics` is the mean and the standard deviation of the
-    observations, or None for no Fourier features.
+    `gae_lambda` it is the generalized advantage estimate instead. `baseline_equations` is the regression's Gram matrix
+    with its
+    right-hand side as a last column, or None for no baseline. `observation_statistics` is the mean and the standard
+    deviation of the observations, or None for no Fourier features.
     """
     if baseline_equations is None:
         return _rewards_to_go(problem, episodes)
@@ -134,8 +135,8 @@ def _compute_baseline_features(
 ) -> Float[Array, "horizon episodes features"]:
     """Compute the baseline's regressors for each step: powers of the time and of the observation, times the discount.
 
-    `observation_statistics` is the mean and the standard deviation of the observations. With it, random Fourier features are added. The
-    regressors are 0 after an episode's end.
+    `observation_statistics` is the mean and the standard deviation of the observations. With it, random Fourier
+    features are added. The regressors are 0 after an episode's end.
     """
     horizon, episode_count = episodes.rewards.shape
     dtype = episodes.rewards.dtype

@@ -144,7 +144,8 @@ class TeamPPO(EpisodeSolver):
         """Play a batch of episodes, and update the policy and the critic on random minibatches of their steps.
 
         `self.episodes` is the number of episodes. The state holds Adam's state as `inner`, and the running mean and
-        standard deviation of the returns as `units`. `make_next_state_fields` supplies the fields that all solvers of episodes share.
+        standard deviation of the returns as `units`. `make_next_state_fields` supplies the fields that all solvers of
+        episodes share.
         """
         assert isinstance(problem, TeamProblem) and key is not None
         episode_key, batch_key = jax.random.split(key)

@@ -107,9 +107,9 @@ class LearntGraph(eqx.Module):
     def replay(self, observations: Float[Array, "agents features"], sampled_graph: Drawn) -> tuple[Array, Array]:
         """Rebuild the adjacency matrix of a sampled graph, with straight-through derivatives for its discrete choices.
 
-        `sampled_graph` has the sampled order of the agents, the open edges, and the Gumbel noise behind both. The matrix has
-        exactly their values, but the derivatives of their smooth relaxations. Also return a vector with the noiseless
-        logits of the edges that lead forward in the order.
+        `sampled_graph` has the sampled order of the agents, the open edges, and the Gumbel noise behind both. The
+        matrix has exactly their values, but the derivatives of their smooth relaxations. Also return a vector with the
+        noiseless logits of the edges that lead forward in the order.
         """
         order_scores, edge_scores, edge_logits = self._score_order_and_edges(observations, sampled_graph.noise)
         agent_count = len(order_scores)

@@ -64,8 +64,8 @@ class Policy(eqx.Module):
     - `environment`: as for `as_environment`.
     - `hidden`: the widths of the hidden layers. Without any, the policy is linear.
     - `key`: a key or a seed.
-    - `standardize`: whether the policy centers and scales its observations, by its `measure_observation_scaling`. It does so only
-      if they are not of a size near 1 in some episodes with random actions.
+    - `standardize`: whether the policy centers and scales its observations, by its `measure_observation_scaling`. It
+      does so only if they are not of a size near 1 in some episodes with random actions.
     - `deviation`: the initial standard deviation of continuous actions.
 
     **Raises:** `InputError` for widths that are not a tuple of positive integers.

@@ -349,7 +349,8 @@ def make_gradient_estimator(
     """Build the score-function estimate of the gradient of minus the return, as a function of the policy.
 
     Evaluate it at the policy that played the `episodes`. Its derivative there is an unbiased estimate of the Hessian.
-    `baseline_equations`, `observation_statistics` and `gae_lambda` describe the baseline, as for `compute_action_weights`.
+    `baseline_equations`, `observation_statistics` and `gae_lambda` describe the baseline, as for
+    `compute_action_weights`.
     """
     weights = compute_action_weights(problem, episodes, baseline_equations, observation_statistics, gae_lambda)
 

@@ -80,8 +80,8 @@ class Training(Solution, Result):
 def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Training:
     """Train a policy, and add a warning to the result if the reward has not clearly risen.
 
-    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver, and `options` are those of `minimize`.
-    Raise an `InputError` if even the initial policy's return is not finite.
+    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver, and `options` are those
+    of `minimize`. Raise an `InputError` if even the initial policy's return is not finite.
     """
     solution = _run_or_resume(problem, make_policy_and_solver, **options)
     result = Training(**{field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)})
@@ -112,8 +112,8 @@ def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolve
 def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Solution:
     """Run with the current defaults. If a checkpoint does not match them, try the defaults of earlier releases.
 
-    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver. The current defaults also subtract a large
-    constant part of the rewards.
+    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver. The current defaults also
+    subtract a large constant part of the rewards.
     """
     try:
         problem_with_baseline = problem.with_level(measure_reward_offset(problem.environment))

@@ -62,8 +62,8 @@ class Ratings(NamedTuple):
 def find_rating_columns(table: Table, ratings_option: bool | str | Sequence[str] | None) -> tuple[str, ...] | None:
     """Return the names of the columns of users, items and ratings, or None if the table is a matrix.
 
-    `ratings_option` is the user's option `ratings`. False means a matrix, True means ratings, and None leaves it to a guess.
-    Anything else names the three columns.
+    `ratings_option` is the user's option `ratings`. False means a matrix, True means ratings, and None leaves it to a
+    guess. Anything else names the three columns.
     """
     if ratings_option is False:
         return None
@@ -217,8 +217,8 @@ def read_pairs(
 ) -> tuple[UserItemIds, ReadSummary]:
     """Read the (user, item) pairs whose ratings are to be predicted. Return them, and an account of what was read.
 
-    `reader_options` has the options of the table reader, and `ratings` are the known ratings from the main file. The pairs are in
-    the columns that have the same headings as there, or else in the first two.
+    `reader_options` has the options of the table reader, and `ratings` are the known ratings from the main file. The
+    pairs are in the columns that have the same headings as there, or else in the first two.
     """
     # Two sets: the users and the items that have ratings.
     known_ids = [set(ids) for ids in ratings.ids]
@@ -248,8 +248,8 @@ def _read_table_of_pairs(
 ) -> Table:
     """Read a file of (user, item) pairs, and use the file of `ratings` to correct the guessed delimiter and header.
 
-    `reader_options` has the table reader's options for the ratings; only the encoding and the marks of missing values carry over.
-    `known_ids` holds the set of users and the set of items that have ratings.
+    `reader_options` has the table reader's options for the ratings; only the encoding and the marks of missing values
+    carry over. `known_ids` holds the set of users and the set of items that have ratings.
     """
     from ..data.table import read_table
 

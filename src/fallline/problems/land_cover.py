@@ -45,7 +45,8 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     survey = _generate_default_scene() if data is None else read_labeled_image(data, labels)
 
     # `FreeNetSetup` sets up the segmentation network's training, with a fifth of the labels held out for testing.
-    # `task.make_land_cover(x)` turns the class scores x, of shape (height, width, classes), into a map with its accuracy.
+    # `task.make_land_cover(x)` turns the class scores x, of shape (height, width, classes), into a map with its
+    # accuracy.
     task = FreeNetSetup.from_arguments(*survey, size=10, steps=updates, width=16, held_out=0.2, key=seed)
 
     def measure(x: Array) -> dict[str, float]:

@@ -99,7 +99,8 @@ class Sweeps:
             seconds = cast(jax.Array, np.float64(time.perf_counter() - self._start_time))
             seen = RunObservation(jax.tree.map(np.float64, measures), 0.0, calls, calls, DEFAULT_ORACLE_COSTS, seconds)
 
-            # Each rule returns whether it is met, and its updated memory. `SOLVER_TEST_INDEX` stands for no rule being met.
+            # Each rule returns whether it is met, and its updated memory. `SOLVER_TEST_INDEX` stands for no rule being
+            # met.
             rule_results = [rule(seen, memory) for rule, memory in zip(self._rules, state.memories, strict=True)]
             met_rule_index = next(
                 (index for index, (is_met, _) in enumerate(rule_results) if is_met), SOLVER_TEST_INDEX

@@ -48,9 +48,10 @@ def write_fits(
 ) -> None:
     """Write the report on fits of one formula to several data sets into an empty folder.
 
-    `record` is the JSON record for `fit.json`, and `summary` the page's first sentence. `parameter_table` is the table of
-    parameters, as rows of text. `panels` has the plot of each data set, and `axis_labels` the labels of the x and y axes.
-    `outputs` are further files to write, by name.
+    `record` is the JSON record for `fit.json`, and `summary` the page's first sentence. `parameter_table` is the table
+    of
+    parameters, as rows of text. `panels` has the plot of each data set, and `axis_labels` the labels of the x and y
+    axes. `outputs` are further files to write, by name.
     """
     write_json(folder / "fit.json", record)
     write_outputs(folder, outputs)

@@ -40,8 +40,8 @@ def draw_claim_figure(method: Entry, claim_evidence: JsonObject) -> str | None:
 def write_findings(folder: Path, method: Entry, evidence: JsonObject, command: str) -> None:
     """Write the report on a method's tested claims: `evidence.json`, the claims' figures, and the page.
 
-    `method` is the method's entry in the catalog, `evidence` the JSON record of its experiments, and `command` the command
-    line that repeats them.
+    `method` is the method's entry in the catalog, `evidence` the JSON record of its experiments, and `command` the
+    command line that repeats them.
     """
     write_json(folder / "evidence.json", evidence)
 

@@ -71,8 +71,10 @@ def choose_curve_points(x: Numbers) -> Numbers:
 class FitPlot:
     """What is drawn of a fit.
 
-    The data are `targets` ± `sigma` over `x`, where the model has the values `fitted`. The model's `curve_y` ± `band_half_width` and
-    the `terms` of its formula's sum, by their text, are given over the denser points `curve_x`. `axis_labels` name both axes.
+    The data are `targets` ± `sigma` over `x`, where the model has the values `fitted`. The model's `curve_y` ±
+    `band_half_width` and
+    the `terms` of its formula's sum, by their text, are given over the denser points `curve_x`. `axis_labels` name both
+    axes.
     """
 
     axis_labels: tuple[str, str]
@@ -128,7 +130,8 @@ class FitPlot:
         if terms_legend:
             axes.add_artist(terms_legend)  # or the main legend would replace it
 
-        # Use a logarithmic y axis if the data are positive and span several decades. `find_log_axis_range` gives their (min, max).
+        # Use a logarithmic y axis if the data are positive and span several decades. `find_log_axis_range` gives their
+        # (min, max).
         log_range = find_log_axis_range(self.targets) if self.targets.min() > 0 else None
         if log_range is not None:
             axes.set_ylim(log_range[0] / 2, log_range[1] * 2)

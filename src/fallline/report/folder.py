@@ -114,8 +114,8 @@ def write_run(
     """Write the report of a run into an empty folder, or over its own report from before it was resumed.
 
     `start` is the initial point, and `record` the JSON record of the settings (`problem`, `solver`, `command`, …).
-    `pictures` maps titles to images that the problem has drawn of the run. `oracle_costs` has the cost of each kind of oracle
-    call, in gradients.
+    `pictures` maps titles to images that the problem has drawn of the run. `oracle_costs` has the cost of each kind of
+    oracle call, in gradients.
     """
     # A certificate from before the run was resumed describes an outdated point.
     for name in _CERTIFICATE_FILES:

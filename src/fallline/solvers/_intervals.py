@@ -51,7 +51,8 @@ def refit_with_fixed_variable(
 def two_sided_quantile(level: float, degrees_of_freedom: int | None) -> float:
     """Return the half-width, in standard errors, of a two-sided confidence interval at this `level`.
 
-    It is the quantile of Student's distribution with `degrees_of_freedom` degrees of freedom, or for None of the normal one.
+    It is the quantile of Student's distribution with `degrees_of_freedom` degrees of freedom, or for None of the normal
+    one.
     """
     from scipy import special
 

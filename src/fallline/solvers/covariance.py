@@ -245,9 +245,10 @@ def _least_squares_uncertainty(
 ) -> Uncertainty | None:
     """Compute the covariance of a least-squares fit from its inverse curvature and its residuals.
 
-    `model` is the quadratic model at the minimum, and `inverse.flat_directions` has the undetermined directions as rows.
-    `has_absolute_errors` says that the errors of the data are known. Otherwise their variance is estimated from the residuals,
-    and the result is None if no degree of freedom is left for that.
+    `model` is the quadratic model at the minimum, and `inverse.flat_directions` has the undetermined directions as
+    rows.
+    `has_absolute_errors` says that the errors of the data are known. Otherwise their variance is estimated from the
+    residuals, and the result is None if no degree of freedom is left for that.
     """
     # If rounding errors are a notable part of the residuals, average them over nearby points.
     residuals = _averaged_residuals(model) if _rounding_warnings(model) else objective.function.values(model.x)
@@ -278,9 +279,10 @@ def _expand_to_all_parameters(
 ) -> Uncertainty:
     """Build the uncertainty of all parameters from the covariance of the free ones, which are not fixed or at a bound.
 
-    `model` is the quadratic model at the minimum, with the mask `model.is_free`. `inverse.matrix` is the pseudoinverse of its
-    curvature, and `inverse.flat_directions` has the directions of zero curvature as rows. A parameter that is not free gets NaN,
-    and one that takes part in such a direction an infinite variance.
+    `model` is the quadratic model at the minimum, with the mask `model.is_free`. `inverse.matrix` is the pseudoinverse
+    of its
+    curvature, and `inverse.flat_directions` has the directions of zero curvature as rows. A parameter that is not free
+    gets NaN, and one that takes part in such a direction an infinite variance.
     """
     n = len(model.x)
     free = np.flatnonzero(model.is_free)
@@ -366,9 +368,9 @@ def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
 def invert_curvature(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
     """Invert the curvature of the free variables along the active constraints, for the quadratic model `model`.
 
-    The curvature is the Gauss–Newton matrix JᵀJ if `uses_gauss_newton`, and otherwise the Hessian H. Return its pseudoinverse
-    with the directions of zero curvature, or None for a large problem whose matrix is singular. A small one is inverted
-    from a root R, a matrix with RᵀR equal to the curvature. `model.gram_factor` is that of JᵀJ.
+    The curvature is the Gauss–Newton matrix JᵀJ if `uses_gauss_newton`, and otherwise the Hessian H. Return its
+    pseudoinverse with the directions of zero curvature, or None for a large problem whose matrix is singular. A small
+    one is inverted from a root R, a matrix with RᵀR equal to the curvature. `model.gram_factor` is that of JᵀJ.
     """
     if len(model.x) > MAX_DENSE_VARIABLES:
         return _invert_by_factorization(model, uses_gauss_newton=uses_gauss_newton)
@@ -399,7 +401,8 @@ def _invert_by_factorization(model: ActiveSetModel, *, uses_gauss_newton: bool) 
     """Invert the curvature of a large problem along its active constraints, by factorizing its KKT matrix.
 
     `model` is the quadratic model, whose matrices are in the free variables divided by `model.scales`. The curvature is
-    JᵀJ if `uses_gauss_newton`, and otherwise the Hessian. Return None if it is singular or not positive along the constraints.
+    JᵀJ if `uses_gauss_newton`, and otherwise the Hessian. Return None if it is singular or not positive along the
+    constraints.
     """
     if uses_gauss_newton:
         gauss_newton = cast(Squares, model.problem.objective).gauss_newton(model.x)

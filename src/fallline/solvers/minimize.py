@@ -243,8 +243,9 @@ def _run_default_on_host(
 ) -> Solution:
     """Run the default solver from Python, from the initial point or from several `starts`, and certify the result.
 
-    `spec` holds the arguments of `minimize` that state the problem. `open_host_problem` converts it to functions of one NumPy
-    vector, in float64 unless the point or a checkpoint is in float32. The solution's time counts from `start_time`.
+    `spec` holds the arguments of `minimize` that state the problem. `open_host_problem` converts it to functions of one
+    NumPy vector, in float64 unless the point or a checkpoint is in float32. The solution's time counts from
+    `start_time`.
     """
     compile_seconds_before = compile_clock.seconds
     with (

@@ -44,8 +44,8 @@ def find_profile_endpoint(
 ) -> float:
     """Find the value of parameter `i` at which its profile has risen by `rise`, on one side of the minimum `x`.
 
-    The profile is the objective minimized over the other parameters, which `refit(starts, i, value)` does. `min_value` is
-    the objective at `x`, and `step` leads from `x` to where a parabola would put the answer. If the profile stays
+    The profile is the objective minimized over the other parameters, which `refit(starts, i, value)` does. `min_value`
+    is the objective at `x`, and `step` leads from `x` to where a parabola would put the answer. If the profile stays
     lower, the result is the parameter's `bound` on this side, which may be infinite.
 
     A safeguarded secant method solves height = 1, where height = √(the profile's rise / `rise`). Distances are in

@@ -108,8 +108,8 @@ class Race:
       the runs that had started.
     - `keys`: as passed to `race`.
     - `cost`: what each run could spend, in gradients.
-    - `weights`, `minibatch_fraction`: the cost of one call of each oracle; a minibatch costs its weight times its fraction
-      of the data.
+    - `weights`, `minibatch_fraction`: the cost of one call of each oracle; a minibatch costs its weight times its
+      fraction of the data.
     - `measure`: the name of what is compared, the problem's first measure.
     - `interrupted`: whether Ctrl-C or the limit on `seconds` ended the race early.
     - `metrics`: for each solver and metric its value at the end of each run.

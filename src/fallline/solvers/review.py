@@ -62,8 +62,8 @@ def review_final_point(
     """Test the final point of the solution `found`, and warn of data columns whose units may have misled the solver.
 
     `prepared` is the traced problem with its initial point, and `args` are the function's further arguments. The point
-    is tested only with `uses_solver_stopping_rule`, which says that the user gave no stopping rule. A run that stalled at a minimum
-    then gets the status "converged", and one that ended near a minimum gets `is_final`.
+    is tested only with `uses_solver_stopping_rule`, which says that the user gave no stopping rule. A run that stalled
+    at a minimum then gets the status "converged", and one that ended near a minimum gets `is_final`.
     """
     solution = found
 

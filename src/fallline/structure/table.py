@@ -43,7 +43,8 @@ def read_table(X: ArrayLike, *, require_independent: bool, is_binary: bool) -> T
     """Read and check a table or a data frame, center its columns, and divide them by the smallest standard deviation.
 
     **Arguments:**
-    - `require_independent`: whether the columns must be linearly independent. Two proportional columns are always refused.
+    - `require_independent`: whether the columns must be linearly independent. Two proportional columns are always
+      refused.
     - `is_binary`: whether only 0 and 1 are allowed.
 
     **Raises:** `InputError` for data that cannot be used. The message names the columns at fault.

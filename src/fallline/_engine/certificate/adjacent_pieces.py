@@ -147,9 +147,9 @@ class AdjacentPieces:
     def find_hidden_kinks(self, gap_indices: np.ndarray) -> np.ndarray | None:
         """Find further kinks at the point: those whose gap is 0 here, but varies on some adjacent piece.
 
-        `gap_indices` holds the indices of the gaps that are known to be kinks at the point. A search by random steps misses
-        a kink whose gap varies only on a narrow piece, so this method evaluates the gaps on chosen pieces. Return the
-        indices of the new kinks, or None if one of them cannot be split into two sides.
+        `gap_indices` holds the indices of the gaps that are known to be kinks at the point. A search by random steps
+        misses a kink whose gap varies only on a narrow piece, so this method evaluates the gaps on chosen pieces.
+        Return the indices of the new kinks, or None if one of them cannot be split into two sides.
         """
         zero_gaps = np.setdiff1d(np.flatnonzero(self.gaps == 0), gap_indices)
         if not len(zero_gaps):
@@ -180,9 +180,10 @@ class AdjacentPieces:
         """Return the request with fewer pieces to test, by leaving out the sides of kinks that the constraints exclude.
 
         If the gap of a continuous kink is a constant multiple of a constraint's slack, as for |x| subject to x ≥ 0,
-        only one of its sides is feasible. Such kinks move from `selection.two_sided_indices` (both sides are tested) to `one_sided`.
-        `selection.positive_side_indices` indexes the gaps that are slacks. The request is returned unchanged if too many pieces would
-        remain, or if the proportion does not hold on all of them.
+        only one of its sides is feasible. Such kinks move from `selection.two_sided_indices` (both sides are tested) to
+        `one_sided`.
+        `selection.positive_side_indices` indexes the gaps that are slacks. The request is returned unchanged if too
+        many pieces would remain, or if the proportion does not hold on all of them.
         """
         steps = [self.draw_random_step(distance * (np.abs(self.flat_point) + 1)) for distance in _PROBE_DISTANCES]
 
@@ -243,9 +244,10 @@ class _PieceClassifier:
     def __init__(self, pieces: AdjacentPieces, selection: KinkSelection):
         """Expand every piece once, to choose the units of the variables and the errors that the tests allow.
 
-        `pieces` evaluates the objective's pieces around the point `pieces.flat_point`, and `selection` says which kinks to
-        test. `_expand_piece` returns a piece's value, gradient and Hessian, with the gaps and their gradients (`normals`). It
-        measures in `_units`, which are 1 until they are chosen below.
+        `pieces` evaluates the objective's pieces around the point `pieces.flat_point`, and `selection` says which kinks
+        to
+        test. `_expand_piece` returns a piece's value, gradient and Hessian, with the gaps and their gradients
+        (`normals`). It measures in `_units`, which are 1 until they are chosen below.
         """
         self._pieces = pieces
         self._selection = selection
@@ -410,8 +412,9 @@ class _PieceClassifier:
         """Classify a stationary piece by the least curvature of its Lagrangian on the critical cone.
 
         `piece` is the Taylor expansion of the piece with these `sides`. `perturbed` is the expansion at a point within
-        the error of this one, which shows the error of the Hessian. A `CurvatureRay` is a unit direction in the cone, with its
-        curvature. Zero curvature gives LEVEL if the piece is exactly quadratic, and FLAT if higher terms may decide.
+        the error of this one, which shows the error of the Hessian. A `CurvatureRay` is a unit direction in the cone,
+        with its curvature. Zero curvature gives LEVEL if the piece is exactly quadratic, and FLAT if higher terms may
+        decide.
         """
         hessian = self._expand_piece(sides, cone.multipliers).hessian if cone.multipliers.any() else piece.hessian
         hessian_norm = max(np.linalg.norm(hessian, 2), np.linalg.norm(piece.hessian, 2), 1.0)

@@ -42,10 +42,11 @@ def find_min_curvature_in_cone(
 ) -> CurvatureRay:
     """Find the unit direction d of least curvature dᵀHd in a polyhedral cone, and return it with that curvature.
 
-    The cone consists of the d in the span of the columns of `basis` with `cone_normals @ d ≥ 0`. The minimum is the lowest
-    eigenvector of some face, on which a subset of these inequalities are equations. The faces are searched depth first.
-    A face's lowest eigenvalue bounds those of the faces within it, so an eigenvalue above `target_curvature` is accepted as a
-    lower bound even if its vector is outside the cone.
+    The cone consists of the d in the span of the columns of `basis` with `cone_normals @ d ≥ 0`. The minimum is the
+    lowest eigenvector of some face, on which a subset of these inequalities are equations. The faces are searched depth
+    first.
+    A face's lowest eigenvalue bounds those of the faces within it, so an eigenvalue above `target_curvature` is
+    accepted as a lower bound even if its vector is outside the cone.
 
     Without a direction, the curvature is ∞ if the cone is {0}, and −∞ if it has too many faces.
     """
@@ -87,9 +88,9 @@ def find_best_multipliers(
 ) -> CurvatureRay:
     """Choose the multipliers λ that maximize the least curvature of hessian − Σ λᵢ constraint_hessiansᵢ on a cone.
 
-    λ ≥ 0 must give the same Σ λᵢ normalsᵢ as the multipliers `initial_multipliers`. `find_lowest_ray(matrix)` returns the least
-    curvature on the cone with its direction. That is concave in λ, so Kelley's cutting planes find its maximum. They
-    stop once it exceeds `target_curvature`. Return the lowest ray for the best λ.
+    λ ≥ 0 must give the same Σ λᵢ normalsᵢ as the multipliers `initial_multipliers`. `find_lowest_ray(matrix)` returns
+    the least curvature on the cone with its direction. That is concave in λ, so Kelley's cutting planes find its
+    maximum. They stop once it exceeds `target_curvature`. Return the lowest ray for the best λ.
     """
     from scipy.optimize import linprog
 

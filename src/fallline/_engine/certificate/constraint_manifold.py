@@ -42,7 +42,8 @@ class ConstraintSurface:
     These coordinates are 0 at `start`, and have the length `length_unit`, which is the size of the point.
 
     **Attributes:**
-    - `max_relative_violation`: the largest violation, relative to its constraint's change when each variable moves by its own size.
+    - `max_relative_violation`: the largest violation, relative to its constraint's change when each variable moves by
+      its own size.
     - `violation_text`: a sentence that names that constraint.
     - `dependent_constraints_note`: a sentence that names the equations that depend on each other, if some do.
     - `multipliers`: those of the active bounds and constraints, by name.
@@ -110,8 +111,8 @@ class ConstraintSurface:
     def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
         """Return the fields of a certificate (`certificate_fields`), converted from the tangent coordinates to the user's variables.
 
-        A tangent coordinate of 1 is a distance of `self.length_unit`, so each field is scaled by the power of length in its
-        dimension. The value and the gradient's norm get defaults, and the multipliers are added.
+        A tangent coordinate of 1 is a distance of `self.length_unit`, so each field is scaled by the power of length in
+        its dimension. The value and the gradient's norm get defaults, and the multipliers are added.
         """
         certificate_fields = {
             "value": self.value,

@@ -18,8 +18,8 @@ _MAX_DIFFERENCE_LENGTHS = 10
 def describe_hessian_mismatch(examination: Examination, kink_distance: float) -> str:
     """Return a sentence for the certificate if the Hessian does not match differences of the gradient, and else "".
 
-    `examination.derivative_errors.product` is the estimated error of a Hessian–vector product, which is 0 for exact derivatives. The
-    differences stay within `kink_distance`, the distance to the nearest known kink.
+    `examination.derivative_errors.product` is the estimated error of a Hessian–vector product, which is 0 for exact
+    derivatives. The differences stay within `kink_distance`, the distance to the nearest known kink.
     """
     if examination.derivative_errors.product > 0.1 * examination.hessian_norm:
         return (
@@ -47,9 +47,10 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
 def _measure_hessian_mismatch(examination: Examination, kink_distance: float) -> float:
     """Compare the Hessian's product with a random direction to a central difference of the gradient, with step h.
 
-    Return the norm of their difference, or 0 if rounding and higher derivatives explain it at some h. `examination.machine_epsilon`
-    is the machine epsilon, and `examination.point_scale` the size of the point. h stays below half of `kink_distance`, the distance
-    to the nearest kink.
+    Return the norm of their difference, or 0 if rounding and higher derivatives explain it at some h.
+    `examination.machine_epsilon`
+    is the machine epsilon, and `examination.point_scale` the size of the point. h stays below half of `kink_distance`,
+    the distance to the nearest kink.
     """
     direction = draw_unit_vectors(examination.random, 1, examination.n, examination.dtype)[0]
     relative_step = examination.machine_epsilon ** (1 / 3)  # the best relative step of a central difference

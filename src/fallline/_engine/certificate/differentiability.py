@@ -29,8 +29,8 @@ _RELATIVE_DERIVATIVE_ERROR = 1e-5  # relative; differences at a bound are one-si
 def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     """Return whether the objective and the active constraints follow their linear models along a ray from the point.
 
-    `gradient` is the objective's gradient at the point `ray.neighborhood.x`. `value_change_at(point)` is the objective's
-    change from there. A ray on which the objective may not be evaluated passes the test.
+    `gradient` is the objective's gradient at the point `ray.neighborhood.x`. `value_change_at(point)` is the
+    objective's change from there. A ray on which the objective may not be evaluated passes the test.
     """
     neighborhood = ray.neighborhood
     if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
@@ -52,8 +52,9 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
 def _constraints_follow_linear_model(ray: FeasibleRay) -> bool:
     """Return whether the active constraints follow their linear models along a ray. True if none is active.
 
-    One weighted sum of them is tested, in which each has a change of about 1 along the ray. `neighborhood.constraint_values` holds
-    the values of the constraints at the ray's origin, and `constraint_rounding_errors` their rounding errors.
+    One weighted sum of them is tested, in which each has a change of about 1 along the ray.
+    `neighborhood.constraint_values` holds the values of the constraints at the ray's origin, and
+    `constraint_rounding_errors` their rounding errors.
     """
     neighborhood: Neighborhood = ray.neighborhood
     constraints = neighborhood.problem.constraints
@@ -86,9 +87,10 @@ def _follows_linear_model(
 ) -> bool:
     """Return whether a function follows its linear model along a ray, as it does where it is differentiable.
 
-    The remainder of that model must fall like the square of the distance, or be within `value_error`. At a kink it falls only
-    like the distance. `change_at(point)` is the function's change from the ray's origin, where it has this `gradient`.
-    `derivative_error` is the error of its derivative along the ray, by default a small fraction of its terms.
+    The remainder of that model must fall like the square of the distance, or be within `value_error`. At a kink it
+    falls only like the distance. `change_at(point)` is the function's change from the ray's origin, where it has this
+    `gradient`. `derivative_error` is the error of its derivative along the ray, by default a small fraction of its
+    terms.
     """
     if not np.isfinite(gradient).all():
         return False

@@ -135,8 +135,8 @@ def _choose_distance(neighborhood: Neighborhood, random: np.random.Generator) ->
 def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     """Return a length for each variable, such that all variables change the value by about the same amount.
 
-    The default `neighborhood.length_scales` are shortened where the change at this relative `distance` is larger than along
-    the gentlest axis. `neighborhood.inward_signs` is +1 at a lower bound, −1 at an upper one, and else 0.
+    The default `neighborhood.length_scales` are shortened where the change at this relative `distance` is larger than
+    along the gentlest axis. `neighborhood.inward_signs` is +1 at a lower bound, −1 at an upper one, and else 0.
     """
     # Measure the change along each axis, away from its bound, at the distance and at half of it.
     signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, 1)

@@ -78,8 +78,8 @@ class ExaminedProblem:
 class Examination:
     """The state of the tests of one point. `certificate_fields` collects the fields of the certificate.
 
-    `hessian_norm` is ‖H‖, and `point_scale` the norm of the point, at least 1 in the user's units. `step_tolerance` is the
-    relative distance up to which the point counts as being at a minimum.
+    `hessian_norm` is ‖H‖, and `point_scale` the norm of the point, at least 1 in the user's units. `step_tolerance` is
+    the relative distance up to which the point counts as being at a minimum.
 
     At a kink, `problem` becomes the smooth piece along it, `kink_conditions` has the first-order conditions there, and
     `full_objective` stays the whole function.
@@ -208,9 +208,10 @@ class Examination:
     ) -> DescentStep | None:
         """Search around the point for a lower value that the gradient does not explain. Return that point, or None.
 
-        The search goes along random directions, the rows of `deflated_rows` (the symmetries), the lowest eigenvectors, and
-        the axes. `known_gain` is a decrease that is known already and does not count. `self.machine_epsilon` is the machine epsilon
-        and `self.point_scale` the size of the point. The evaluations are added to `self.calls`.
+        The search goes along random directions, the rows of `deflated_rows` (the symmetries), the lowest eigenvectors,
+        and
+        the axes. `known_gain` is a decrease that is known already and does not count. `self.machine_epsilon` is the
+        machine epsilon and `self.point_scale` the size of the point. The evaluations are added to `self.calls`.
         """
         # In high dimensions the value changes in nearly the same way along every random direction: one is enough.
         rows = list(

@@ -43,9 +43,9 @@ def certify_point(
 ) -> CertificateWithModel:
     """Certify the point `x`: by the test for kinks or by its curvature, and then by values of the user's function.
 
-    Missing `multipliers` of the constraints are estimated. The time limit in `limits` counts from `start_time`, a reading of
-    `time.perf_counter`. Return the certificate, which counts only the calls made here, and the quadratic model at `x`
-    if one was built.
+    Missing `multipliers` of the constraints are estimated. The time limit in `limits` counts from `start_time`, a
+    reading of `time.perf_counter`. Return the certificate, which counts only the calls made here, and the quadratic
+    model at `x` if one was built.
     """
     previous_calls = problem.objective.calls.copy()
 
@@ -254,14 +254,16 @@ def _examine_by_spectrum(
 ) -> CertificateWithModel:
     """Certify a point by its Hessian's spectrum, which needs a problem that JAX can trace.
 
-    `factorization_result` is the result of an earlier test by factorization, or None. It is returned instead if it has found a
-    descent that the spectrum misses, or if JAX cannot differentiate the problem. The time limit counts from `start_time`.
+    `factorization_result` is the result of an earlier test by factorization, or None. It is returned instead if it has
+    found a
+    descent that the spectrum misses, or if JAX cannot differentiate the problem. The time limit counts from
+    `start_time`.
     """
     prepared = problem.traced()
     assert prepared is not None
 
-    # `has_large_fill_in` is set where sparse factorizations fill in too much. Allowing fewer Hessian products than variables
-    # then selects Lanczos' method over the dense Hessian.
+    # `has_large_fill_in` is set where sparse factorizations fill in too much. Allowing fewer Hessian products than
+    # variables then selects Lanczos' method over the dense Hessian.
     if problem.objective.function.has_large_fill_in:
         limits = dataclasses.replace(limits, max_hvp=min(limits.max_hvp, len(x) - 1))
 
@@ -286,8 +288,8 @@ def _examine_by_spectrum(
     if certificate.is_minimum and factorization_result.certificate.step is not None:  # a lower value was measured
         return factorization_result
 
-    # The coordinates that whiten a fit (`model.whitening_basis`) can show a slope that the Hessian loses in its flat directions.
-    # `certificate.lower` is the proved lower bound on the curvature.
+    # The coordinates that whiten a fit (`model.whitening_basis`) can show a slope that the Hessian loses in its flat
+    # directions. `certificate.lower` is the proved lower bound on the curvature.
     has_whitened_slope = (
         factorization_result.certificate.verdict is Verdict.NOT_STATIONARY
         and factorization_result.model.whitening_basis is not None

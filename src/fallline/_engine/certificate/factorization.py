@@ -174,8 +174,8 @@ class _FactorizationEvidence(Evidence):
     def check_first_order(self) -> Finding | None:
         """Return the finding if the point is infeasible, or if its value or its derivatives are not finite; else None.
 
-        `model` is the quadratic model at the point. Its `relative_violations` are the relative violations of the constraints, and
-        `infeasibility` is the largest one.
+        `model` is the quadratic model at the point. Its `relative_violations` are the relative violations of the
+        constraints, and `infeasibility` is the largest one.
         """
         model = self.model
         if not np.isfinite(model.value):
@@ -204,9 +204,10 @@ class _FactorizationEvidence(Evidence):
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Find the sign of the least curvature, from the shift that makes the Hessian positive definite.
 
-        `model.factorize_shifted(shift)` factorizes the scaled Hessian plus shift · I along the active constraints, and returns
-        None unless that is positive definite. `model.eigenvalue_error` is the error of the scaled Hessian. The factorization that
-        succeeds is kept in `self._factor`. Return a `Finding` if the sign cannot be determined.
+        `model.factorize_shifted(shift)` factorizes the scaled Hessian plus shift · I along the active constraints, and
+        returns
+        None unless that is positive definite. `model.eigenvalue_error` is the error of the scaled Hessian. The
+        factorization that succeeds is kept in `self._factor`. Return a `Finding` if the sign cannot be determined.
         """
         model = self.model
         if not model.num_free:
@@ -243,8 +244,8 @@ class _FactorizationEvidence(Evidence):
     def _record_hessian_fields(self) -> None:
         """Record the Hessian's eigenvalues and errors in the user's units, and estimate the errors of the value.
 
-        The results go into `self.certificate_fields`, the fields of the certificate: `rayleigh` estimates the least eigenvalue
-        within `residual`, `largest` is the norm, and `spread` the width of the spectrum. This also sets
+        The results go into `self.certificate_fields`, the fields of the certificate: `rayleigh` estimates the least
+        eigenvalue within `residual`, `largest` is the norm, and `spread` the width of the spectrum. This also sets
         `_rounding_rise` and `_value_noise`.
         """
         model = self.model
@@ -288,7 +289,8 @@ class _FactorizationEvidence(Evidence):
 
         Return whether that worked. Inverse iteration estimates the least curvature, and a shifted factorization then
         proves a fraction of that estimate. On success the factor, the bound and the direction of least curvature are
-        stored, and the bound is recorded for the certificate. `model.eigenvalue_error` is the error of the scaled Hessian.
+        stored, and the bound is recorded for the certificate. `model.eigenvalue_error` is the error of the scaled
+        Hessian.
         """
         model = self.model
 
@@ -565,8 +567,8 @@ class _FactorizationEvidence(Evidence):
         """Find a direction of negative curvature by inverse iteration, and search it for a lower value.
 
         Return the curvature in the user's units, whether a lower value was measured, and a "not stationary" finding if
-        Newton's step gains significantly too. The curvature and any lower point are recorded in `self.certificate_fields`, the
-        fields of the certificate.
+        Newton's step gains significantly too. The curvature and any lower point are recorded in
+        `self.certificate_fields`, the fields of the certificate.
         """
         model = self.model
         fields = self.certificate_fields
@@ -597,8 +599,8 @@ class _FactorizationEvidence(Evidence):
     def _find_lower_value(self, directions: list[np.ndarray], tolerance: float) -> bool:
         """Search `directions` for a feasible point that is lower by more than the relative `tolerance` and the errors.
 
-        Return whether there is one. The lowest one is recorded in `certificate_fields`, the fields of the certificate, as a unit
-        `direction`, a `step` and a `decrease`.
+        Return whether there is one. The lowest one is recorded in `certificate_fields`, the fields of the certificate,
+        as a unit `direction`, a `step` and a `decrease`.
         """
         model = self.model
         problem = self.problem
@@ -640,7 +642,8 @@ class _FactorizationEvidence(Evidence):
         if constraints is None:
             return x
 
-        # `model.constraint_residuals` are the distances of the active constraints from their limits, at the model's point.
+        # `model.constraint_residuals` are the distances of the active constraints from their limits, at the model's
+        # point.
         active_limits = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
         for _ in range(_MAX_CHORD_STEPS):
             residuals = constraints.function.values(x)[model.is_active] - active_limits

@@ -122,8 +122,8 @@ def certify_by_gradient_step(
 ) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
-    `first_order` has the value, the gradient and the machine epsilon (`machine_epsilon`) at `x`. Its `value_after_step(change)` evaluates
-    the loss at x + change.
+    `first_order` has the value, the gradient and the machine epsilon (`machine_epsilon`) at `x`. Its
+    `value_after_step(change)` evaluates the loss at x + change.
 
     Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the `seconds`
     since `start_time` are over. Return None if the Hessian must decide.

@@ -52,9 +52,9 @@ def certify_module(
 ) -> Certificate:
     """Certify a large PyTorch module `x`, whose parameters by name are `point`.
 
-    `decide_verdict` applies the verdict rule, and asks the evidence for each measurement that it needs. A progress bar counts
-    the Hessian–vector products. An interrupt or the time limit, which counts from `start_time`, makes the verdict
-    inconclusive.
+    `decide_verdict` applies the verdict rule, and asks the evidence for each measurement that it needs. A progress bar
+    counts the Hessian–vector products. An interrupt or the time limit, which counts from `start_time`, makes the
+    verdict inconclusive.
     """
     with (
         deferring_interrupts() as interrupted,
@@ -98,8 +98,8 @@ class _ModuleEvidence(Evidence):
     ):
         """Compute the value and the gradient's norm at `point`, the module's parameters by name.
 
-        `seed` fixes the random start of Lanczos' method. `check_progress` is called before each costly evaluation, to show
-        progress and to stop on request. `certificate_fields` collects the fields of the certificate.
+        `seed` fixes the random start of Lanczos' method. `check_progress` is called before each costly evaluation, to
+        show progress and to stop on request. `certificate_fields` collects the fields of the certificate.
         """
         self.problem = problem
         self.point = point
@@ -134,9 +134,10 @@ class _ModuleEvidence(Evidence):
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Find the sign of the least curvature by Lanczos' method. It is never proved to be positive.
 
-        `_run_lanczos` fills `certificate_fields` with the least Ritz value (`rayleigh`), a probabilistic lower bound on the eigenvalues
-        (`lower`), and the curvature that counts as 0. Negative curvature leaves its direction in `self.negative_curvature_direction`.
-        Return a `Finding` if the sign stays unknown.
+        `_run_lanczos` fills `certificate_fields` with the least Ritz value (`rayleigh`), a probabilistic lower bound on
+        the eigenvalues
+        (`lower`), and the curvature that counts as 0. Negative curvature leaves its direction in
+        `self.negative_curvature_direction`. Return a `Finding` if the sign stays unknown.
         """
         with self._hessian_product() as product:
             ritz_weights = self._run_lanczos(product)
@@ -313,8 +314,8 @@ class _ModuleEvidence(Evidence):
         """Search downhill along the negative curvature, and tell whether the gradient explains the decrease.
 
         The point is a saddle only if the value falls beyond rounding and the gradient is not the cause. Otherwise the
-        result has no lower value, or carries a "not stationary" finding. The best step is recorded in `certificate_fields`, the
-        fields of the certificate.
+        result has no lower value, or carries a "not stationary" finding. The best step is recorded in
+        `certificate_fields`, the fields of the certificate.
         """
         v = self.negative_curvature_direction
         v /= inner(v, v) ** 0.5  # in place, to save memory

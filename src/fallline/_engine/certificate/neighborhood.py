@@ -63,7 +63,8 @@ class Neighborhood:
         snapped_x, _ = snap_to_nearby_bounds(problem, x)
         self.inward_signs = 1.0 * (snapped_x == problem.lower) - (snapped_x == problem.upper)
 
-        # A variable at 0 or at a bound has no meaningful magnitude, and takes `variable_sizes_of(x)`, which is at least 1.
+        # A variable at 0 or at a bound has no meaningful magnitude, and takes `variable_sizes_of(x)`, which is at least
+        # 1.
         has_own_length = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
         self.length_scales = np.minimum(
             np.where(has_own_length, np.abs(x), variable_sizes_of(x)), problem.upper - problem.lower
@@ -193,8 +194,10 @@ class FeasibleRay:
     def feasible_point(self, distance: float) -> np.ndarray | None:
         """Return the ray's point at a distance, moved back onto the constraints. Return None if that fails.
 
-        The chord method repeats least-norm corrections with the Jacobian at the ray's origin (`_chord_solver`). That solver
-        works on variables divided by `_variable_weights` and on constraints divided by `_typical_constraint_changes`, their typical changes.
+        The chord method repeats least-norm corrections with the Jacobian at the ray's origin (`_chord_solver`). That
+        solver
+        works on variables divided by `_variable_weights` and on constraints divided by `_typical_constraint_changes`,
+        their typical changes.
         """
         neighborhood = self.neighborhood
         point = self.point_in_bounds(distance)

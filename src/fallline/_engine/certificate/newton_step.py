@@ -98,8 +98,8 @@ def take_newton_step(
     """Take Newton's step from `x` toward the nearest stationary point, orthogonal to the rows of `deflated_rows`.
 
     `spectrum` is that of the Hessian at `x`. If it has no eigendecomposition, conjugate gradients find the step.
-    `gradient_noise` is the rounding error of the gradient. It can change the step by noise / λ_min, so the Hessian's change is
-    measured over this distance too. Return the step with what it proves, and the calls that were made.
+    `gradient_noise` is the rounding error of the gradient. It can change the step by noise / λ_min, so the Hessian's
+    change is measured over this distance too. Return the step with what it proves, and the calls that were made.
     """
     if spectrum.eigendecomposition is None:
         return _newton_by_products(problem, x, gradient, spectrum, deflated_rows, gradient_noise, random)
@@ -222,9 +222,9 @@ def _newton_by_products(
 ) -> tuple[NewtonStep, Calls]:
     """Take Newton's step by conjugate gradients, orthogonal to the rows of `deflated_rows`, without the Hessian's matrix.
 
-    `spectrum.lower` is a lower bound on λ_min, and `gradient_noise` is the gradient's rounding error. Without eigenvectors, the
-    Hessian's relative change is bounded by ‖H(x + step) − H(x)‖ / λ_min. Return the step with what it proves, and the
-    calls that were made.
+    `spectrum.lower` is a lower bound on λ_min, and `gradient_noise` is the gradient's rounding error. Without
+    eigenvectors, the Hessian's relative change is bounded by ‖H(x + step) − H(x)‖ / λ_min. Return the step with what it
+    proves, and the calls that were made.
     """
     dtype = deflated_rows.dtype
     is_positive_definite = spectrum.lower > 0
@@ -277,7 +277,8 @@ def _norm_of_hessian_change(
 ) -> tuple[float, Calls]:
     """Estimate ‖H(x + step) − H(x)‖ by the power method from the vector `v`. Return it with the calls that were made.
 
-    `projected_hessian_product` multiplies by the Hessian at a shifted point, and projects out the rows of `deflated_rows`.
+    `projected_hessian_product` multiplies by the Hessian at a shifted point, and projects out the rows of
+    `deflated_rows`.
     """
     no_step = np.zeros(v.size, deflated_rows.dtype)
     norm = 0.0

@@ -74,8 +74,8 @@ def can_test_kinks_exactly(examination: Examination, kinks: Kinks) -> bool:
 def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Finding | None:
     """Test the first-order conditions at a point on kinks, and return the verdict if they settle it.
 
-    Otherwise return None, and change `examination` for the second-order tests that follow: its problem becomes the smooth
-    piece along the kinks. `kinks.on` counts the kinks at the point by the name of their operation.
+    Otherwise return None, and change `examination` for the second-order tests that follow: its problem becomes the
+    smooth piece along the kinks. `kinks.on` counts the kinks at the point by the name of their operation.
     """
     tolerance = examination.settings.tolerance
     situation = f"the point is on kinks ({_describe_kinks(kinks)})"
@@ -140,9 +140,10 @@ def _find_descent_across_kinks(
 ) -> tuple[KinkConditions, np.ndarray | None, bool]:
     """Look for a direction of first-order descent at the kinks, if need be with a stricter tolerance for slopes.
 
-    `kink_conditions` were computed with slopes up to `derivative_tolerance` counting as 0. Their `find_first_order_descent` is a falling direction or
-    None, `rest` the gradient along the kinks, `flat` the sides of kinks without slope, and `limits` the jumps of the
-    slope across the kinks. `unclear` says why they do not apply, if so.
+    `kink_conditions` were computed with slopes up to `derivative_tolerance` counting as 0. Their
+    `find_first_order_descent` is a falling direction or None, `rest` the gradient along the kinks, `flat` the sides of
+    kinks without slope, and `limits` the jumps of the slope across the kinks. `unclear` says why they do not apply, if
+    so.
 
     Return the conditions that hold, the direction or None, and whether a significant decrease was measured along it.
     """
@@ -198,9 +199,9 @@ def _piece_has_same_value(examination: Examination, kink_conditions: KinkConditi
 def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding:
     """Return the verdict where the gradient is not zero: not stationary, unless a kink blocks the steps against it.
 
-    `kinks.on` counts the kinks at the point, and `kinks.point_scale` is the distance to the nearest one. `examination.point_scale` is
-    the size of the point. Where a kink blocks the descent, the gradient proves nothing, and a search over values
-    decides.
+    `kinks.on` counts the kinks at the point, and `kinks.point_scale` is the distance to the nearest one.
+    `examination.point_scale` is the size of the point. Where a kink blocks the descent, the gradient proves nothing,
+    and a search over values decides.
     """
     downhill = -examination.gradient / examination.gradient_norm
     kink_names = _describe_kinks(kinks)
@@ -243,9 +244,9 @@ def check_adjacent_pieces(
 ) -> Finding | None:
     """Test the smooth pieces beside the kinks, after the piece along them has passed the second-order test.
 
-    `curvature_tolerance` is the relative curvature that counts as 0. The rows of `deflated_rows` span the directions that the earlier test
-    left out: the kinks' normals and the symmetries. Return None if the point is on no kink or no piece objects to a
-    minimum, and else the finding that replaces it.
+    `curvature_tolerance` is the relative curvature that counts as 0. The rows of `deflated_rows` span the directions
+    that the earlier test left out: the kinks' normals and the symmetries. Return None if the point is on no kink or no
+    piece objects to a minimum, and else the finding that replaces it.
     """
     if examination.kink_conditions is None:
         return None
@@ -433,9 +434,10 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
 def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum) -> np.ndarray:
     """Return, as rows, the directions in which duplicate units of a ReLU network can redistribute their weights.
 
-    The candidates are the eigenvectors in `spectrum` without curvature. `find_rotation_directions` picks those that leave the
-    value as it is. There are no rows for any other problem. If there are some, this is noted in `examination.reason_suffix`,
-    for the certificate's reason.
+    The candidates are the eigenvectors in `spectrum` without curvature. `find_rotation_directions` picks those that
+    leave the
+    value as it is. There are no rows for any other problem. If there are some, this is noted in
+    `examination.reason_suffix`, for the certificate's reason.
     """
     no_directions = np.zeros((0, examination.n))
     if not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:
@@ -461,9 +463,9 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
 def judge_zero_weight_units(examination: Examination) -> Finding | None:
     """Return the verdict at a network with units whose weights are all 0, as weight decay leaves them; else None.
 
-    `examination.kink_conditions.asleep` holds the directions of such units. The rest of the network is at a minimum. `search_zero_weights_for_descent`
-    searches for small weights of these units that lower the value. If it finds some, the point is judged as a saddle
-    along them, and otherwise the verdict is inconclusive.
+    `examination.kink_conditions.asleep` holds the directions of such units. The rest of the network is at a minimum.
+    `search_zero_weights_for_descent` searches for small weights of these units that lower the value. If it finds some,
+    the point is judged as a saddle along them, and otherwise the verdict is inconclusive.
     """
     if examination.kink_conditions is None or not len(examination.kink_conditions.asleep):
         return None

@@ -234,8 +234,9 @@ def _has_wrong_gradient(problem: HostProblem, model: ActiveSetModel, face: Face)
 def _holds_after_newton_step(relaxation: Relaxation, model: ActiveSetModel, face: Face, tolerance: float) -> bool:
     """Return whether the first-order conditions on the kinks also hold at the end of Newton's step on the smooth piece.
 
-    `model` is the quadratic model of the piece, and `face` describes the kinks that hold its point. `solve_kink_conditions` returns
-    None where the conditions fail. Without a step, or with a negligible one, there is nothing to test.
+    `model` is the quadratic model of the piece, and `face` describes the kinks that hold its point.
+    `solve_kink_conditions` returns None where the conditions fail. Without a step, or with a negligible one, there is
+    nothing to test.
     """
     problem = relaxation.problem
     factor = model.factorize_shifted(problem.rounding) if model.num_free else None

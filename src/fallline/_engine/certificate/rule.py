@@ -1,6 +1,7 @@
 """The one verdict rule of `minimize`, `certify`, `fit` and `compat.scipy`.
 
-A source of curvature measures `Evidence` on demand, and `decide_verdict` turns it into a verdict. A local minimum needs all of:
+A source of curvature measures `Evidence` on demand, and `decide_verdict` turns it into a verdict. A local minimum needs
+all of:
 
 1. the curvature along the active constraints is positive beyond its errors;
 2. Newton's step promises no decrease that counts, and is short;

@@ -85,9 +85,10 @@ def convert_fields_to_user_units(
 ) -> dict[str, Any]:
     """Convert the fields of a certificate for the variables u = x / units back to the user's variables x.
 
-    `scaled_fields` has the fields from the test in u. `unscaled_fields` has those from the test in x, which fill in the rest.
-    `eigenvector` is the direction of the least curvature in u, if one was computed. `template` is a point with the pytree
-    structure of x. All units are at least 1.
+    `scaled_fields` has the fields from the test in u. `unscaled_fields` has those from the test in x, which fill in the
+    rest.
+    `eigenvector` is the direction of the least curvature in u, if one was computed. `template` is a point with the
+    pytree structure of x. All units are at least 1.
     """
     # The lower point and the distance of the plain test are reset to None.
     fields = {**unscaled_fields, **dict.fromkeys(("direction", "step", "decrease", "distance"))}

@@ -72,8 +72,8 @@ def certify_by_spectrum(
 ) -> SpectralCertificate:
     """Certify the point of a problem that was prepared in `full_precision`, by the spectrum of its Hessian.
 
-    `lower` and `upper` are flat bounds, or both None. The time limit counts from `start_time`. Return the certificate, and
-    the Hessian's diagonal if it was computed for all variables.
+    `lower` and `upper` are flat bounds, or both None. The time limit counts from `start_time`. Return the certificate,
+    and the Hessian's diagonal if it was computed for all variables.
     """
     problem = prepared.problem
     point = prepared.x
@@ -139,8 +139,8 @@ def _settings_with_progress(
     """Yield the `ExaminationSettings` for tests in `n` variables, while a progress bar is shown and interrupts are caught.
 
     The dense Hessian is used if its `n` products fit the budget, and else Lanczos' method, which needs a random key.
-    The tests call `report_progress` with their progress. It raises `_ExaminationStopped` after an interrupt, or once the time limit since
-    `start_time` is over.
+    The tests call `report_progress` with their progress. It raises `_ExaminationStopped` after an interrupt, or once
+    the time limit since `start_time` is over.
     """
     is_dense = n <= min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
     if limits.key is None and not is_dense:
@@ -329,9 +329,10 @@ def _rescale_examined_problem(
 ) -> ExaminedProblem:
     """Return the subject (a problem and its point) in the variables u = x / units.
 
-    `examination` is its finished examination in x, and `hessian` the Hessian from there. All lengths and symmetry tangents are
-    divided by the units. The scaled Hessian is passed on, except on kinks (where `examination.kink_conditions` is set): there it
-    belongs to one smooth piece, and not to the objective.
+    `examination` is its finished examination in x, and `hessian` the Hessian from there. All lengths and symmetry
+    tangents are
+    divided by the units. The scaled Hessian is passed on, except on kinks (where `examination.kink_conditions` is set):
+    there it belongs to one smooth piece, and not to the objective.
     """
     tangents = examined_problem.symmetry_tangents
     return dataclasses.replace(

@@ -158,9 +158,10 @@ def dense_hessian(problem: Problem, x: PyTree, report_progress: ProgressCallback
 def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[Spectrum, float]:
     """Diagonalize the computed Hessian `raw_hessian` orthogonal to the rows of `deflated_rows`, which are orthonormal.
 
-    `raw_hessian` may be slightly asymmetric from rounding. Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors t in
-    the span of `deflated_rows`. The spectrum's `rayleigh` is the least eigenvalue, and its `lower` is that value minus the
-    rounding error of the matrix.
+    `raw_hessian` may be slightly asymmetric from rounding. Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors
+    t in
+    the span of `deflated_rows`. The spectrum's `rayleigh` is the least eigenvalue, and its `lower` is that value minus
+    the rounding error of the matrix.
     """
     eps = np.finfo(raw_hessian.dtype).eps
     raw_hessian = raw_hessian.astype(np.float64)
@@ -218,8 +219,8 @@ def lanczos_spectrum(
     bound on λ_min is above that. That bound is wrong with the `failure_probability` at most. `hessian_norm` is an
     earlier estimate of ‖H‖, and `report_progress` is told the progress.
 
-    The orthonormal rows of `deflated_rows` are left out. Return the `Spectrum`, the largest ‖Ht‖ that was measured for unit
-    vectors t in their span, and the calls.
+    The orthonormal rows of `deflated_rows` are left out. Return the `Spectrum`, the largest ‖Ht‖ that was measured for
+    unit vectors t in their span, and the calls.
     """
     num_left_out, n = deflated_rows.shape
     dimension = n - num_left_out

@@ -127,9 +127,9 @@ class _SpectralEvidence(Evidence):
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Find the sign of the least curvature, without the directions of symmetries and those across kinks.
 
-        `_set_deflated_rows(rows, count)` stores the orthonormal rows that are left out, `count` of which belong to symmetries. If
-        no direction remains, `vertex_reason` is set to the explanation for the certificate. Return a `Finding` if the
-        sign cannot be determined.
+        `_set_deflated_rows(rows, count)` stores the orthonormal rows that are left out, `count` of which belong to
+        symmetries. If no direction remains, `vertex_reason` is set to the explanation for the certificate. Return a
+        `Finding` if the sign cannot be determined.
         """
         exam = self.examination
         exam.certificate_fields.update(failure_probability=exam.settings.failure_probability)
@@ -285,9 +285,10 @@ class _SpectralEvidence(Evidence):
     def check_remaining_decrease(self) -> Finding | None:
         """Return a finding if Newton's step or a flat direction gains significantly, or if rounding hides that.
 
-        `newton.predicted_decrease` is the decrease that the step promises, and `newton.value_after_step` the objective at its end.
-        `self._why_gain_is_negligible` is set to the reason why the gain is negligible, or to None if it counts. `report_remaining_gain` builds the
-        finding "not stationary".
+        `newton.predicted_decrease` is the decrease that the step promises, and `newton.value_after_step` the objective
+        at its end.
+        `self._why_gain_is_negligible` is set to the reason why the gain is negligible, or to None if it counts.
+        `report_remaining_gain` builds the finding "not stationary".
         """
         exam = self.examination
         newton = self._newton_step
@@ -354,8 +355,8 @@ class _SpectralEvidence(Evidence):
     def confirm_by_values(self, finding: Finding) -> Finding:
         """Return the finding, unless a nearby kink, an adjacent smooth piece, or a lower value contradicts it.
 
-        `check_adjacent_pieces` tests the pieces that meet at a point on kinks, and returns a finding only if one objects.
-        `confirm_by_value_search` makes the final search for lower values around the point.
+        `check_adjacent_pieces` tests the pieces that meet at a point on kinks, and returns a finding only if one
+        objects. `confirm_by_value_search` makes the final search for lower values around the point.
         """
         exam = self.examination
 

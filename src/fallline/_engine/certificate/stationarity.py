@@ -240,8 +240,8 @@ def _end_of_first_order(decreases: np.ndarray, min_decrease: float) -> int | Non
 def describe_falling_variable(examination: Examination) -> str:
     """Return a sentence that names a variable along which the value falls steadily, or an empty string.
 
-    Each variable moves downhill by a tenth of its size, and the value is measured at the `_PATH_FRACTIONS` of that way. A
-    steady fall suggests that there is no minimum. Problems with many variables are not tested.
+    Each variable moves downhill by a tenth of its size, and the value is measured at the `_PATH_FRACTIONS` of that way.
+    A steady fall suggests that there is no minimum. Problems with many variables are not tested.
     """
     if examination.n > MAX_AXES_SEARCHED:
         return ""

@@ -50,8 +50,8 @@ def check_by_values(
     If the function follows its derivatives along random rays, a few values on these rays suffice. Otherwise all
     feasible directions are searched. A lower point turns the verdict into "not stationary".
 
-    `model` is the quadratic model from which the verdict comes, if there is one. `has_tested_kinks` says that the verdict
-    holds without a derivative at `x`, as that of an exact test of the kinks does.
+    `model` is the quadratic model from which the verdict comes, if there is one. `has_tested_kinks` says that the
+    verdict holds without a derivative at `x`, as that of an exact test of the kinks does.
     """
     if np.all(problem.lower == problem.upper):  # every variable is fixed
         return certificate
@@ -143,8 +143,8 @@ def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     """Return whether several bounds are active, and higher-order terms outweigh the slopes on a ray that leaves them.
 
     Second differences are then no evidence of a minimum, as for x² + y² − 3·min(x, y)². The same holds where the
-    value's `value_rounding_error` error would hide such terms, as in single precision. Only small problems with finite differences
-    are tested. `neighborhood.inward_signs` is nonzero for the variables at bounds.
+    value's `value_rounding_error` error would hide such terms, as in single precision. Only small problems with finite
+    differences are tested. `neighborhood.inward_signs` is nonzero for the variables at bounds.
     """
     neighborhood = ray.neighborhood
     is_corner = np.count_nonzero(neighborhood.inward_signs) > 1

@@ -80,9 +80,10 @@ def search_rays_for_descent(
 ) -> tuple[DescentStep | None, Calls]:
     """Search rays from `x` for one on which the first significant change of the value is a decrease.
 
-    `value` is the objective at `x`, and `point_scale` the norm of `x`. The unit vectors `directions` are searched in both
-    directions, and `directional_derivatives` has the derivative along each. Changes up to `min_decrease` count as rounding errors. Return the
-    lowest point on such rays or None, and the calls that were made.
+    `value` is the objective at `x`, and `point_scale` the norm of `x`. The unit vectors `directions` are searched in
+    both
+    directions, and `directional_derivatives` has the derivative along each. Changes up to `min_decrease` count as
+    rounding errors. Return the lowest point on such rays or None, and the calls that were made.
     """
     # The distances grow by factors of 8, from near the rounding error of the point to beyond its norm.
     num_distances = int(np.log2(0.25 / float(np.finfo(directions.dtype).eps)) / 3)
@@ -119,9 +120,9 @@ def find_endless_descent(
 ) -> tuple[str, Calls]:
     """Find arrays of the pytree `x` whose growth lowers the value toward 0 without end, as in a cross-entropy loss.
 
-    `flat_point` is `x` as one vector, and `value` and `gradient` belong to that point. A group of arrays is multiplied by up
-    to 10,000: all of them, one, or two neighbors such as weights and biases. Return the names of the first group that
-    qualifies, or an empty string, and the calls that were made.
+    `flat_point` is `x` as one vector, and `value` and `gradient` belong to that point. A group of arrays is multiplied
+    by up to 10,000: all of them, one, or two neighbors such as weights and biases. Return the names of the first group
+    that qualifies, or an empty string, and the calls that were made.
     """
     calls = Calls()
     leaves = jax.tree_util.tree_leaves_with_path(x)
@@ -163,8 +164,8 @@ def search_zero_weights_for_descent(
     """Search for small values of the coordinates `indices` of `x`, which are all 0, that lower the objective's `value`.
 
     Near 0 the objective changes like a homogeneous function of degree 2, so only the direction v matters. It is
-    optimized by gradient steps on the unit sphere, from a few random starts. `point_scale` is the norm of the point. Return
-    the lower point or None, and the calls that were made.
+    optimized by gradient steps on the unit sphere, from a few random starts. `point_scale` is the norm of the point.
+    Return the lower point or None, and the calls that were made.
     """
     distance = _REVIVAL_DISTANCE * point_scale
     dtype = np.dtype(trees.real_dtype(x))

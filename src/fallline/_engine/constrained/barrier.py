@@ -251,7 +251,8 @@ class _BarrierMethod:
             is_near_solution = self._test_convergence(step, gradient, infeasibility, value_error)
             is_stagnant = self._update_violation_stagnation(infeasibility)
             if not is_stagnant and self._line_search(solve, step, gradient, value_error):
-                # `_report_iteration` records the new point, and returns True if the run ends. Otherwise offer a checkpoint.
+                # `_report_iteration` records the new point, and returns True if the run ends. Otherwise offer a
+                # checkpoint.
                 if not self._report_iteration():
                     self.monitor.mark_restart_point(self._restart_state)
                 continue
@@ -345,8 +346,8 @@ class _BarrierMethod:
         """Set `controls.is_settled` if the current barrier problem is solved.
 
         Return whether the point is near its solution. `step` is Newton's step, `gradient` that of the barrier function,
-        `infeasibility` the largest relative violation, and `value_noise` the error of the value. Near means within a tenth of
-        a certificate's tolerance.
+        `infeasibility` the largest relative violation, and `value_noise` the error of the value. Near means within a
+        tenth of a certificate's tolerance.
         """
         point = self.current
         controls = self.controls
@@ -468,9 +469,10 @@ class _BarrierMethod:
     ) -> bool:
         """Backtrack along Newton's `step`, and move to the first point that the filter accepts.
 
-        Return whether there is one. `solve_newton_system` is the solver of the Newton system, for second-order corrections.
-        `gradient` is that of the barrier function φ, and `value_noise` the error of the value. A point's `violation_norm` is θ, the
-        1-norm of its violation.
+        Return whether there is one. `solve_newton_system` is the solver of the Newton system, for second-order
+        corrections.
+        `gradient` is that of the barrier function φ, and `value_noise` the error of the value. A point's
+        `violation_norm` is θ, the 1-norm of its violation.
         """
         point = self.current
         slope = float(gradient @ step.v)
@@ -511,9 +513,10 @@ class _BarrierMethod:
     ) -> bool:
         """Return whether a trial point lowers the barrier function φ or the violation θ enough to be accepted.
 
-        The point is at this `fraction` of a step along which φ has the derivative `directional_derivative`. `value_noise` is the error of φ,
-        and a point's `violation_norm` is its θ. The filter lists pairs (θ, φ) that no later point may exceed in both. Accepting a
-        point by the last test below adds the current point's pair to it.
+        The point is at this `fraction` of a step along which φ has the derivative `directional_derivative`.
+        `value_noise` is the error of φ,
+        and a point's `violation_norm` is its θ. The filter lists pairs (θ, φ) that no later point may exceed in both.
+        Accepting a point by the last test below adds the current point's pair to it.
         """
         point = self.current
         trial_value = self._barrier_value(trial)
@@ -562,8 +565,8 @@ class _BarrierMethod:
         """Try second-order corrections of a rejected full step, and move to the first acceptable one.
 
         Return whether any was. The step has led to `trial`, at this `fraction` of its length. Each correction solves
-        the same Newton system (`solve_newton_system`) for the accumulated violation, as in section 2.4 of Wächter and Biegler.
-        `gradient` is that of the barrier function, and `is_acceptable` is the filter's test.
+        the same Newton system (`solve_newton_system`) for the accumulated violation, as in section 2.4 of Wächter and
+        Biegler. `gradient` is that of the barrier function, and `is_acceptable` is the filter's test.
         """
         point = self.current
         violation = point.violation
@@ -614,8 +617,9 @@ class _BarrierMethod:
     def _restore_feasibility(self) -> _RestorationOutcome:
         """Run the restoration phase: lower the violation alone, to a tenth if possible, by Levenberg–Marquardt.
 
-        It moves `self.current`, and succeeds if the violation's 1-norm (`violation_norm`) falls by at least 10%. The filter and
-        the multipliers are then renewed for the main iteration. The outcome is ENDED if the monitor stops the run.
+        It moves `self.current`, and succeeds if the violation's 1-norm (`violation_norm`) falls by at least 10%. The
+        filter and the multipliers are then renewed for the main iteration. The outcome is ENDED if the monitor stops
+        the run.
         """
         start = self.current
 

@@ -58,9 +58,10 @@ def _branch_in_batch(
 ) -> tuple[PyTree, PyTree]:
     """Apply `rarely` to a batch: overwrite `usual_result` with `costly_branch(*arguments)` for the members that need it.
 
-    This is a rule for `custom_vmap`. `batch_size` is the length of the batch axis. `in_batched` has three pytrees of flags,
-    for `is_needed`, `usual_result` and `arguments`, which say whether each leaf has that axis. The members are computed in
-    groups of a fixed size, until none is waiting. Return the results, and flags that all of them are batched.
+    This is a rule for `custom_vmap`. `batch_size` is the length of the batch axis. `in_batched` has three pytrees of
+    flags,
+    for `is_needed`, `usual_result` and `arguments`, which say whether each leaf has that axis. The members are computed
+    in groups of a fixed size, until none is waiting. Return the results, and flags that all of them are batched.
     """
 
     def add_batch_axis(array: Array, is_batched: bool) -> Array:

@@ -426,8 +426,8 @@ class InteriorPoint(Solver):
         """Build the quadratic model of the barrier problem at the current point, scaled to curvatures of about 1.
 
         The coordinates are v = (x, slacks). `distances` has a row for their lower and one for their upper bounds, as
-        have the bound multipliers `state.forces`. `is_free` marks the coordinates that are not fixed. The constraints are
-        scaled by `state.weights`.
+        have the bound multipliers `state.forces`. `is_free` marks the coordinates that are not fixed. The constraints
+        are scaled by `state.weights`.
         """
         point = state.here
         eps = jnp.finfo(point.place.dtype).eps

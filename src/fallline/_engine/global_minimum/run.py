@@ -80,8 +80,8 @@ def solve_globally(
 ) -> GlobalResult:
     """The global minimum between finite bounds.
 
-    **Arguments:** `start_time` — the `perf_counter` from which the time counts; `objective(points, stop)` — evaluates rows
-    in the place of the problem; `known_point` — a local solution to begin with.
+    **Arguments:** `start_time` — the `perf_counter` from which the time counts; `objective(points, stop)` — evaluates
+    rows in the place of the problem; `known_point` — a local solution to begin with.
     """
     length = math.ceil(options.seconds) if math.isfinite(options.seconds) else None
     bar = ProgressBar("seconds", length, options.progress)
@@ -103,8 +103,8 @@ class _GlobalRun:
     ):
         """Set up a global run of search and proof, whose time counts from `start_time`, a reading of `time.perf_counter`.
 
-        `is_interrupted()` says whether the user has stopped it, and `progress_bar` shows its progress. `objective(points, stop)`,
-        if given, evaluates many points at once in the place of the problem.
+        `is_interrupted()` says whether the user has stopped it, and `progress_bar` shows its progress.
+        `objective(points, stop)`, if given, evaluates many points at once in the place of the problem.
         """
         self._problem = problem
         self._options = options
@@ -261,8 +261,8 @@ class _GlobalRun:
             self._search_budget(), (1 - _FINISH_FRACTION) * (options.seconds - self._elapsed_seconds)
         )
 
-        # The meter counts the calls of the user's function. At its limit it ends a local run by raising `CallsExhausted`
-        # from within that function. A few calls are kept for the result's check of noise.
+        # The meter counts the calls of the user's function. At its limit it ends a local run by raising
+        # `CallsExhausted` from within that function. A few calls are kept for the result's check of noise.
         meter = options.meter
         if meter is not None:
             meter.max_calls = math.inf if options.calls is None else options.calls - self._search_calls - _NOISE_CALLS
@@ -445,8 +445,8 @@ class _GlobalRun:
     def _assemble_result(self, no_proof_reason: str) -> GlobalResult:
         """Assemble the best solution, the distinct local minima, and the proof.
 
-        `no_proof_reason` is a sentence that says why the proof is incomplete, or is empty. Raise an `InputError` if no point
-        had a finite value.
+        `no_proof_reason` is a sentence that says why the proof is incomplete, or is empty. Raise an `InputError` if no
+        point had a finite value.
         """
         incumbent = self._incumbent
         best = self._best_result()

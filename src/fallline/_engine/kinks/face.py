@@ -63,8 +63,8 @@ def locate_kinks(relaxation: Relaxation, x: np.ndarray) -> KinkLocation:
 class Face(NamedTuple):
     """Slopes and `multipliers` that meet the first-order conditions.
 
-    `relaxation_state` gives the smooth piece. `normals` has a row for each equation that keeps the point on the kinks whose slopes
-    are inside their sets. `value_rounding_error` is the error of the value from that of the gaps.
+    `relaxation_state` gives the smooth piece. `normals` has a row for each equation that keeps the point on the kinks
+    whose slopes are inside their sets. `value_rounding_error` is the error of the value from that of the gaps.
     """
 
     relaxation_state: RelaxationState
@@ -169,8 +169,8 @@ def _are_kinks_convex(
     """Return whether each kink at `x` enters the Lagrangian with a weight that stays positive nearby, or has no effect.
 
     A weight is the derivative of the Lagrangian with respect to a kink's value. `weights` has them at `x`, for the
-    slopes in `state` and these `multipliers`. `location.is_on_kink` masks the kinks at the point. `layout.max_per_kink` gives all
-    entries of one kink their maximum.
+    slopes in `state` and these `multipliers`. `location.is_on_kink` masks the kinks at the point. `layout.max_per_kink`
+    gives all entries of one kink their maximum.
 
     The probes move the point and also add offsets to the values of the kinks. Moving the point alone would not do: in
     −|x|·|y| both weights are 0 all over the smooth piece.
@@ -212,12 +212,14 @@ def _hinges_are_maxima(relaxation: Relaxation, x: np.ndarray, state: RelaxationS
 
     It is if the difference of its branches (the gap) is a nonnegative multiple of the difference that it compares (the
     excess), or if it does not switch nearby. Earlier probes may have missed a narrow piece on which it jumps. So these
-    probes also add offsets to the values of the kinks at the point (`location.is_on_kink`). `state` holds the kinks' slopes.
+    probes also add offsets to the values of the kinks at the point (`location.is_on_kink`). `state` holds the kinks'
+    slopes.
     """
     layout = relaxation.layout
     random = np.random.default_rng(2)
 
-    # Size each offset by the change of its kink's gap. `layout.max_per_kink` gives all entries of one kink their maximum.
+    # Size each offset by the change of its kink's gap. `layout.max_per_kink` gives all entries of one kink their
+    # maximum.
     offset_sizes = _FAR_PROBE_DISTANCE * layout.max_per_kink(
         relaxation.typical_gap_changes(x, variable_sizes_of(x)) * location.is_on_kink
     )
@@ -247,7 +249,8 @@ def _hinges_are_maxima(relaxation: Relaxation, x: np.ndarray, state: RelaxationS
 def _value_error_from_gaps(relaxation: Relaxation, x: np.ndarray, location: KinkLocation, weights: np.ndarray) -> float:
     """The error of the value from that of the gaps on kinks.
 
-    A variable at 0 has a size only by convention (`rounding_length_scales`), which in small units would excuse any value.
+    A variable at 0 has a size only by convention (`rounding_length_scales`), which in small units would excuse any
+    value.
     """
     errors = 30 * relaxation.problem.rounding * np.abs(weights) * location.is_on_kink
     of_zeros = min(float(errors @ location.term_sizes), relaxation.problem.rounding**2)
@@ -272,9 +275,10 @@ class _StationarityEquations:
     ):
         """Assemble and factorize the linear equations ∇L = 0 for the kinks' slopes and the active multipliers.
 
-        L is the Lagrangian of the smooth `smooth_piece`. `is_on_kink` masks the entries of `layout` that are on a kink, and `slope_derivatives`
-        has the derivative of ∇L with respect to each of their slopes, as rows. `allowed_signs` has two masks over the
-        constraints and then the bounds: where a multiplier may be negative, and where it may be positive.
+        L is the Lagrangian of the smooth `smooth_piece`. `is_on_kink` masks the entries of `layout` that are on a kink,
+        and `slope_derivatives` has the derivative of ∇L with respect to each of their slopes, as rows. `allowed_signs`
+        has two masks over the constraints and then the bounds: where a multiplier may be negative, and where it may be
+        positive.
         """
         from scipy import sparse
 

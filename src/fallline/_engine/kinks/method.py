@@ -58,8 +58,8 @@ def solve_with_kinks(
 ) -> np.ndarray | None:
     """Run a method for smooth problems from `x`. Where it meets kinks, the method of multipliers for kinks takes over.
 
-    `Relaxation.from_problem` finds the kinks that can be smoothed, or returns None. The `monitor` records the iterates and ends
-    the run, and its `x` is the last point. Return the multipliers of the constraints, if they are known.
+    `Relaxation.from_problem` finds the kinks that can be smoothed, or returns None. The `monitor` records the iterates
+    and ends the run, and its `x` is the last point. Return the multipliers of the constraints, if they are known.
     """
     relaxation = Relaxation.from_problem(problem, x)
     if relaxation is None:

@@ -48,8 +48,9 @@ class SmoothingStage:
         """Return the first stage of the method of multipliers for kinks, at the point `x`.
 
         The kinks of one operation are smoothed over one width: the mean distance of their arguments (gaps) from the
-        kinks. Where that is next to nothing, it is their mean change when each variable moves by its size. `width_factor`
-        multiplies the widths, and divides the constraints' penalties. The slopes start as the derivatives at `x`.
+        kinks. Where that is next to nothing, it is their mean change when each variable moves by its size.
+        `width_factor` multiplies the widths, and divides the constraints' penalties. The slopes start as the
+        derivatives at `x`.
         """
         problem = relaxation.problem
         layout = relaxation.layout

@@ -76,8 +76,8 @@ class ActiveSetModel:
     - `constraint_residuals`: the signed distances of the active constraints from their limits.
     - `relative_violations`, `infeasibility`: the relative violations of all constraints, and the largest one.
 
-    **Attributes in the model's coordinates:** `hessian`, `jacobian` and `gradient`. `step_to_user_units` converts a step
-    back.
+    **Attributes in the model's coordinates:** `hessian`, `jacobian` and `gradient`. `step_to_user_units` converts a
+    step back.
     """
 
     def __init__(
@@ -91,8 +91,8 @@ class ActiveSetModel:
         """Find the active set at `x`, and compute the scaled first and second derivatives along it.
 
         A constrained problem needs its `multipliers`. An inequality is active where its multiplier is not 0. A bound is
-        active where descent would cross it, but only for the variables that the mask `may_be_held` marks. The class docstring
-        describes the attributes.
+        active where descent would cross it, but only for the variables that the mask `may_be_held` marks. The class
+        docstring describes the attributes.
         """
         self.problem = problem
         self.x = x
@@ -195,7 +195,8 @@ class ActiveSetModel:
         """Set `self.whitening_basis` to coordinates in which JᵀJ is the identity, unless the Jacobian J is nearly singular.
 
         `gram_factor` is a matrix R with RᵀR = JᵀJ, for the free variables. With its column norms D and the SVD R D⁻¹ =
-        U S Vᵀ, the basis is D⁻¹ V S⁻¹. This also sets `jacobian_error` and `jacobian_condition`, both for J with unit columns.
+        U S Vᵀ, the basis is D⁻¹ V S⁻¹. This also sets `jacobian_error` and `jacobian_condition`, both for J with unit
+        columns.
         """
         column_norms = np.linalg.norm(gram_factor, axis=0)
         errors = np.broadcast_to(self.problem.objective.function.jacobian_error(self.x), len(self.x))[self.is_free]
@@ -404,8 +405,8 @@ class ActiveSetModel:
 def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Refine a nearly optimal point and its multipliers by Newton's method on the active constraints. Return both.
 
-    `ActiveSetModel` builds the quadratic model at each iterate. An iterate is trusted only if it stays feasible and its own
-    Newton step is less than half as long as the one before. The last trusted one is returned.
+    `ActiveSetModel` builds the quadratic model at each iterate. An iterate is trusted only if it stays feasible and its
+    own Newton step is less than half as long as the one before. The last trusted one is returned.
     """
     constraints = problem.constraints
     assert constraints is not None

@@ -81,8 +81,8 @@ def _flatten_argument(name: str, argument: PyTree, x: PyTree, default: float, dt
     """Broadcast an argument such as `lower` to one flat vector with an entry for each coordinate of the pytree `x`.
 
     The argument is one number for all coordinates, or a pytree like `x` whose missing leaves get `default`. `name` is
-    its name in error messages. `dtype_kinds` has the allowed NumPy kinds of dtypes: "fiu" for numbers, or "b" for flags. The
-    result has the real dtype of `x`.
+    its name in error messages. `dtype_kinds` has the allowed NumPy kinds of dtypes: "fiu" for numbers, or "b" for
+    flags. The result has the real dtype of `x`.
     """
     dtype = trees.real_dtype(x)
     if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(x)):

@@ -154,8 +154,9 @@ class Compiled(Function):
     ) -> Compiled:
         """Return the function `output(problem, x)` as a new instance of `function_class`, with this one's variables and bounds.
 
-        Its x is a flat vector, unless `template` gives a pytree structure. `size` is the length of its output. Without a
-        `size`, the output is described as this function's is: by the same length, padding, `is_scalar` and `magnitude`.
+        Its x is a flat vector, unless `template` gives a pytree structure. `size` is the length of its output. Without
+        a `size`, the output is described as this function's is: by the same length, padding, `is_scalar` and
+        `magnitude`.
         """
         if template is None:
             template = np.zeros(self.n, self.dtype)
@@ -312,8 +313,8 @@ class Compiled(Function):
     def jacobian(self, x: np.ndarray) -> Matrix:
         """Return the Jacobian at `x`. Finite differences replace it where JAX has none, or gives NaN for finite values.
 
-        `_cached_linearization` caches the last point as bytes, with its values and its Jacobian, which is None if JAX has none.
-        The repaired Jacobian is written back, so that each point is checked only once.
+        `_cached_linearization` caches the last point as bytes, with its values and its Jacobian, which is None if JAX
+        has none. The repaired Jacobian is written back, so that each point is checked only once.
         """
         if self._cached_linearization[0] != x.tobytes():
             self._linearize(x)
@@ -457,8 +458,8 @@ class Compiled(Function):
             assert products is not None  # a pattern is detected only where they exist
             return products
 
-        # With a coloring of its pattern, a few products determine the Hessian. `recover_matrix` checks the result, and calls
-        # `multiply` again for rows that are wrong.
+        # With a coloring of its pattern, a few products determine the Hessian. `recover_matrix` checks the result, and
+        # calls `multiply` again for rows that are wrong.
         _, coloring = self._get_colorings(x)
         if coloring is not None:
             return coloring.recover_matrix(multiply(coloring.seeds), multiply)
@@ -532,8 +533,8 @@ class Compiled(Function):
         """Return the map v ↦ Hv for the Hessian H of weights · F at `x`, where F is this vector function.
 
         The map returns None if JAX has no second derivatives. For a large function the gradient is linearized once, so
-        that later products need not evaluate it again. `self._work_estimate` counts the numbers in the data, the point and the
-        output.
+        that later products need not evaluate it again. `self._work_estimate` counts the numbers in the data, the point
+        and the output.
         """
 
         @functools.cache

@@ -113,7 +113,8 @@ def _compile_constraint(
     compiled = Compiled(_flat_values, traced, problem.like, sum(shape.size for shape in shapes), *bounds)
     compiled.is_smooth = not traced.program.nonsmooth_operations()
 
-    # An empty or Boolean result cannot be compared below. The caller's `check_constraint_output` will raise the error for it.
+    # An empty or Boolean result cannot be compared below. The caller's `check_constraint_output` will raise the error
+    # for it.
     if not compiled.size or any(shape.dtype == bool for shape in shapes):
         return compiled, shapes
 

@@ -181,9 +181,10 @@ def _matches_plain_calls(
 ) -> bool:
     """Return whether the compiled `objective` has the same values near `x` as plain calls of the user's function.
 
-    `declared_problem` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form. A fit is
-    compared by its residuals, and any other problem by its value. `trace_matches_plain_calls` makes the comparison within the
-    `bounds`, and may call `retrace` to watch the function being traced.
+    `declared_problem` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form. A fit
+    is
+    compared by its residuals, and any other problem by its value. `trace_matches_plain_calls` makes the comparison
+    within the `bounds`, and may call `retrace` to watch the function being traced.
     """
     function = objective.function
     assert isinstance(function, Compiled)
@@ -375,8 +376,8 @@ def _resize_data(
     """Return the `traced_problem` fit with its data cut to `length` points, or padded to it by repeating the last point.
 
     That is safe only if the model provably treats each point separately. Otherwise `traced_problem` itself is returned.
-    `declared_problem` is the fit as the user gave it, which is traced again at the new length, at the point `x`. `rebuild`
-    gives that point the user's form.
+    `declared_problem` is the fit as the user gave it, which is traced again at the new length, at the point `x`.
+    `rebuild` gives that point the user's form.
     """
     num_points = np.size(traced_problem.targets)
     has_one_residual_each = np.ndim(traced_problem.targets) == 1 and num_points == _count_residuals(traced_problem)

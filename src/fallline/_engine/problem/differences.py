@@ -366,9 +366,10 @@ class Numerical(Function):
     def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, step_factor: float) -> np.ndarray:
         """Return the Hessian of weights · F for an objective F, from differences of its given gradient.
 
-        With a `step_factor` of 1, each variable's step is chosen adaptively and stored in `self.difference_steps`. Any other stretch
-        multiplies the stored steps. If the gradient turns out to be noisy, its error is stored in `self._column_errors`, and
-        the Hessian is computed again with longer steps.
+        With a `step_factor` of 1, each variable's step is chosen adaptively and stored in `self.difference_steps`. Any
+        other stretch
+        multiplies the stored steps. If the gradient turns out to be noisy, its error is stored in
+        `self._column_errors`, and the Hessian is computed again with longer steps.
         """
 
         def gradient(point: np.ndarray) -> np.ndarray:
@@ -408,8 +409,8 @@ class Numerical(Function):
     ) -> np.ndarray:
         """Return the Hessian H of weights · F from second differences of values, or BᵀHB for a `basis` B of columns.
 
-        F is this vector function. The steps derive from those of the first differences, times `step_factor`. Each axis or
-        column of the basis is scaled to an offset of that size, and the scaling is divided out at the end.
+        F is this vector function. The steps derive from those of the first differences, times `step_factor`. Each axis
+        or column of the basis is scaled to an offset of that size, and the scaling is divided out at the end.
         """
         self.jacobian(x)  # measures `self.difference_steps`
 

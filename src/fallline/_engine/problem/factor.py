@@ -127,8 +127,8 @@ class Factor:
     def _factorize_by_qdldl(self, previous_factor: Factor | None) -> np.ndarray:
         """Factorize the sparse matrix as LDLᵀ without pivoting, by the library qdldl, and set `_solve`.
 
-        If the earlier factor `previous_factor` has the same pattern, its solver is overwritten, which saves the ordering. Return
-        the diagonal of D, or an empty array if the factorization breaks down.
+        If the earlier factor `previous_factor` has the same pattern, its solver is overwritten, which saves the
+        ordering. Return the diagonal of D, or an empty array if the factorization breaks down.
         """
         import qdldl
         from scipy import sparse
@@ -170,7 +170,8 @@ class Factor:
         """Return the solution of `self.matrix @ x = b` for a vector, with iterative refinement.
 
         The sparse factorization does not pivot, and may be inexact for an indefinite matrix. If refinement does not
-        cure that, SuperLU factorizes the matrix with pivoting. Its solver is kept in `_pivoted_solve` for all later calls.
+        cure that, SuperLU factorizes the matrix with pivoting. Its solver is kept in `_pivoted_solve` for all later
+        calls.
         """
         solve = self._pivoted_solve or self.solve
         b_norm = float(np.max(np.abs(b), initial=0))

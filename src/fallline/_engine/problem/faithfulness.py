@@ -34,11 +34,11 @@ def trace_matches_plain_calls(
 ) -> bool:
     """Return whether a compiled function gives the same values near `start` as plain calls of the user's function.
 
-    `evaluate_traced` evaluates the compiled `function` at a flat point, and `evaluate_plain` calls `user_function` at a pytree. They are
-    compared within the `bounds`. `retrace()` traces the user's function again.
+    `evaluate_traced` evaluates the compiled `function` at a flat point, and `evaluate_plain` calls `user_function` at a
+    pytree. They are compared within the `bounds`. `retrace()` traces the user's function again.
 
-    As a side effect, a function that may differ from its trace gets `function.matches_plain_calls_near`, with which the certificate
-    repeats the comparison at the solution.
+    As a side effect, a function that may differ from its trace gets `function.matches_plain_calls_near`, with which the
+    certificate repeats the comparison at the solution.
     """
 
     def agrees_near(point: PyTree) -> bool:

@@ -221,8 +221,8 @@ class Squares(Scalar):
         """Return Jᵀ r'', where r'' is the second derivative of the residuals along the step `change` from `x`.
 
         This is the right side for the geodesic acceleration of the step. One more evaluation gives r'' ≈ 2 (r(x +
-        t·change) − r(x) − t J change) / t², with t = `GEODESIC_PROBE_FRACTION`. The result is 0 where that is not worth its cost, or
-        shows only errors.
+        t·change) − r(x) − t J change) / t², with t = `GEODESIC_PROBE_FRACTION`. The result is 0 where that is not worth
+        its cost, or shows only errors.
         """
         jacobian = self.function.jacobian(x)
         residuals = self.function.values(x)

@@ -135,8 +135,8 @@ class VerifiedColoring:
         """Recover the sparse matrix from its `products` with the rows of `self.seeds`, and repair wrong rows.
 
         The last seed is a random vector, whose exact product checks the recovered matrix. The rows that fail are
-        computed exactly by `transposed_product`, which multiplies from the other side. If they have entries outside of the
-        pattern, these are added, and this object takes a new coloring with new seeds.
+        computed exactly by `transposed_product`, which multiplies from the other side. If they have entries outside of
+        the pattern, these are added, and this object takes a new coloring with new seeds.
         """
         probe = self.seeds[-1]
         matrix = self.coloring.matrix(products[:-1])
@@ -164,8 +164,8 @@ class VerifiedColoring:
 def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed_product: Products) -> Matrix:
     """Return the sparse matrix `operator` with the rows of these indices replaced by exact ones.
 
-    `transposed_product(vectors)` returns the exact product `vectors @ operator`, so unit vectors yield whole rows. They are
-    computed in blocks that bound the memory. Raise an `InputError` if the result grows too large.
+    `transposed_product(vectors)` returns the exact product `vectors @ operator`, so unit vectors yield whole rows. They
+    are computed in blocks that bound the memory. Raise an `InputError` if the result grows too large.
     """
     from scipy import sparse
 

@@ -64,8 +64,8 @@ class ProblemSpec:
     def to_host_problem(self) -> HostProblem:
         """Convert the arguments of `minimize` to a `HostProblem`: functions of one flat NumPy vector, with bounds.
 
-        The precision is the one that JAX has now. With constraints, the result's `prepare_for_jax()` gives the whole problem for
-        JAX on demand.
+        The precision is the one that JAX has now. With constraints, the result's `prepare_for_jax()` gives the whole
+        problem for JAX on demand.
         """
         objective, constraints = self._objective_and_constraints()
 

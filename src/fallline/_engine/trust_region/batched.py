@@ -102,8 +102,8 @@ def trust_region_in_batch(
     `evaluate(indices, x)` returns ½‖r‖², JᵀJ and Jᵀr of the fits with these indices. All fits share the bounds `lower`
     and `upper`. A fit ends after `steps` iterations, or where its step promises less than `tolerance` times its value.
 
-    `geodesic_term` gives the residuals' curvature for geodesic acceleration. Without it the runs are rough, for a search: they
-    have no acceleration, and go on where JᵀJ is ill-conditioned instead of ending.
+    `geodesic_term` gives the residuals' curvature for geodesic acceleration. Without it the runs are rough, for a
+    search: they have no acceleration, and go on where JᵀJ is ill-conditioned instead of ending.
     """
     box = Box(lower, upper)
     has_bounds = np.isfinite(lower).any() or np.isfinite(upper).any()
@@ -180,8 +180,8 @@ def _gauss_newton_models(
 ) -> _DiagonalizedModels:
     """Diagonalize the scaled Gauss–Newton matrix JᵀJ of each fit. All arrays have the fits on their first axis.
 
-    `normal_equations` holds ½‖r‖², JᵀJ (`gram`) and Jᵀr at the points `x`, and `is_free` masks the variables that no bound holds. A
-    variable's scale is the largest norm that its column of J has had, so it is at least `earlier_scale`.
+    `normal_equations` holds ½‖r‖², JᵀJ (`gram`) and Jᵀr at the points `x`, and `is_free` masks the variables that no
+    bound holds. A variable's scale is the largest norm that its column of J has had, so it is at least `earlier_scale`.
     """
     n = x.shape[1]
     column_norms = np.sqrt(np.einsum("kii->ki", normal_equations.gram))

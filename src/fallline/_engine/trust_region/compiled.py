@@ -119,8 +119,9 @@ class TrustRegion(Solver):
     def _step(self, problem: Problem, state: TrustRegionState) -> TrustRegionState:
         """Take one trust-region step: from the state's dense model, or without one by truncated conjugate gradients.
 
-        The state is converted to an `Iterate` with a flat point, on which `accept_or_reject_step` accepts or rejects the trial step.
-        `is_new` says that the last step was accepted, and `scale` is that of the variables in the trust region.
+        The state is converted to an `Iterate` with a flat point, on which `accept_or_reject_step` accepts or rejects
+        the trial step. `is_new` says that the last step was accepted, and `scale` is that of the variables in the trust
+        region.
         """
         oracle = _TracedOracle(problem, state.x)
         box = self.box
@@ -176,8 +177,8 @@ class TrustRegion(Solver):
         else:
             step = model.newton_step(model.vectors.T @ (gradient / model.scale))  # from the gradient in the eigenbasis
 
-        # Probe at a fixed multiple of the step, and at one that moves some variable by at least `_FAR_PROBE_DISTANCE` of its
-        # size.
+        # Probe at a fixed multiple of the step, and at one that moves some variable by at least `_FAR_PROBE_DISTANCE`
+        # of its size.
         relative_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
         multiples = jnp.stack(
             [_NEAR_PROBE_IN_STEPS, jnp.maximum(4 * _NEAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_length)]

@@ -123,8 +123,9 @@ class FactorizedModel:
         """Return the scaled step that minimizes the model within about the radius, and whether it is on the boundary.
 
         On the boundary it is s = −(H + μI)⁻¹g. A safeguarded Newton iteration finds the shift μ between `low` and
-        `high` (Moré and Sorensen). `self.eigenvalue_error` is the rounding error of the eigenvalues, and `self.norm_bound` bounds
-        their magnitudes. The last factorization and shift are kept in `self.shifted_factor` and `self.shift`.
+        `high` (Moré and Sorensen). `self.eigenvalue_error` is the rounding error of the eigenvalues, and
+        `self.norm_bound` bounds their magnitudes. The last factorization and shift are kept in `self.shifted_factor`
+        and `self.shift`.
         """
         if self.is_convex and np.linalg.norm(self.newton_step) <= _MAX_LENGTH_TO_RADIUS * radius:
             return self.newton_step, False

@@ -68,8 +68,8 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
 def _minimize_in_bracket(evaluate: Callable[[float], _LinePoint], start: _LinePoint, end: _LinePoint) -> _LinePoint:
     """Narrow the bracket from `start` to `end` around a minimum along a line, and return the lowest point found.
 
-    A point has its position on the line, its value, and its derivative (`derivative`), which is negative at `start`. The
-    search ends at a new lowest point whose derivative is a small fraction of that one.
+    A point has its position on the line, its value, and its derivative (`derivative`), which is negative at `start`.
+    The search ends at a new lowest point whose derivative is a small fraction of that one.
     """
     low = start
     high = end

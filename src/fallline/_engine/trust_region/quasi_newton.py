@@ -134,8 +134,8 @@ def _search_direction(
 def _line_search(problem: HostProblem, current: _Point, direction: np.ndarray) -> _Point | None:
     """Search along `direction`, projected onto the bounds, for a point that meets the weak Wolfe conditions.
 
-    Return it with its gradient, or one that meets at least Armijo's condition, or None. `wolfe_line_search` chooses the step
-    lengths, and calls `differentiate` only on a trial whose value it accepts.
+    Return it with its gradient, or one that meets at least Armijo's condition, or None. `wolfe_line_search` chooses the
+    step lengths, and calls `differentiate` only on a trial whose value it accepts.
     """
 
     def evaluate(length: Scalar) -> tuple[tuple[np.ndarray, float], float, float]:

@@ -525,9 +525,9 @@ def _geodesic_correction(oracle: Oracle, box: Box, x: Array, velocity: Array, mo
 def equilibrating_scale(hessian_product: Callable[[Array], Array], scale: Array, sweeps: int) -> tuple[Array, int]:
     """Improve the variables' `scale` D, so that the rows of D⁻¹HD⁻¹ get equal norms (Bradley and Murray 2011).
 
-    `hessian_product` multiplies by the Hessian H. Each of the `sweeps` estimates the row norms as the root mean square of a few
-    products with random signs, and multiplies D by their square roots. The signs are the same in every call, so that D
-    settles where H does. Return D and the number of products.
+    `hessian_product` multiplies by the Hessian H. Each of the `sweeps` estimates the row norms as the root mean square
+    of a few products with random signs, and multiplies D by their square roots. The signs are the same in every call,
+    so that D settles where H does. Return D and the number of products.
     """
     xp, select, _, while_loop = backend_of(scale)
     signs = xp.asarray(np.random.default_rng(0).choice(np.array([-1, 1], np.int8), (_NUM_PROBES, len(scale))))
@@ -554,8 +554,8 @@ def truncated_cg_step(
 ) -> tuple[TrialStep, Array]:
     """Compute a trust-region step by Steihaug's truncated conjugate gradients, and project it onto the bounds.
 
-    `hessian_product` multiplies by the Hessian. The trust region is a ball in the variables multiplied by `scale`, in which
-    `gradient` and `step` are expressed below. Return the trial step and the number of products.
+    `hessian_product` multiplies by the Hessian. The trust region is a ball in the variables multiplied by `scale`, in
+    which `gradient` and `step` are expressed below. Return the trial step and the number of products.
     """
     xp, select, _, _ = backend_of(current.x)
     free = box.is_free(current.x, current.gradient)

@@ -40,8 +40,10 @@ class BoxBounds(NamedTuple):
 
     **Fields:**
     - `lower`: the lower bound of the objective, infinite without a feasible point.
-    - `narrowed_boxes`: the part in which a feasible point can reach the cutoff; its corners are crossed if there is none.
-    - `affine_gradient`, `affine_minimum`: the objective is at least the affine function at_corner + Σ (gradientⱼdⱼ + |gradientⱼ|).
+    - `narrowed_boxes`: the part in which a feasible point can reach the cutoff; its corners are crossed if there is
+      none.
+    - `affine_gradient`, `affine_minimum`: the objective is at least the affine function at_corner + Σ (gradientⱼdⱼ +
+      |gradientⱼ|).
     - `looseness`: how much each variable adds to the distance between the bound and the true minimum.
     - `midpoint_estimate`: about the value at the midpoint.
     - `work_per_box`: the count of numbers that were computed for one box.
@@ -166,8 +168,8 @@ class IntervalBounder:
         """Bound the objective from below on boxes, whose corners have the shape `(boxes, variables)`.
 
         A box whose bound exceeds `cutoff` will be discarded. The others are open, and each costlier stage gets only
-        those. `bounds.improve_affine_bounds` takes over an affine lower bound, given as its minimum and its gradient, where it is
-        better.
+        those. `bounds.improve_affine_bounds` takes over an affine lower bound, given as its minimum and its gradient,
+        where it is better.
         """
         n = boxes.lower.shape[1]
 
@@ -266,8 +268,8 @@ class IntervalBounder:
         The objective is Σ weight · residual² + rest. The rows are its residuals, with h = 1 / (2 weight), and the
         constraints, with h = 0.
 
-        `step_models` has the Taylor models (center + terms ± error) of the computation in `n` variables, and `boxes` the
-        indices of the boxes to treat. The multipliers are chosen to lift the bound above `cutoff` if possible.
+        `step_models` has the Taylor models (center + terms ± error) of the computation in `n` variables, and `boxes`
+        the indices of the boxes to treat. The multipliers are chosen to lift the bound above `cutoff` if possible.
         """
         monomials = _list_monomials(
             [step_models[group.operand.step_index] for group in (self._rest, *self._row_groups)], n
@@ -356,10 +358,11 @@ class IntervalBounder:
     ) -> np.ndarray:
         """Score each of the `n` variables by how much nonlinearity it causes on each box, to choose the one to split.
 
-        `step_models` has the Taylor models of the computation, and `boxes` the indices of the boxes to score. The objective
-        is Σ weight · residual² + rest, and the residuals and constraints are the rows. The rest and each row get an
-        importance from 0 to 1, which `model.attribute_to_variables` shares among the variables. Return an array of the shape (boxes,
-        n).
+        `step_models` has the Taylor models of the computation, and `boxes` the indices of the boxes to score. The
+        objective is Σ weight · residual² + rest, and the residuals and constraints are the rows. The rest and each row
+        get an
+        importance from 0 to 1, which `model.attribute_to_variables` shares among the variables. Return an array of the
+        shape (boxes, n).
         """
         looseness = np.zeros((len(boxes), n))
 

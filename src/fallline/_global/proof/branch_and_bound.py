@@ -25,8 +25,8 @@ _GEOMETRIC_RATIO = 100.0  # of the ends, from which an interval is split at thei
 class BranchAndBound:
     """Keeps the boxes that may still hold a value below the cutoff, and one lower bound for all that were discarded.
 
-    **Attributes:** `num_examined` — the number of boxes that were bounded; `unsplittable_boxes` — the midpoints of open boxes that are
-    too small to split.
+    **Attributes:** `num_examined` — the number of boxes that were bounded; `unsplittable_boxes` — the midpoints of open
+    boxes that are too small to split.
     """
 
     def __init__(self, bounder: IntervalBounder, lower: np.ndarray, upper: np.ndarray):
@@ -67,8 +67,8 @@ class BranchAndBound:
         """Bound a batch of open boxes, discard those whose lower bound exceeds `cutoff`, and shrink and split the rest.
 
         Return the midpoints of a few promising boxes as rows: those with the lowest bounds, and those with the lowest
-        estimated values. A batch has the corners `lower` and `upper`, and each box's lower bound so far in `value_bounds`. In
-        the bounder's `result`, `lower` is the new bound.
+        estimated values. A batch has the corners `lower` and `upper`, and each box's lower bound so far in
+        `value_bounds`. In the bounder's `result`, `lower` is the new bound.
         """
         batch = self._take_batch(cutoff)
         if len(batch.value_bounds) == 0:
@@ -115,9 +115,10 @@ class BranchAndBound:
     def _contract_boxes(self, batch: BoxBatch, box_bounds: BoxBounds, cutoff: float) -> tuple[BoxBatch, np.ndarray]:
         """Cut off the parts of the boxes in which the objective is proved to exceed `cutoff`, or no point is feasible.
 
-        `box_bounds` gives two such proofs: the boxes that constraint propagation has `narrowed_boxes`, and an affine lower bound
-        with the slopes `affine_gradient`, in coordinates from −1 to 1, and the minimum `affine_minimum`. Return the smaller boxes,
-        and each variable's looseness (its score for being split), scaled down with its width.
+        `box_bounds` gives two such proofs: the boxes that constraint propagation has `narrowed_boxes`, and an affine
+        lower bound
+        with the slopes `affine_gradient`, in coordinates from −1 to 1, and the minimum `affine_minimum`. Return the
+        smaller boxes, and each variable's looseness (its score for being split), scaled down with its width.
         """
         boxes = Interval(batch.lower, batch.upper)
         midpoint, radius = boxes.midpoint_and_radius()

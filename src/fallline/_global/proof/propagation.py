@@ -29,8 +29,8 @@ def narrow_boxes(
     """Shrink each box to the part in which some results of a computation can lie in their `allowed_ranges` ranges.
 
     `steps` are the computation's operations in order, and `ranges` has each step's range on these boxes, of the shape
-    (rows, boxes). `allowed_ranges` pairs results with the ranges that they must lie in (their targets). One backward pass
-    carries the targets from each step to its operands, and at last to the variables. The corners of a returned box
+    (rows, boxes). `allowed_ranges` pairs results with the ranges that they must lie in (their targets). One backward
+    pass carries the targets from each step to its operands, and at last to the variables. The corners of a returned box
     cross if no part of it is left.
     """
     targets = _TargetRanges(steps, ranges, num_boxes=len(boxes.lower))
@@ -75,8 +75,8 @@ class _TargetRanges:
     def restrict(self, operand: Operand, bounds: Interval, mask: np.ndarray | None = None) -> None:
         """Intersect the target ranges of an operand's rows with `bounds`, in place, and mark these rows as needed.
 
-        The operand is the rows `operand.rows` of the results of the step `operand.step_index`. Its last axis runs over the
-        results of the step that uses it, among which `mask` selects. `bounds` broadcasts to the shape of these rows
+        The operand is the rows `operand.rows` of the results of the step `operand.step_index`. Its last axis runs over
+        the results of the step that uses it, among which `mask` selects. `bounds` broadcasts to the shape of these rows
         plus an axis of boxes. NaN is no bound.
         """
         selection = slice(None) if mask is None or mask.all() else mask  # a slice copies nothing

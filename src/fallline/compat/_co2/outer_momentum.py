@@ -33,7 +33,8 @@ class OuterMomentumRounds:
         self._peers = peers
         self._outer_options = method
 
-        # Each round's local steps begin at `_round_start`. Without lookahead that is the common model itself, not a copy.
+        # Each round's local steps begin at `_round_start`. Without lookahead that is the common model itself, not a
+        # copy.
         self._common_model = part.read_vector()
         self._round_start = self._common_model.clone() if method.lookahead else self._common_model
         self._momentum = self._torch.zeros_like(self._common_model)
@@ -79,8 +80,8 @@ class OuterMomentumRounds:
     def _send_change(self) -> None:
         """Apply the previous round's mean change, reset the parameters, and begin to send this round's change.
 
-        The change is the distance that the local steps have moved from `_round_start`, in units of their step size. Its mean
-        over the workers will arrive in `_mean_change`.
+        The change is the distance that the local steps have moved from `_round_start`, in units of their step size. Its
+        mean over the workers will arrive in `_mean_change`.
         """
         worker_count = self._peers.world_size
         step_size = self._step_size or 1.0  # while it is zero the model has not moved

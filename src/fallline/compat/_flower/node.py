@@ -39,8 +39,8 @@ class FlowerNode:
         """Answer a request of the server, and return the reply as a message of Flower.
 
         An error of this library becomes a reply that states it, and other errors are raised. With a differentially
-        private method, every error is only logged on the node, and the reply gives no details. A `NodeMessage` is a message
-        with the JSON fields `header`.
+        private method, every error is only logged on the node, and the reply gives no details. A `NodeMessage` is a
+        message with the JSON fields `header`.
         """
         _enable_compilation_cache(self.cache)
         try:

@@ -25,8 +25,9 @@ class _Derivatives(NamedTuple):
 class FixedStepDifferences(Function):
     """An objective with finite differences of fixed steps. Their errors are estimated by doubling the steps.
 
-    Where the steps do not suit the function, these errors are large and no minimum is certified. `has_unresolved_step` becomes
-    true once a step has left the value unchanged, as for a rounded function: then the errors are 0 and mean nothing.
+    Where the steps do not suit the function, these errors are large and no minimum is certified. `has_unresolved_step`
+    becomes true once a step has left the value unchanged, as for a rounded function: then the errors are 0 and mean
+    nothing.
     """
 
     is_approximate = True

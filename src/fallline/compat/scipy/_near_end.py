@@ -68,9 +68,9 @@ def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.
     multipliers are None without constraints, and `tolerance` is the violation of the constraints that the new point may
     have.
     """
-    # `model.factorize_shifted(shift)` factors H + shift · I, or gives None unless that is positive definite along the constraints.
-    # Some curvature is required, since along a flat direction the step would undo SciPy's choice among the minima,
-    # which is often that of least norm.
+    # `model.factorize_shifted(shift)` factors H + shift · I, or gives None unless that is positive definite along the
+    # constraints. Some curvature is required, since along a flat direction the step would undo SciPy's choice among the
+    # minima, which is often that of least norm.
     is_strictly_convex = model.is_finite and model.num_free and model.factorize_shifted(-_FLAT_CURVATURE)
     factorization = model.factorize_shifted(0) if is_strictly_convex else None
     if factorization is None:

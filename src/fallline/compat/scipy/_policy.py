@@ -121,8 +121,8 @@ def _confirm_kink(stages: MinimizeStages, solver_run: Solved) -> OptimizeResult:
 def _review_result(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult:
     """Return the final result after a run of SciPy's method: repair its failure, or test its success and improve on it.
 
-    `scipy_result.ending` says how that run has ended. `escapes_left` is how often the method may still be restarted from a
-    point below a saddle.
+    `scipy_result.ending` says how that run has ended. `escapes_left` is how often the method may still be restarted
+    from a point below a saddle.
     """
     # The user's limits and callback are respected.
     if scipy_result.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED):
@@ -158,9 +158,9 @@ def _review_result(stages: MinimizeStages, scipy_result: OptimizeResult, escapes
 def _test_success(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult | None:
     """Test a success of SciPy's method with a certificate or with better differences, where that is affordable.
 
-    Return the final result, or None if no such test has decided. `stages.refine_and_certify` takes Newton steps and certifies their
-    end; `is_quick` lets it use cheaper differences with fixed steps. `escapes_left` is how often the method may still
-    be restarted from below a saddle.
+    Return the final result, or None if no such test has decided. `stages.refine_and_certify` takes Newton steps and
+    certifies their end; `is_quick` lets it use cheaper differences with fixed steps. `escapes_left` is how often the
+    method may still be restarted from below a saddle.
     """
     # The full test needs a Hessian, and is made only if the user's tolerances ask for full accuracy.
     if _is_small_problem(stages) and not stages.has_loose_tolerance and _can_afford_hessian(stages):
@@ -191,9 +191,9 @@ def _test_success(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_
 def _continue_to_minimum(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved) -> OptimizeResult:
     """Continue from a success of SciPy's method toward a certified minimum, and return the final result.
 
-    `scipy_result` is SciPy's, and `newton_run` is the run of Newton steps from its point, with the certificate of its end. An
-    ending is final if the run has converged or was interrupted. If no minimum is certified, SciPy's success stands,
-    unless it is at a saddle or on a plateau, or the value keeps falling.
+    `scipy_result` is SciPy's, and `newton_run` is the run of Newton steps from its point, with the certificate of its
+    end. An ending is final if the run has converged or was interrupted. If no minimum is certified, SciPy's success
+    stands, unless it is at a saddle or on a plateau, or the value keeps falling.
     """
     # The first attempt may have failed because of a wrong derivative, which differences then replace, or because of its
     # cheap differences. Try again, unless Newton's method has no step, as on a plateau.

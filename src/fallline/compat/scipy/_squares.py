@@ -58,8 +58,8 @@ class _StoppingTest:
     def __call__(self, x: np.ndarray, value: float) -> bool:
         """Record the solver's step to `x`, call the user's callback, and return whether the run must end.
 
-        It ends if the callback asks for that, if a step meets one of SciPy's tolerances, or if after `_MAX_STEPS_BEHIND_SCIPY` steps
-        the value is still clearly above the one that SciPy's method has reached.
+        It ends if the callback asks for that, if a step meets one of SciPy's tolerances, or if after
+        `_MAX_STEPS_BEHIND_SCIPY` steps the value is still clearly above the one that SciPy's method has reached.
         """
         self.steps += 1
         user_callback = self.solver.step_callback

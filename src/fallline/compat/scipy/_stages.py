@@ -111,7 +111,8 @@ class MinimizeStages:
         self._tol = tol
         self._check_options()
 
-        # A call is loose if it asks for less accuracy than a certificate needs, which is `MIN_RELATIVE_DECREASE`, or 1e-6.
+        # A call is loose if it asks for less accuracy than a certificate needs, which is `MIN_RELATIVE_DECREASE`, or
+        # 1e-6.
         loosest_tolerance = max(tol or 0, *(self.options.get(key, 0) for key in _TOLERANCES))
         self.has_loose_tolerance = loosest_tolerance >= MIN_RELATIVE_DECREASE or "f_target" in self.options
         self.max_steps = self.options.get("maxiter", np.inf)
@@ -395,8 +396,9 @@ class MinimizeStages:
     def to_scipy_result(self, solver_run: Solved) -> OptimizeResult:
         """Convert a run of the default solver, with its certificate, to a result in SciPy's form.
 
-        The result starts from `self.last_iterate`, the last one of SciPy's method, so that the fields which only that method
-        has are kept. Those that depend on the point are updated. The message is printed if the options ask for that.
+        The result starts from `self.last_iterate`, the last one of SciPy's method, so that the fields which only that
+        method has are kept. Those that depend on the point are updated. The message is printed if the options ask for
+        that.
         """
         run = solver_run.run
 
@@ -485,8 +487,8 @@ class MinimizeStages:
         with scipy_call_context(), np.errstate(all="ignore"):
             problem = self.problem
 
-            # Evaluate another point first, so that no cached value answers for `x`. `MIN_RELATIVE_DECREASE` is a certificate's
-            # tolerance.
+            # Evaluate another point first, so that no cached value answers for `x`. `MIN_RELATIVE_DECREASE` is a
+            # certificate's tolerance.
             problem.objective.function.probe(self.start)
             current_value = problem.objective.function.probe(x)[0]
             if not np.isclose(current_value, value, rtol=10 * MIN_RELATIVE_DECREASE, atol=MIN_RELATIVE_DECREASE**2):

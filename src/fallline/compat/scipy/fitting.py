@@ -591,8 +591,8 @@ def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, abso
     if inverse is None or (degrees_of_freedom <= 0 and not absolute_sigma):
         return np.full((parameter_count, parameter_count), np.inf)
 
-    # The run's value is half the sum of squares. The rows of `inverse.flat_directions` are the directions without curvature, and a
-    # parameter with a component in one of them is undetermined.
+    # The run's value is half the sum of squares. The rows of `inverse.flat_directions` are the directions without
+    # curvature, and a parameter with a component in one of them is undetermined.
     variance = 1 if absolute_sigma else 2 * solver_run.run.value / degrees_of_freedom
     is_undetermined = np.any(inverse.flat_directions, axis=0)
     involves_undetermined = np.logical_or.outer(is_undetermined, is_undetermined)

@@ -292,9 +292,9 @@ def _compute_updates(
 ) -> tuple[PyTree, PyTree, PyTree, Calls]:
     """Call the update of an Optax transformation from its state `optax_state`, with all the keyword arguments that it takes.
 
-    `value` and `gradient` are those of `objective` at `x`, and `extra_arguments` has further arguments that the update declares.
-    Return `x` in the form that Optax gets, the updates in that form, Optax's new state, and the calls of the objective
-    that the update made outside of a line search.
+    `value` and `gradient` are those of `objective` at `x`, and `extra_arguments` has further arguments that the update
+    declares. Return `x` in the form that Optax gets, the updates in that form, Optax's new state, and the calls of the
+    objective that the update made outside of a line search.
     """
     # For a line search, the view splits complex leaves into pairs of real arrays; otherwise it changes nothing.
     view = _make_point_converter(transformation, optax_state, x)

@@ -128,8 +128,9 @@ class Sequence(Solver):
     def _step_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
         """Take one step of stage `i`. If the step ends that stage, start the next one at the point reached.
 
-        `state.memory` has the state of each stage's stopping rule. `_copy_stage_metrics` copies a stage's value and gradient
-        norm to the state of the sequence, and sets its flag `done`, which only the end of the last stage makes true.
+        `state.memory` has the state of each stage's stopping rule. `_copy_stage_metrics` copies a stage's value and
+        gradient norm to the state of the sequence, and sets its flag `done`, which only the end of the last stage makes
+        true.
         """
         stage_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
         has_ended, memory, rule_calls = self._test_stage(problem, stage_state, i, state.memory[i])
@@ -168,7 +169,8 @@ class Sequence(Solver):
         if rule.needs:
             metrics, calls = evaluate_metrics(problem, state, trees.real_dtype(state.x))
 
-        # `RunObservation` is all that a rule may look at. The rule of a stage cannot use the clock, so the time is a dummy.
+        # `RunObservation` is all that a rule may look at. The rule of a stage cannot use the clock, so the time is a
+        # dummy.
         observation = RunObservation(
             measures=metrics,
             lower_bound=problem.lower_bound,

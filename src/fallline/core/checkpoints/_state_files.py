@@ -64,8 +64,8 @@ def build_checkpoint_tree(
 ) -> PyTree:
     """Arrange the state of a host iteration in the tree that a compiled run's checkpoint has.
 
-    `status_code` says whether and how the run has ended, and `arrays` are the iteration's own, by name. The column "step" of
-    the `history` has the numbers of the records.
+    `status_code` says whether and how the run has ended, and `arrays` are the iteration's own, by name. The column
+    "step" of the `history` has the numbers of the records.
     """
     numbers = history["step"]
     columns = [column for name, column in history.items() if name != "step"]
@@ -124,9 +124,9 @@ def pack_state(state: PyTree) -> tuple[dict[str, PyTree], dict[str, object]]:
 def unpack_state(saved: SavedRun, run_header: Mapping[str, object], template: PyTree) -> PyTree:
     """Rebuild the state that a checkpoint of a host iteration holds, after checking that it belongs to this call.
 
-    `run_header` is the header that the current call would write, with a hash of each argument. `template` is a template that
-    gives the structure of the state and the type of each leaf. Its NumPy random generators are reused, and are set to
-    their stored states in place.
+    `run_header` is the header that the current call would write, with a hash of each argument. `template` is a template
+    that gives the structure of the state and the type of each leaf. Its NumPy random generators are reused, and are set
+    to their stored states in place.
 
     **Raises:** `InputError` where the checkpoint belongs to another call.
     """

@@ -215,9 +215,10 @@ class CheckpointManager:
     ) -> None:
         """Write a checkpoint of the arrays in `tree`, and schedule the next one. If writing fails, only warn.
 
-        The file's header is that of the run, `self.run_header`, with the further fields of `header`. All processes of a run
-        must call this method, but only one of them with `is_writer`. `point` is the solver's point; if it is sharded over
-        processes, the sharded arrays are not gathered, and each process writes its own shards beside the file.
+        The file's header is that of the run, `self.run_header`, with the further fields of `header`. All processes of a
+        run
+        must call this method, but only one of them with `is_writer`. `point` is the solver's point; if it is sharded
+        over processes, the sharded arrays are not gathered, and each process writes its own shards beside the file.
         """
         about = {**self.run_header, **header}
         if any(map(_is_split_over_processes, jax.tree.leaves(point))):

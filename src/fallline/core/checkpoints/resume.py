@@ -70,8 +70,8 @@ class VerifiedCheckpoint:
     ):
         """Verify that the checkpoint `saved` belongs to this run, and choose the arrays to continue from.
 
-        `run_header` is the header that this run would write. `start(x)` returns the loop's state (the carry) and the first
-        record. `advance(carry, until)` takes steps, and is None for a stream. A mismatch raises `InputError`.
+        `run_header` is the header that this run would write. `start(x)` returns the loop's state (the carry) and the
+        first record. `advance(carry, until)` takes steps, and is None for a stream. A mismatch raises `InputError`.
         """
         self._run_header = run_header
         self._setup = setup
@@ -92,8 +92,8 @@ class VerifiedCheckpoint:
             if differing_part or not has_same_leaves:
                 self._raise_mismatch(differing_part or "solver")
         elif not (has_matching_hashes(saved, run_header) and has_same_leaves):
-            # The hashes or the layout differ, as they do under other software versions. `_verify_and_migrate` then verifies the run
-            # by recomputing stored numbers, and matches the arrays one by one.
+            # The hashes or the layout differ, as they do under other software versions. `_verify_and_migrate` then
+            # verifies the run by recomputing stored numbers, and matches the arrays one by one.
             self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, current_leaves))
             self._verify_and_migrate(initial_carry)
         elif isinstance(setup.problem, Oracles):

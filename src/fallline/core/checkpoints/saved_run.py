@@ -86,7 +86,8 @@ class SavedRun:
 def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
     """Read the run in a checkpoint file of any format.
 
-    Arrays that were sharded over processes are only described, by shape and dtype, unless they are to be `gathers_shards`.
+    Arrays that were sharded over processes are only described, by shape and dtype, unless they are to be
+    `gathers_shards`.
 
     **Raises:** `CheckpointError` where the file is damaged or holds no run.
     """
@@ -94,7 +95,8 @@ def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
     if "kind" in about:  # only the header of a saved solution has this field
         raise CheckpointError(f"{path}: not the checkpoint of a run; `load` reads a saved solution")
 
-    # `require_content` raises `ValueError` with what was expected, and `reporting_damaged_file` reports that as a damaged file.
+    # `require_content` raises `ValueError` with what was expected, and `reporting_damaged_file` reports that as a
+    # damaged file.
     with reporting_damaged_file(path):
         if version == 1:
             arrays, about = _from_format_1(arrays, about)

@@ -138,8 +138,8 @@ def _join_arrays(arrays: list[Any], static: tuple[Any, ...]) -> PyTree:
 def _filter_jit(fn: Callable[..., R], *, runs_once: bool) -> Callable[..., R]:
     """Compile `fn` as `equinox.filter_jit` does: arrays are traced, and all other arguments and results are static.
 
-    The compiler's effort is chosen from the size of the traced program (`AdaptiveEffortJit`). `runs_once` marks set-up code,
-    which is worth less effort.
+    The compiler's effort is chosen from the size of the traced program (`AdaptiveEffortJit`). `runs_once` marks set-up
+    code, which is worth less effort.
     """
 
     def of_arrays(arrays: list[Any], *, static: tuple[Any, ...]) -> _Returned:

@@ -25,8 +25,8 @@ _user_debug_flags = contextvars.ContextVar[tuple[bool, bool]](
 def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """Decorate a function to run with `jax.debug_nans` and `jax.debug_infs` turned off.
 
-    The user's settings are saved in the context variable `_user_debug_flags`, so that `rerun_with_nan_debugging` can turn them on again for the
-    user's own functions.
+    The user's settings are saved in the context variable `_user_debug_flags`, so that `rerun_with_nan_debugging` can
+    turn them on again for the user's own functions.
     """
 
     @functools.wraps(function)

@@ -13,9 +13,10 @@ from .tensors import Tensor, is_tensor
 class Layer:
     """A product or convolution of data with the array named `weight`.
 
-    `output_axes` and `input_axes` are axes of that array; the input channels of a convolution come last. `part` is the range of
-    the first axis that the layer uses, where several layers are packed into one array. A mixture of experts may stack
-    the matrices of its `experts` along the first axis. They all count as one layer, and `expert` selects one of them.
+    `output_axes` and `input_axes` are axes of that array; the input channels of a convolution come last. `part` is the
+    range of the first axis that the layer uses, where several layers are packed into one array. A mixture of experts
+    may stack the matrices of its `experts` along the first axis. They all count as one layer, and `expert` selects one
+    of them.
     """
 
     weight: str

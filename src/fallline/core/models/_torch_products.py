@@ -56,9 +56,9 @@ def find_layer_calls(
 ) -> list[LayerCall]:
     """Recognize the layers in one intercepted call `function(*args, **kwargs)` of PyTorch, and return their uses.
 
-    A layer is a matrix product or a convolution whose weights are a parameter; `parameter_names` maps the `id` of each parameter
-    to its name. Attention has up to four layers, and a call without any gives an empty list. With `with_experts`, a
-    product with one matrix of a stacked parameter, as in a mixture of experts, counts too.
+    A layer is a matrix product or a convolution whose weights are a parameter; `parameter_names` maps the `id` of each
+    parameter to its name. Attention has up to four layers, and a call without any gives an empty list. With
+    `with_experts`, a product with one matrix of a stacked parameter, as in a mixture of experts, counts too.
     """
     operation = getattr(function, "__name__", "")
     if operation == ATTENTION_FUNCTION_NAME:
@@ -86,9 +86,9 @@ def find_layer_calls(
 def _find_dense_layer(operation: str, arguments: dict[str, Tensor], parameter_names: Mapping[int, str]) -> Layer | None:
     """Describe the dense layer of a matrix product, or return None if its "weight" argument is no layer's matrix.
 
-    That argument may be a parameter, one matrix of a stack of experts' matrices, or the transpose of either. `parameter_names`
-    maps the `id` of each parameter to its name. The `Layer` says which axes of the parameter itself are the outputs and
-    the inputs.
+    That argument may be a parameter, one matrix of a stack of experts' matrices, or the transpose of either.
+    `parameter_names` maps the `id` of each parameter to its name. The `Layer` says which axes of the parameter itself
+    are the outputs and the inputs.
     """
     weight = arguments["weight"]
     parameter = weight if id(weight) in parameter_names else weight._base  # the base of a view
@@ -117,7 +117,8 @@ def _find_dense_layer(operation: str, arguments: dict[str, Tensor], parameter_na
 def _find_convolution(arguments: dict[str, Tensor], parameter_names: Mapping[int, str]) -> list[LayerCall]:
     """Describe the layer of a convolution, as a list of one `LayerCall`, or of none if its kernel is no parameter.
 
-    `arguments` are those of PyTorch's function by name, and `parameter_names` maps the `id` of each parameter to its name.
+    `arguments` are those of PyTorch's function by name, and `parameter_names` maps the `id` of each parameter to its
+    name.
     """
     weight = arguments["weight"]
     if id(weight) not in parameter_names:
@@ -145,8 +146,8 @@ def _find_projections(
 ) -> list[LayerCall]:
     """Describe the dense layers inside a call of PyTorch's multi-head attention: query, key, value and output.
 
-    `arguments` are those of the `function` by name. A projection counts only if its weights are a parameter; `parameter_names`
-    maps the `id` of each parameter to its name.
+    `arguments` are those of the `function` by name. A projection counts only if its weights are a parameter;
+    `parameter_names` maps the `id` of each parameter to its name.
     """
     width = arguments["embed_dim_to_check"]
     products = []

@@ -92,10 +92,12 @@ def copy_with_parameters(module: Module, x: Mapping[str, Tensor]) -> Module:
 class TorchModel(Model):
     """A `torch.nn.Module` on any device. Batches go to the loss as the loader made them.
 
-    `parameters`: the module's own that are trained, by name; `machine_epsilon`: the machine epsilon of the coarsest one.
-    `has_exact_hvp` turns False where an operation has no second derivative, or a custom one has a wrong one; products then
-    come from central differences of the gradient. `loss_function` is the loss. Its backward pass begins with `loss_scale`,
-    as under `torch.amp.GradScaler`.
+    `parameters`: the module's own that are trained, by name; `machine_epsilon`: the machine epsilon of the coarsest
+    one.
+    `has_exact_hvp` turns False where an operation has no second derivative, or a custom one has a wrong one; products
+    then
+    come from central differences of the gradient. `loss_function` is the loss. Its backward pass begins with
+    `loss_scale`, as under `torch.amp.GradScaler`.
     """
 
     def __init__(
@@ -331,8 +333,8 @@ class TorchModel(Model):
 
         The graph of the gradient is built once, and each product is one backward pass through it.
 
-        Where autograd has no correct second derivative, `has_exact_hvp` is set to False for good, and the products come from
-        finite differences of the gradient. Inside the block the module has the parameters `x`.
+        Where autograd has no correct second derivative, `has_exact_hvp` is set to False for good, and the products come
+        from finite differences of the gradient. Inside the block the module has the parameters `x`.
         """
         torch = self._torch
         gradient_edges: list[Any] = []  # autograd's handle on the gradient of each parameter
@@ -370,9 +372,9 @@ class TorchModel(Model):
     def _build_gradient_graph(self, x: Vector, batch: PyTree, seed: int, edges: list[Any]) -> bool:
         """Build autograd's graph of the gradient, and return whether it can be differentiated again correctly.
 
-        The module must have the parameters `x` already (see `using_parameters`). `edges` is extended in place by the handle of each
-        parameter's gradient in that graph, or by None where the gradient is constant. Until the graph has passed once,
-        it is inspected for operations without a second derivative.
+        The module must have the parameters `x` already (see `using_parameters`). `edges` is extended in place by the
+        handle of each parameter's gradient in that graph, or by None where the gradient is constant. Until the graph
+        has passed once, it is inspected for operations without a second derivative.
         """
         autograd = self._torch.autograd
         value = self.loss_tensor(batch)

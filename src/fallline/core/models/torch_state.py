@@ -100,8 +100,8 @@ def preserving_random_state(
     """Run a block after which the global generators of PyTorch, NumPy and Python are as if nothing had been drawn.
 
     With a `seed`, they all start from it. `devices` are those in use, whose accelerators have generators of their own,
-    and `extra_generators` are further `torch.Generator`s to restore. Inside the block, `is_in_library_call()` is true, which marks
-    calls of PyTorch as this library's own and no part of the user's training.
+    and `extra_generators` are further `torch.Generator`s to restore. Inside the block, `is_in_library_call()` is true,
+    which marks calls of PyTorch as this library's own and no part of the user's training.
     """
     torch = import_torch()
     generators = [(g, g.get_state()) for g in (torch.default_generator, *extra_generators)]

@@ -249,7 +249,8 @@ def _average_pool(
     shape: Shape, x: Array, size: Sizes, stride: Sizes = (), padding: Sizes = 0, *other_arguments: Any
 ) -> Array:
     """Translate an average pooling as the sum over each window, times the divisor's inverse at that position."""
-    # The divisors depend on ATen's `other_arguments`, so PyTorch pools ones: with these options, and with the divisor 1.
+    # The divisors depend on ATen's `other_arguments`, so PyTorch pools ones: with these options, and with the divisor
+    # 1.
     torch = import_torch()
     ones = torch.ones(1, *x.shape[-2:], dtype=torch.float64)
     divided = torch.ops.aten.avg_pool2d(ones, size, stride, padding, *other_arguments)

@@ -50,7 +50,8 @@ def estimate_noise(
 ) -> float:
     """Estimate twice the standard deviation of a function's noise, from fourth differences along a short line from `x`.
 
-    `value_at_x` is the function's value at `x`. The result is 0 where the function is constant or not finite along the line.
+    `value_at_x` is the function's value at `x`. The result is 0 where the function is constant or not finite along the
+    line.
 
     Source: Moré and Wild, *Estimating Computational Noise*, SIAM J. Sci. Comput. 33 (2011).
     """
@@ -85,8 +86,8 @@ def estimate_noise_over_step(
 
     Where terms cancel, as at an exact fit, the rounding errors beside a minimum are far larger than those at it. So the
     function is sampled at 9 equally spaced points on a line from `x`, within the bounds, and the noise is estimated
-    from differences of higher order, in which its smooth part vanishes. `value_at_x` is the value at `x`, and `step` the
-    relative spacing. Return 0 if the differences do not look like noise.
+    from differences of higher order, in which its smooth part vanishes. `value_at_x` is the value at `x`, and `step`
+    the relative spacing. Return 0 if the differences do not look like noise.
     """
     direction = _line_direction(x, lower, upper)
     points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 9)]
@@ -134,9 +135,9 @@ def estimate_partial_derivative(
     the two. The trial with the smallest relative error gives the result: the derivative, the step that it proposed, and
     an estimate of the absolute error. The derivative is NaN if no trial had finite values.
 
-    **Arguments:** `value_at_x` — the function at `x`; `noise` — the norm of its error, above 0; `uses_five_points` — whether the
-    stencil has five points instead of three, as an objective needs, whose first derivative vanishes at a minimum;
-    `bounds` — of that variable; `first_step` — the step to try first, or 0 for the default.
+    **Arguments:** `value_at_x` — the function at `x`; `noise` — the norm of its error, above 0; `uses_five_points` —
+    whether the stencil has five points instead of three, as an objective needs, whose first derivative vanishes at a
+    minimum; `bounds` — of that variable; `first_step` — the step to try first, or 0 for the default.
     """
     half_width = 2 if uses_five_points else 1
     order = 4 if uses_five_points else 3  # the optimal step is this root of the rounding error

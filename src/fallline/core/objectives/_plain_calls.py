@@ -54,8 +54,8 @@ def find_trace_mismatch(
 ) -> TraceMismatch | None:
     """Compare the user's function with its traced program at a point near `start`.
 
-    **Arguments:** `plain_function` — takes a point like `start`; `traced_function` — takes the flat point, and returns a flat vector;
-    `lower`, `upper` — flat bounds, beyond which neither is called.
+    **Arguments:** `plain_function` — takes a point like `start`; `traced_function` — takes the flat point, and returns
+    a flat vector; `lower`, `upper` — flat bounds, beyond which neither is called.
 
     **Returns:** None where they agree, and where the function cannot be called on numbers.
     """

@@ -95,8 +95,8 @@ def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, bl
         return compute_losses(data)
 
     # Like a minibatch, each block should have rows from all over the data. So the rows are visited in the order 0,
-    # stride, 2·stride, ... modulo their number, to which the stride is coprime. `_stride_multiples` arranges these indices in
-    # blocks, and pads the last block with repeated rows.
+    # stride, 2·stride, ... modulo their number, to which the stride is coprime. `_stride_multiples` arranges these
+    # indices in blocks, and pads the last block with repeated rows.
     stride = _golden_ratio_stride(rows)
     block_losses = jax.checkpoint(lambda indices: compute_losses(_take_rows(data, indices)), prevent_cse=False)
     permuted_losses = with_fast_convolutions(jax.lax.map)(block_losses, _stride_multiples(stride, rows, block_rows))
@@ -135,8 +135,8 @@ def gradient_in_blocks(
     block_indices = _stride_multiples(_golden_ratio_stride(rows), rows, block_rows)
     gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, jnp.arange(0, rows, block_rows)))
 
-    # Each block's mean is its sum divided by `block_rows`, also in the padded last one. This turns them into the mean over
-    # all rows.
+    # Each block's mean is its sum divided by `block_rows`, also in the padded last one. This turns them into the mean
+    # over all rows.
     weight = block_rows / rows
     gradient = jax.tree.map(lambda total, leaf: jnp.conj(weight * total).astype(leaf.dtype), gradient_sum, x)
     return jnp.sum(weight * block_means), gradient

@@ -44,8 +44,9 @@ class BatchReader:
     ):
         """Open the loader `batches`, and read its first batch into `first`, without consuming it.
 
-        `convert` is applied to every batch, and a background thread reads `num_prefetched` batches in advance. With `tracks_position`,
-        the loader's position is noted after each batch. `argument` names the loader in an error message.
+        `convert` is applied to every batch, and a background thread reads `num_prefetched` batches in advance. With
+        `tracks_position`, the loader's position is noted after each batch. `argument` names the loader in an error
+        message.
         """
         self._batches = batches
         self._convert = convert
@@ -104,8 +105,8 @@ class BatchReader:
         `position` is set to the loader's position after the returned batch.
         """
         if self._num_prefetched:
-            # Keep `_num_prefetched` reads queued after this call. If no batch is ready, this call takes one from the queue, so
-            # one more is requested.
+            # Keep `_num_prefetched` reads queued after this call. If no batch is ready, this call takes one from the
+            # queue, so one more is requested.
             queue_length = self._num_prefetched if self._ready else self._num_prefetched + 1
             while len(self._queue) < queue_length:
                 self._queue.append(self._thread.submit(self._read))

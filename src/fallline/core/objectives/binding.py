@@ -130,7 +130,8 @@ def trace_problem(
 ) -> Problem:
     """Turn the user's problem or function into a problem of the arrays `x`. Functions are traced once.
 
-    `rebuild(x)` is the point in the user's form, such as a model. `required_oracles` names the oracles that the solver calls.
+    `rebuild(x)` is the point in the user's form, such as a model. `required_oracles` names the oracles that the solver
+    calls.
 
     **Raises:** `InputError` naming the argument where the function fails at these shapes or does not return a real
     scalar, or where data are not finite.
@@ -145,7 +146,8 @@ def trace_problem(
     else:
         problem = Objective(problem, args, has_aux=has_aux)
     if isinstance(problem, Objective):
-        # `call_with_converted_args` converts the further arguments to arrays, and passes them to the function that traces.
+        # `call_with_converted_args` converts the further arguments to arrays, and passes them to the function that
+        # traces.
         return call_with_converted_args(problem.args, lambda args: _bind_objective(problem, args, x, rebuild))
 
     # The examples of an empirical risk must be finite. The arrays of other problems may be infinite, but not NaN.
@@ -247,8 +249,8 @@ def _bind_finite_sum(
     """Trace the loss of a `FiniteSum`, check that it gives one real loss per row, and return the traced problem.
 
     A trace holds for one shape, so there is one for each number of rows that a run may use: all rows, a minibatch, a
-    block of a pass over the data, and one example if the solver `required_oracles` per-example gradients. `rebuild(x)` is the
-    point in the user's form.
+    block of a pass over the data, and one example if the solver `required_oracles` per-example gradients. `rebuild(x)`
+    is the point in the user's form.
     """
     # Arrays that the loss captures may lose precision in 32 bits, and JAX may hold outdated copies of them.
     _warn_if_captured(problem.loss)
@@ -263,8 +265,8 @@ def _bind_finite_sum(
     def flat(x: PyTree, batch: PyTree) -> Array:
         return problem.loss(rebuild(x), batch)
 
-    # For each number of rows, keep the program and the arrays that it captures. `call_or_raise_input_error` reports a failure of the user's
-    # function as an `InputError`.
+    # For each number of rows, keep the program and the arrays that it captures. `call_or_raise_input_error` reports a
+    # failure of the user's function as an `InputError`.
     programs = {}
     consts = {}
     for rows in sorted(row_counts):

@@ -124,7 +124,8 @@ def check_constraint_output(
 
     `leaves` are the arrays that the function returns, and `low` and `high` the limits as the user gave them.
 
-    **Raises:** `InputError`, for the argument named `constraint_name`, where it returns no numbers or the limits do not match.
+    **Raises:** `InputError`, for the argument named `constraint_name`, where it returns no numbers or the limits do not
+    match.
     """
     name = _function_name(function)
     count = sum(int(np.prod(leaf.shape)) for leaf in leaves)

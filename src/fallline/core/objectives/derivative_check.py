@@ -73,7 +73,8 @@ def _check_gradient(objective: HostObjective, x: Vector) -> None:
         suspects = max(np.array_split(suspects, 2), key=error_in)
     worst = int(suspects[0])
 
-    # Report the user's partial derivative beside its estimate. `coordinate_scales(x)` is max(|x|, 1), the scale of each coordinate.
+    # Report the user's partial derivative beside its estimate. `coordinate_scales(x)` is max(|x|, 1), the scale of each
+    # coordinate.
     unit_vector = np.eye(1, len(x), worst)[0]
     estimate = _central_difference(objective.value, point, unit_vector, step * coordinate_scales(x)[worst])
     _raise_wrong_derivative(objective, "gradient", worst, gradient, float(estimate))

@@ -24,8 +24,8 @@ _SYMMETRY_TOLERANCE = 1e-6  # of a correlation matrix, which may have been compu
 class FitData(NamedTuple):
     """The arrays of a fit, without missing values.
 
-    If the errors have a covariance matrix L Lᵀ, then `whitening_matrix` is L⁻¹ and `sigma` is None. `kept` has the flat indices
-    of the targets that are used, or is None if all are. `omitted` is the number of targets that were left out.
+    If the errors have a covariance matrix L Lᵀ, then `whitening_matrix` is L⁻¹ and `sigma` is None. `kept` has the flat
+    indices of the targets that are used, or is None if all are. `omitted` is the number of targets that were left out.
     `integers` says for each array of `inputs` whether the user gave it as integers.
     """
 

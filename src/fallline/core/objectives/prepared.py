@@ -59,8 +59,8 @@ def prepare_problem(
     check_flag("has_aux", has_aux)
     has_solver = bool(required_oracles)
 
-    # A stream has no data yet, so the loop opens and traces it later. `split_model_state` gives the arrays that are optimized, and
-    # the function that turns them back into the user's form.
+    # A stream has no data yet, so the loop opens and traces it later. `split_model_state` gives the arrays that are
+    # optimized, and the function that turns them back into the user's form.
     if isinstance(problem, Stream):
         if not has_solver or args or has_aux or constraints is not None:
             raise InputError(
@@ -87,7 +87,8 @@ def prepare_problem(
     elif not isinstance(problem, Problem):
         declared = Objective(problem, args, has_aux=has_aux)
     else:
-        # A `Problem` has its own data and output, so `trace_problem` refuses `args` and `has_aux` that do not agree with it.
+        # A `Problem` has its own data and output, so `trace_problem` refuses `args` and `has_aux` that do not agree
+        # with it.
         return PreparedProblem(
             trace_problem(problem, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles),
             x,

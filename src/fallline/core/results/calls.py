@@ -35,8 +35,9 @@ class Calls(eqx.Module):
     """Oracle calls of a run, by the oracle's name: `calls.gradient` is an integer scalar. `+` adds.
 
     A gradient includes the value at the same point: both together count as one `gradient`. A `minibatch` is one
-    value and gradient over a sample of a finite sum. The four names of `DEFAULT_ORACLE_COSTS` are always there. Other oracles of a
-    problem are counted under their own names, `Calls(component=1)`; the problem's `prices` say what a call costs.
+    value and gradient over a sample of a finite sum. The four names of `DEFAULT_ORACLE_COSTS` are always there. Other
+    oracles of a problem are counted under their own names, `Calls(component=1)`; the problem's `prices` say what a call
+    costs.
     """
 
     counts: dict[str, Int[Array, ""] | int]

@@ -22,8 +22,8 @@ class History:
     def __init__(self, first_records: np.ndarray, best_column: int | None = None, max_records: int = MAX_RECORDS):
         """Start a history with the records `first_records`, of shape (records, quantities) or (records, runs, quantities).
 
-        At most `max_records` evenly spaced records are kept. `best_column` is the index of a quantity whose lowest record is kept in
-        any case, for each run, or None.
+        At most `max_records` evenly spaced records are kept. `best_column` is the index of a quantity whose lowest
+        record is kept in any case, for each run, or None.
         """
         self._best_column = best_column
         self._max_records = max_records
@@ -49,7 +49,8 @@ class History:
     ) -> History:
         """Rebuild a history from the record numbers and rows that its method `numbers_and_rows` has returned.
 
-        `best_column` is the column whose lowest record is always kept, and `max_records` the limit on the evenly spaced records.
+        `best_column` is the column whose lowest record is always kept, and `max_records` the limit on the evenly spaced
+        records.
         """
         history = History(rows[:1], best_column, max_records)
         history._num_received = int(numbers[-1]) + 1

@@ -101,7 +101,8 @@ class Status(eqx.Module):
 
         step = int(self.step)
 
-        # `test` is `SOLVER_TEST_INDEX` if the solver itself ended the run. `met` describes the stopping rule that did, if any.
+        # `test` is `SOLVER_TEST_INDEX` if the solver itself ended the run. `met` describes the stopping rule that did,
+        # if any.
         if self.ending is Ending.CONVERGED and int(self.test) == SOLVER_TEST_INDEX:
             text = f"converged at step {step} ({self.solver})"
         elif self.met:

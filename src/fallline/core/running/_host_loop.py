@@ -47,9 +47,9 @@ class ProgressView(NamedTuple):
 class HostLoop:
     """A context for one iteration of the current job. `view` describes the iteration as it is now.
 
-    `run` takes the steps. An algorithm that keeps its own control flow calls `report_and_check_stop` after each step instead. `shown`
-    replaces the job's options `callback` and `progress`. A loop inside a step of another one only obeys requests to
-    stop: it shows and saves nothing.
+    `run` takes the steps. An algorithm that keeps its own control flow calls `report_and_check_stop` after each step
+    instead. `shown` replaces the job's options `callback` and `progress`. A loop inside a step of another one only
+    obeys requests to stop: it shows and saves nothing.
     """
 
     def __init__(
@@ -85,8 +85,8 @@ class HostLoop:
 
         default_options: WatchOptions = {"progress": False} if self._is_inner else self.job.options
 
-        # `_display_options` has the options that this loop was given in place of the job's, if any. Of several processes, only
-        # the primary one shows a bar.
+        # `_display_options` has the options that this loop was given in place of the job's, if any. Of several
+        # processes, only the primary one shows a bar.
         options = self._display_options or default_options
         shows_bar = options.get("progress", "auto") if self._hosts.is_primary else False
         self._bar = self._exit_stack.enter_context(
@@ -109,8 +109,8 @@ class HostLoop:
     ) -> CheckpointManager | None:
         """Make this loop the next stage of the job's checkpoints, and return their keeper; None if the job has none.
 
-        `build_header()` returns the header that identifies the run. `save()` is called when a checkpoint is due, and must
-        call `write`.
+        `build_header()` returns the header that identifies the run. `save()` is called when a checkpoint is due, and
+        must call `write`.
         """
         checkpoint = None if self._is_inner else self.job.next_checkpoint()
         if checkpoint is not None:
@@ -131,8 +131,8 @@ class HostLoop:
     def run(self, advance: Callable[[], None], is_running: Callable[[], bool]) -> None:
         """Call `advance` until `is_running()` is false, or until Ctrl-C, the callback or the time limit stops the loop.
 
-        After each call, the user's metrics are recorded, and `report_and_check_stop` shows progress and saves checkpoints. If the loop
-        is stopped early, `self.stop_reason` holds the reason.
+        After each call, the user's metrics are recorded, and `report_and_check_stop` shows progress and saves
+        checkpoints. If the loop is stopped early, `self.stop_reason` holds the reason.
         """
         self._record_metrics()
         has_ended = not is_running()
@@ -345,7 +345,8 @@ def run_host_loop(
     - `steps`: the step limit, or None.
     - `count(state)`: the number of steps taken, for a chunk that can end the iteration before `t`.
     - `is_done(state)`: the method's own test.
-    - `compute_metrics(state)`: cheap numbers for the bar, the callback and the history; `get_point(state)`: the answer so far.
+    - `compute_metrics(state)`: cheap numbers for the bar, the callback and the history; `get_point(state)`: the answer
+      so far.
     - `identity`: what stands for some of the driver's arguments in a checkpoint, such as the batches of a loader.
     - `template()`: the structure of the state after a step, where the first step also makes the state.
 

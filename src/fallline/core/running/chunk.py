@@ -66,8 +66,8 @@ _CODE_BASE = 16  # above every `Ending`: a run that ended has the code `ending +
 class Monitor(eqx.Module):
     """What decides whether a run continues. `measures` are the last metrics, or None if the solver's state has them.
 
-    `code` is positive once the run has ended, see `encode_status`. Until then it is minus the number of checks since the
-    metrics last changed. Both are in one integer because XLA runs a separate kernel for each scalar of a loop.
+    `code` is positive once the run has ended, see `encode_status`. Until then it is minus the number of checks since
+    the metrics last changed. Both are in one integer because XLA runs a separate kernel for each scalar of a loop.
     """
 
     code: Array
@@ -196,9 +196,9 @@ def _check_termination(
 ) -> Monitor:
     """Decide whether the run ends at this state, and return a new monitor with the resulting status code.
 
-    A positive code, made by `encode_status`, says why the run has ended. While it continues, the code is minus the number of
-    consecutive checks at which the metrics have not changed at all. Four tests follow, each overriding those before it:
-    a stall, the stopping rules, the solver's own flag `done`, and divergence.
+    A positive code, made by `encode_status`, says why the run has ended. While it continues, the code is minus the
+    number of consecutive checks at which the metrics have not changed at all. Four tests follow, each overriding those
+    before it: a stall, the stopping rules, the solver's own flag `done`, and divergence.
 
     `solver_calls` counts the solver's oracle calls, and `loop_calls` those made only to measure the metrics.
     """

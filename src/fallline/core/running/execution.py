@@ -93,8 +93,8 @@ class RunExecutor:
     def __init__(self, setup: RunSetup, plain_objective: Callable[[PyTree], Any]):
         """Take over a prepared run, note how its point is sharded, and move its data to the device.
 
-        `plain_objective` is the user's objective as a plain Python function, which is called again after a divergence if
-        `jax.debug_nans` is on.
+        `plain_objective` is the user's objective as a plain Python function, which is called again after a divergence
+        if `jax.debug_nans` is on.
         """
         plan = dataclasses.replace(setup.plan, shardings=shardings_of(setup.x))
         setup = dataclasses.replace(setup, plan=plan)
@@ -154,7 +154,8 @@ class RunExecutor:
         """Execute the run in compiled chunks of steps, and return its solution.
 
         Between chunks, Python (the host) shows progress, saves checkpoints and reacts to Ctrl-C. If there is a
-        checkpoint, the run continues from it. `start_time` is the value of `time.perf_counter()` at the start of the call.
+        checkpoint, the run continues from it. `start_time` is the value of `time.perf_counter()` at the start of the
+        call.
         """
         compile_seconds_before = compile_clock.seconds
         pace = self._compile()
@@ -219,8 +220,9 @@ class RunExecutor:
     def _run_chunks(self, host_state: _HostState, loop: HostLoop, hosts: ProcessTeam, pace: pacing.ChunkPace) -> None:
         """Run compiled chunks of steps until the run ends or is stopped, and update the run's state `host_state` in place.
 
-        `pace.chunk_steps` is the length of the next chunk. In a run over several processes, `hosts.max_over_processes` takes the maximum
-        of each number over all of them, so that they agree on the time, on that length, and on taking a snapshot.
+        `pace.chunk_steps` is the length of the next chunk. In a run over several processes, `hosts.max_over_processes`
+        takes the maximum of each number over all of them, so that they agree on the time, on that length, and on taking
+        a snapshot.
         """
 
         def advance(until: int, first_row: int) -> tuple[int, np.ndarray]:
@@ -263,8 +265,8 @@ class RunExecutor:
     def _save(self, host_state: _HostState, loop: HostLoop, is_staged: bool) -> None:
         """Write a checkpoint, provided that the current point is known to be finite.
 
-        `host_state` is the run's state between chunks. `is_staged` is a flag of the checkpoint's format that goes into the
-        header; only a run that was begun by version 0.3.0 or earlier lacks it.
+        `host_state` is the run's state between chunks. `is_staged` is a flag of the checkpoint's format that goes into
+        the header; only a run that was begun by version 0.3.0 or earlier lacks it.
         """
         carry = host_state.carry
         if host_state.status_code == encode_status(Ending.DIVERGED):
@@ -308,9 +310,11 @@ class RunExecutor:
         """Evaluate the point at which the loop has ended with the status `code`, and assemble the solution.
 
         After a divergence, `host_state` (the run's state) is first set back to the last finite point. `resumed` is the
-        checkpoint that the run continued from, if any. `loop.report_final_progress` shows the final point to the callback.
+        checkpoint that the run continued from, if any. `loop.report_final_progress` shows the final point to the
+        callback.
         """
-        # Collect the oracle calls before any return to an earlier point. `true_counts_as_integers` undoes overflows of the 32-bit counts.
+        # Collect the oracle calls before any return to an earlier point. `true_counts_as_integers` undoes overflows of
+        # the 32-bit counts.
         solver_calls = true_counts_as_integers(host_state.carry.state.calls, host_state.carry.laps)
         call_counts = [solver_calls, host_state.carry.loop_calls, host_state.checkpoint_calls]
 

@@ -23,7 +23,8 @@ _MAX_GROWTH = 100  # from one chunk's length to the next, since the time of a ve
 class ChunkPace:
     """The speed of a compiled program.
 
-    `seconds_per_step` is the time of one step in its last chunk, or None before the first. `chunk_steps` is the next chunk's length.
+    `seconds_per_step` is the time of one step in its last chunk, or None before the first. `chunk_steps` is the next
+    chunk's length.
     """
 
     seconds_per_step: float | None = None

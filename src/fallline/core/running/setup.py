@@ -77,8 +77,8 @@ def prepare_run(
 ) -> RunSetup:
     """Check the arguments of `minimize`, trace the user's function, and return the `RunSetup` of the run.
 
-    If the problem is `PreparedProblem` (traced) already, `x0` holds only the arrays that are optimized. `every` is the number
-    of steps between two records, by default one pass over the data.
+    If the problem is `PreparedProblem` (traced) already, `x0` holds only the arrays that are optimized. `every` is the
+    number of steps between two records, by default one pass over the data.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
@@ -226,8 +226,8 @@ def parse_stopping_rules(
     """Check the argument `stop`, and return it as a tuple of rules, any one of which ends the run.
 
     `stop` is a rule, None for no rule, or "auto" for the solver's `default`. The other arguments describe the problem:
-    `metric_names` are the names of its metrics, `lower_bound` is its known lower bound or None, and `label` is its name in
-    messages. A rule's `needs` are the names of the quantities that it reads.
+    `metric_names` are the names of its metrics, `lower_bound` is its known lower bound or None, and `label` is its name
+    in messages. A rule's `needs` are the names of the quantities that it reads.
     """
     available = {"lower_bound", "seconds", *metric_names}
     if isinstance(stop, str):

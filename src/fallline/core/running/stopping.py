@@ -29,8 +29,8 @@ __all__ = [
 class RunObservation(NamedTuple):
     """What a stopping rule can use: the metrics (`measures`) of the current point, the oracle calls, and the time.
 
-    `calls` counts all calls so far, and `solver_calls` those of the solver itself, without the loop's evaluations for records.
-    `prices` has the problem's cost of one call of each oracle.
+    `calls` counts all calls so far, and `solver_calls` those of the solver itself, without the loop's evaluations for
+    records. `prices` has the problem's cost of one call of each oracle.
     """
 
     measures: Mapping[str, Any]

@@ -411,7 +411,8 @@ class _RunBatch:
     def run(self, start_time: float, shape: tuple[int, ...], title: str, progress: bool | str) -> Sweep:
         """Execute all runs in compiled chunks of steps, and return their results with the leading axes `shape`.
 
-        `start_time` is the value of `time.perf_counter()` at the start of the call, and `title` labels the progress bar.
+        `start_time` is the value of `time.perf_counter()` at the start of the call, and `title` labels the progress
+        bar.
         """
         setup = self.setup
         compile_seconds_before = compile_clock.seconds

@@ -89,8 +89,8 @@ class ArrayRules:
     def apply(self, eqn: jex.JaxprEqn, operands: list[Value]) -> list[NodeArray]:
         """Translate an equation on arrays into scalar nodes of the graph, and return an array of nodes for each result.
 
-        Each operand is either a constant array or `NodeArray`, an array that depends on the point. The caller has checked
-        that the rules understand the equation's parameters. An equation without a rule raises `Untranslatable`.
+        Each operand is either a constant array or `NodeArray`, an array that depends on the point. The caller has
+        checked that the rules understand the equation's parameters. An equation without a rule raises `Untranslatable`.
         """
         for variable in eqn.outvars:
             dtype = array_type(variable).dtype

@@ -99,7 +99,8 @@ def _move_by_cases(
     if not tables or len(tables) < len(lookups):
         raise unsupported_operation_error(f"`{name}` with an index that depends on the point")
 
-    # Apply the operation once for each case. A table with fewer cases repeats its rows; `select_case` ignores the excess.
+    # Apply the operation once for each case. A table with fewer cases repeats its rows; `select_case` ignores the
+    # excess.
     results_by_case = []
     for case in range(max(len(table.rows) for table in tables)):
         rows = [table.rows[case % len(table.rows)] for table in tables]

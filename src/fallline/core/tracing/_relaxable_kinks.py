@@ -86,8 +86,8 @@ class FlatProgram:
     def __init__(self, jaxpr: jex.Jaxpr):
         """Find the candidates for relaxation in a program without inner calls, whose last input is the point.
 
-        `kink_candidates` maps the index of an equation to its kink. It has only equations whose result depends on the point,
-        and reaches an output without passing through `stop_gradient`.
+        `kink_candidates` maps the index of an equation to its kink. It has only equations whose result depends on the
+        point, and reaches an output without passing through `stop_gradient`.
         """
         self.jaxpr = jaxpr
         self._producers: dict[Atom, jex.JaxprEqn] = {variable: eqn for eqn in jaxpr.eqns for variable in eqn.outvars}
@@ -112,8 +112,8 @@ class FlatProgram:
         """Recognize an equation as an array of kinks, one for each entry of its real result. Return None otherwise.
 
         Every kink is the support function σ(z) = max {s·z : s ∈ C} of a convex set C of slopes. Its `Block` records
-        that set, the number of kinks, and the length of each one's vector z. `site.kink_name` is the name of the equation's
-        primitive if that is not smooth.
+        that set, the number of kinks, and the length of each one's vector z. `site.kink_name` is the name of the
+        equation's primitive if that is not smooth.
         """
         result_type = array_type(eqn.outvars[0])
         kink_count = math.prod(getattr(result_type, "shape", (0,)))  # a token has no shape

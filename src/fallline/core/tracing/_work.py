@@ -41,8 +41,8 @@ def _add_up(parts: list[WorkEstimate]) -> WorkEstimate:
 def _estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     """Estimate the work of an equation: that of its inner programs, or else the size of its largest array.
 
-    `WorkEstimate` counts the operations, the array entries that they handle, and those entries again with every iteration of a
-    loop counted (`repeated_entries`).
+    `WorkEstimate` counts the operations, the array entries that they handle, and those entries again with every
+    iteration of a loop counted (`repeated_entries`).
     """
     name = eqn.primitive.name
     is_partial_write = name.startswith(_PARTIAL_WRITES)

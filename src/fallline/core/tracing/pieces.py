@@ -41,9 +41,10 @@ class Pieces(Interpreter[Array]):
     `sides` has one boolean for each gap, True for the positive side, and selects the piece to evaluate; by default that
     of the point.
 
-    **Attributes:** for each operation with gaps, `operation_names` has its name, `collected_gaps` its gaps, and `has_sides` whether its
-    sides can be given; where they cannot, it is evaluated as it is. `unlocated_kinks` names the operations whose gaps cannot be
-    computed.
+    **Attributes:** for each operation with gaps, `operation_names` has its name, `collected_gaps` its gaps, and
+    `has_sides` whether its
+    sides can be given; where they cannot, it is evaluated as it is. `unlocated_kinks` names the operations whose gaps
+    cannot be computed.
     """
 
     skips_unused = True

@@ -41,8 +41,8 @@ def _list_shapes(atoms: Sequence[Atom]) -> list[tuple[int, ...]]:
 def treats_rows_independently(jaxpr: jex.Jaxpr, num_rows: int, num_data_arrays: int) -> bool:
     """Tell whether row i of the result depends on no other rows of the data than i.
 
-    The data have `num_rows` rows, and are the last inputs of the program, `num_data_arrays` of them. Any axis of that length is
-    taken for the axis of the rows.
+    The data have `num_rows` rows, and are the last inputs of the program, `num_data_arrays` of them. Any axis of that
+    length is taken for the axis of the rows.
     """
     other_inputs = jaxpr.invars[: len(jaxpr.invars) - num_data_arrays]
     if any(num_rows in shape for shape in _list_shapes(other_inputs)):

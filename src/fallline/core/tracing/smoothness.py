@@ -92,8 +92,10 @@ def _removes_kink_of_abs(eqn: jex.JaxprEqn, positions: list[int]) -> bool:
 class KinkSite(NamedTuple):
     """What is known of an equation whose results vary with the point.
 
-    **Fields:** `kink_name` — the name of its own kink, or ""; `compares_reals` — whether it compares real numbers, and so locates
-    the kink of a later `where`; `may_be_norm` — whether it is a square root; `inner_kink_maps` — the maps of its inner programs.
+    **Fields:** `kink_name` — the name of its own kink, or ""; `compares_reals` — whether it compares real numbers, and
+    so locates
+    the kink of a later `where`; `may_be_norm` — whether it is a square root; `inner_kink_maps` — the maps of its inner
+    programs.
     """
 
     kink_name: str
@@ -105,9 +107,9 @@ class KinkSite(NamedTuple):
 class KinkMap(Interpreter[bool]):
     """The kinks of a program, as a function of its `active` inputs. It runs the program on flags "varies or not".
 
-    **Attributes:** `sites` — a `KinkSite` for each equation that varies; `varies` — a flag for each variable; `kink_names` —
-    those of all kinks, also in inner programs; `differentiated` — the variables that reach an output without
-    `stop_gradient`.
+    **Attributes:** `sites` — a `KinkSite` for each equation that varies; `varies` — a flag for each variable;
+    `kink_names` — those of all kinks, also in inner programs; `differentiated` — the variables that reach an output
+    without `stop_gradient`.
     """
 
     skips_unused = True
@@ -185,8 +187,8 @@ def classify_equation(
 ) -> tuple[str, bool]:
     """Return the name of the kink that an equation itself may have, or "", and whether its results vary with the point.
 
-    **Arguments:** `operand_varies` says which of its operands vary; `differentiated` has the variables that reach an output of
-    the enclosing `jaxpr` without `stop_gradient`.
+    **Arguments:** `operand_varies` says which of its operands vary; `differentiated` has the variables that reach an
+    output of the enclosing `jaxpr` without `stop_gradient`.
     """
     name = eqn.primitive.name
 

@@ -32,9 +32,10 @@ def run_remedy_trials(
 ) -> RemedyTestResult | None:
     """Test the remedy of a suspected fault: train for `steps` with and without it, and compare held-out losses.
 
-    `training_batches` and `held_out_batches` are ranges of batch indices. Both trials start at the present weights; if that shows no
-    gain they start again at new ones, since a fault may have done lasting damage. Return the first comparison in which
-    the remedy helps, or else the first one made. Return None if there is no remedy that can be applied.
+    `training_batches` and `held_out_batches` are ranges of batch indices. Both trials start at the present weights; if
+    that shows no gain they start again at new ones, since a fault may have done lasting damage. Return the first
+    comparison in which the remedy helps, or else the first one made. Return None if there is no remedy that can be
+    applied.
     """
     remedy = sign.remedy
     repaired_training = None if remedy is None else passes.make_repaired_training(remedy)
@@ -100,7 +101,8 @@ def _judge_remedy(
     """Decide from the held-out losses after training without and with a remedy whether the remedy helps.
 
     It helps if the gain exceeds two standard errors and a minimal fraction of the loss. Return that verdict, both
-    trials, and `sign` with the outcome added to its finding. `from_new_weights` says that the trials started at new weights.
+    trials, and `sign` with the outcome added to its finding. `from_new_weights` says that the trials started at new
+    weights.
     """
     usual = Trial(
         steps, measurements.estimate_mean(usual_losses), measurements.estimate_loss_gain(usual_losses, usual_losses)

@@ -63,8 +63,9 @@ def _trace_nonfinite_to_origin(node: Node) -> list[Node]:
 def find_nonfinite_operation(trace: Trace, batch_name: str) -> Sequence[FaultSign]:
     """Explain why the loss or the gradient of a recorded pass is not finite. Return at most one `FaultSign` of a fault.
 
-    The trace must have been recorded with checks: a node's `flaw` is then "NaN", "inf" or empty, and `nonfinite_gradient_node` is
-    the operation whose derivative first was not finite. `batch_name` names the batch in the message.
+    The trace must have been recorded with checks: a node's `flaw` is then "NaN", "inf" or empty, and
+    `nonfinite_gradient_node` is the operation whose derivative first was not finite. `batch_name` names the batch in
+    the message.
     """
     if trace.loss_node is not None and trace.loss_node.flaw:
         return [_explain_nonfinite_value(trace.loss_node, batch_name)]

@@ -59,9 +59,10 @@ def find_gradient_cuts(
 ) -> Iterator[FaultSign]:
     """Yield a sign if the loss depends on parameters only through a cut: an operation, like `detach`, without gradient.
 
-    `names_without_gradient` names the parameters that should learn but have no gradient, and `affects_all_parameters` says that no parameter
-    has one. `walk_ancestors` walks back through the recorded graph; `trace.loss_ancestors` are all nodes behind the loss, and
-    `trace.escaping_nodes` the operations, like `item`, that took a value out of the framework.
+    `names_without_gradient` names the parameters that should learn but have no gradient, and `affects_all_parameters`
+    says that no parameter
+    has one. `walk_ancestors` walks back through the recorded graph; `trace.loss_ancestors` are all nodes behind the
+    loss, and `trace.escaping_nodes` the operations, like `item`, that took a value out of the framework.
     """
     if trace.loss_node is None or not names_without_gradient:
         return
@@ -188,8 +189,8 @@ def check_prediction_dependence(trace: Trace, probe: ModelRerunner) -> Iterator[
     """Rerun the model on altered inputs, and yield signs of predictions that depend on what they must not.
 
     A prediction must not depend on dropout in evaluation mode, on later tokens in a causal model, on padding, or on the
-    other examples of the batch. `trace` is a recorded training pass, whose `loss_function_calls` are its loss functions;
-    `probe` reruns the model in evaluation mode.
+    other examples of the batch. `trace` is a recorded training pass, whose `loss_function_calls` are its loss
+    functions; `probe` reruns the model in evaluation mode.
     """
     if not trace.loss_function_calls:
         return
@@ -340,8 +341,8 @@ def _blame_example_mixing(
 
     `changed_fractions` has, for each node, the estimated fraction of its entries that changed when one example was
     replaced, and `changed_rows` marks the predictions that changed. Return None for an operation that may mix on
-    purpose, such as a batch statistic. `DATA_MOVEMENT_OPS` are operations that only rearrange entries, and a node has `batch_input_paths` if
-    it depends on the batch.
+    purpose, such as a batch statistic. `DATA_MOVEMENT_OPS` are operations that only rearrange entries, and a node has
+    `batch_input_paths` if it depends on the batch.
     """
     # Without mixing, 1 / example_count of the entries change. Allow for the sampling error of the estimate.
     five_standard_errors = 5 / (num_examples * SAMPLE_SIZE) ** 0.5

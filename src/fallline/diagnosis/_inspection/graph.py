@@ -138,12 +138,13 @@ class LossFunctionCall(NamedTuple):
 class Trace:
     """The operations of a pass in their order, and the `loss_node` among them, which has the `loss_value`.
 
-    `escaping_nodes` are the operations whose result left the framework, as by `item`. Where the backward pass was checked:
+    `escaping_nodes` are the operations whose result left the framework, as by `item`. Where the backward pass was
+    checked:
 
     - `nonfinite_gradient_node` is its first operation that turned a finite gradient into one that is not.
     - `underflow_node` is its first operation whose gradient is lost in float16.
-    - `target_gradient_cosines` has, for each product of probabilities p with targets y of zeros and ones, the cosine between
-      y − p and the gradient by p.
+    - `target_gradient_cosines` has, for each product of probabilities p with targets y of zeros and ones, the cosine
+      between y − p and the gradient by p.
     """
 
     nodes: list[Node] = dataclasses.field(default_factory=list)

@@ -126,7 +126,8 @@ class Inspection:
         """
         self._run_check("numbers that are not finite", self._check_finite)
 
-        # Each check comes with the name under which it is listed in `completed_checks`. One with an empty name is not listed.
+        # Each check comes with the name under which it is listed in `completed_checks`. One with an empty name is not
+        # listed.
         checks: list[tuple[str, Callable[[], Iterable[FaultSign]]]] = [
             (_LOSS_CHECK_NAME, self._check_loss),
             ("the gradient's path", self._check_gradient_path),
@@ -160,9 +161,10 @@ class Inspection:
     def check_health_properties(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
         """Check the general properties of a healthy training, for a trained model in which the trials found no fault.
 
-        `trial_steps` is the length of a trial, and `loss_magnitude` the size of the loss, against which changes are judged.
-        `has_labels` says that the batches have labels that can be shuffled; `check_hidden_causes` has then covered the first
-        and the third property below.
+        `trial_steps` is the length of a trial, and `loss_magnitude` the size of the loss, against which changes are
+        judged.
+        `has_labels` says that the batches have labels that can be shuffled; `check_hidden_causes` has then covered the
+        first and the third property below.
         """
         passes = self.pass_recorder
 
@@ -300,8 +302,8 @@ class Inspection:
     def _check_gradient_path(self) -> Iterator[FaultSign]:
         """Check that the gradient reaches every parameter that should learn, from every term of the loss.
 
-        It uses the recorded pass `_first_batch_trace` and the flat gradient `_first_batch_gradient` of the first batch, in which `layer.place`
-        is the slice of one array of parameters.
+        It uses the recorded pass `_first_batch_trace` and the flat gradient `_first_batch_gradient` of the first batch,
+        in which `layer.place` is the slice of one array of parameters.
         """
         training = self.training
         model = training.model
@@ -351,8 +353,8 @@ class Inspection:
     def _choose_loss_scale(self, model: TorchModel) -> None:
         """Set `model.loss_scale`, as `GradScaler` would, if over a tenth of the gradient underflows in float16.
 
-        In that case `_first_batch_gradient` becomes the gradient computed with the scale, and a note is added. Otherwise the scale
-        is 1.
+        In that case `_first_batch_gradient` becomes the gradient computed with the scale, and a note is added.
+        Otherwise the scale is 1.
         """
         assert self._first_batch_gradient is not None
         unscaled_gradient = self._first_batch_gradient
@@ -446,8 +448,8 @@ class Inspection:
         assert isinstance(training.model, TorchModel)
         targets_by_batch: list[PerTargetResults] = []
         for i, batch in enumerate(training.batches[: training.budget.max_batches // 2]):
-            # `before_each_pass` advances the progress bar and may stop the diagnosis. `using_parameters` loads the parameters, with the dropout
-            # seed i.
+            # `before_each_pass` advances the progress bar and may stop the diagnosis. `using_parameters` loads the
+            # parameters, with the dropout seed i.
             training.before_each_pass()
             with training.model.using_parameters(training.x, i):
                 targets = read_per_target_results(
@@ -529,8 +531,8 @@ class Inspection:
     def explain_nonfinite_trial(self, trial_steps: int, batches: range) -> list[FaultSign]:
         """Repeat a trial training that ended in NaN or inf, and return a sign for the operation that caused it.
 
-        The trial makes `trial_steps` steps, cycling through the indices `batches`. The list is empty if the failure does not
-        recur, or if the loss or the weights exploded before it, since the learning rate is then to blame.
+        The trial makes `trial_steps` steps, cycling through the indices `batches`. The list is empty if the failure
+        does not recur, or if the loss or the weights exploded before it, since the learning rate is then to blame.
         """
         training = self.training
         run = training.run
@@ -567,8 +569,8 @@ def _check_target_scale(trace: Trace) -> Iterator[FaultSign]:
         return
     comparison, sentence = badly_scaled
 
-    # `batch_input_paths` are the paths of the batch's arrays that a node depends on. Standardize only arrays that are targets and
-    # not also inputs, as those of an autoencoder are.
+    # `batch_input_paths` are the paths of the batch's arrays that a node depends on. Standardize only arrays that are
+    # targets and not also inputs, as those of an autoencoder are.
     target_only_paths = (
         comparison.target_node.batch_input_paths - comparison.prediction_node.batch_input_paths
         if comparison.target_node

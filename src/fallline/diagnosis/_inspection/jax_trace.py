@@ -66,7 +66,8 @@ class LossJaxpr:
                 x, structure.unflatten([next(remaining) if _is_array(leaf) else leaf for _, leaf in leaves])
             )
 
-        # `InlinedProgram` flattens the jaxpr to a list of primitives on numbered variables, each with its origin from `_find_operation_origin`.
+        # `InlinedProgram` flattens the jaxpr to a list of primitives on numbered variables, each with its origin from
+        # `_find_operation_origin`.
         inlined = InlinedProgram(
             jax.make_jaxpr(loss_of_arrays)(x, _list_arrays(batch)), _find_operation_origin, _OperationOrigin()
         )

@@ -103,7 +103,8 @@ def check_label_shift(trace: Trace, is_causal: bool | None) -> Iterator[FaultSig
 def check_ignored_labels(trace: Trace) -> Iterator[FaultSign]:
     """Yield signs of class labels that a loss function wrongly ignores, or of padding that it wrongly counts.
 
-    `trace.loss_function_calls` are the loss functions of the recorded pass, and a node's `ignore_index` is its `ignore_index`.
+    `trace.loss_function_calls` are the loss functions of the recorded pass, and a node's `ignore_index` is its
+    `ignore_index`.
     """
     for comparison in trace.loss_function_calls:
         loss_function = comparison.node
@@ -136,7 +137,8 @@ def check_ignored_labels(trace: Trace) -> Iterator[FaultSign]:
 def _find_counted_padding(trace: Trace, loss_call: LossFunctionCall) -> Iterator[FaultSign]:
     """Yield a sign if most labels that a loss function counts are padding at the ends of the rows.
 
-    `loss_call.node.ignore_index` is the loss function's `ignore_index`. The input tokens must be padded at the same places.
+    `loss_call.node.ignore_index` is the loss function's `ignore_index`. The input tokens must be padded at the same
+    places.
     """
     node = loss_call.node
     for _, tokens, labels in _pair_tokens_with_labels(trace, loss_call):
@@ -190,7 +192,8 @@ def find_badly_scaled_targets(trace: Trace) -> tuple[LossFunctionCall, str] | No
         if comparison.prediction_kind != "values" or targets is None or targets.size < _MIN_EXAMPLES:
             continue
 
-        # `compute_unexplained_variance` is the mean squared error over the targets' variance. If it is small, the scale does no harm.
+        # `compute_unexplained_variance` is the mean squared error over the targets' variance. If it is small, the scale
+        # does no harm.
         if compute_unexplained_variance(comparison) < _MIN_UNEXPLAINED_VARIANCE:
             continue
 

@@ -52,8 +52,8 @@ def check_loss_formula(trace: Trace) -> Iterator[FaultSign]:
 def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
     """Yield a sign if predictions and targets of equal size, such as (n, 1) and (n,), broadcast to all their pairs.
 
-    `trace.loss_formula_nodes` has the arithmetic operations that lead to the loss. A node `depends_on_parameters` if it depends on
-    parameters.
+    `trace.loss_formula_nodes` has the arithmetic operations that lead to the loss. A node `depends_on_parameters` if it
+    depends on parameters.
     """
     for node in trace.loss_formula_nodes:
         if node.op not in _BINARY_OPS or len(node.inputs) < 2:

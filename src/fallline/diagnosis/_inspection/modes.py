@@ -33,7 +33,8 @@ def compute_train_and_eval_losses(passes: PassRecorder) -> tuple[np.ndarray, np.
     batches = range(min(_NUM_BATCHES, len(training.batches)))
 
     if isinstance(training.model, TorchModel):
-        # `record_predictions` runs the model in evaluation mode, and returns its trace first, whose `loss_value` is the loss.
+        # `record_predictions` runs the model in evaluation mode, and returns its trace first, whose `loss_value` is the
+        # loss.
         evaluation_traces = (passes.record_predictions(training.batches[i], samples=False)[0] for i in batches)
         evaluation_losses = np.array([trace.loss_value for trace in evaluation_traces])
         training_losses = measurements.compute_batch_losses(training, training.x, batches)

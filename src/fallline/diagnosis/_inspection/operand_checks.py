@@ -94,8 +94,8 @@ def _check_argument_order(loss_call: LossFunctionCall) -> FaultSign | None:
 def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a loss function that expects logits gets bounded values instead.
 
-    These may be the output of an activation (a key of `ACTIVATION_RANGES`), probabilities, or cosines. `loss_call` describes the
-    loss function and its operands in the recorded pass `trace`.
+    These may be the output of an activation (a key of `ACTIVATION_RANGES`), probabilities, or cosines. `loss_call`
+    describes the loss function and its operands in the recorded pass `trace`.
     """
     if loss_call.prediction_kind not in ("logits", "binary logits"):
         return None
@@ -263,7 +263,8 @@ def _check_sigmoid_input(trace: Trace, loss_call: LossFunctionCall) -> FaultSign
 def _check_reachable_targets(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if the targets of a regression lie outside the range of the model's last activation.
 
-    `ACTIVATION_RANGES` has the interval of each activation's values. Targets that depend on the parameters are not judged.
+    `ACTIVATION_RANGES` has the interval of each activation's values. Targets that depend on the parameters are not
+    judged.
     """
     activation = find_producer(loss_call.prediction_node)
     targets = loss_call.target_values

@@ -19,8 +19,8 @@ _MIN_AUTOCORRELATION = 0.4  # of consecutive batches; a sampler that draws few c
 def check_label_order(labels: Sequence[np.ndarray], location: str, remedy: Remedy | None = None) -> FaultSign | None:
     """Return a sign of a fault if all labels are equal, or if the examples are sorted by their labels.
 
-    `labels` has the array of labels of each batch, in order. `location` says in the message where they are, and `remedy`
-    is the shuffling that a trial can apply.
+    `labels` has the array of labels of each batch, in order. `location` says in the message where they are, and
+    `remedy` is the shuffling that a trial can apply.
     """
     # Convert one-hot rows to class numbers. Only tasks with one label for each example are judged.
     batches = [

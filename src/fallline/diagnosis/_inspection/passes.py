@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 class PassRecorder:
     """Records passes of a training's loss as traces.
 
-    `unregistered_tensors` has the tensors of the last PyTorch trace that get gradients, but are no parameters of the model.
+    `unregistered_tensors` has the tensors of the last PyTorch trace that get gradients, but are no parameters of the
+    model.
     """
 
     def __init__(self, training: Training):
@@ -69,7 +70,8 @@ class PassRecorder:
             with intercept_calls(recorder):
                 return model.loss_function(module, device_batch)
 
-        # `using_parameters` loads the parameters temporarily, `loss_tensor` computes the loss, and `flat_gradient_of` runs the backward pass.
+        # `using_parameters` loads the parameters temporarily, `loss_tensor` computes the loss, and `flat_gradient_of`
+        # runs the backward pass.
         with model.using_parameters(x, seed):
             if evaluation:
                 model.module.eval()
@@ -108,8 +110,10 @@ class PassRecorder:
     def make_repaired_training(self, remedy: Remedy) -> Training | None:
         """Return a copy of the training with a remedy applied, or None if that is impossible.
 
-        A remedy does one of four things: it transforms the `transform_batches`, makes an `edit` to one operation of the loss,
-        trains further `extra_parameters`, or inverts (`flag_to_toggle`) a boolean attribute of a layer. The last two need PyTorch.
+        A remedy does one of four things: it transforms the `transform_batches`, makes an `edit` to one operation of the
+        loss,
+        trains further `extra_parameters`, or inverts (`flag_to_toggle`) a boolean attribute of a layer. The last two
+        need PyTorch.
         """
         training = self.training
         model = training.model

@@ -71,7 +71,8 @@ def correlate_with_targets(loss_call: LossFunctionCall) -> float:
     """Return the Pearson correlation of a loss function's predictions and targets, across the examples of a batch.
 
     Each column is centered separately, and all are pooled. The result is NaN unless the targets have the predictions'
-    shape, vary, and come from the batch (they have `batch_input_paths`) and not from the model (`depends_on_parameters`).
+    shape, vary, and come from the batch (they have `batch_input_paths`) and not from the model
+    (`depends_on_parameters`).
     """
     predictions = loss_call.predicted_values
     targets = loss_call.target_values
@@ -106,7 +107,8 @@ def find_mode_gap(
 ) -> Iterator[FaultSign]:
     """Yield a sign if the losses of the same batches are clearly higher in evaluation mode than in training mode.
 
-    `loss_magnitude` is the loss of guessing. After only a few steps the running statistics may still lag, so the sign is a note.
+    `loss_magnitude` is the loss of guessing. After only a few steps the running statistics may still lag, so the sign
+    is a note.
     """
     rise = measurements.estimate_mean(evaluation_losses - training_losses)
     if is_harmful_mode_gap(rise.value - 2 * rise.error, float(training_losses.mean()), loss_magnitude):
@@ -121,8 +123,9 @@ def find_mode_gap(
 def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float) -> Iterator[FaultSign]:
     """Yield a sign if the model cannot fit even a single batch because its logits are bounded.
 
-    The fit takes `steps` steps, and `loss_magnitude` is the loss of guessing. Noisy data and regularizers also prevent a fit, so
-    the test is whether multiplying the logits by `_LOGIT_FACTOR` would lower the loss (`_measure_logit_scaling_gain`).
+    The fit takes `steps` steps, and `loss_magnitude` is the loss of guessing. Noisy data and regularizers also prevent
+    a fit, so the test is whether multiplying the logits by `_LOGIT_FACTOR` would lower the loss
+    (`_measure_logit_scaling_gain`).
     """
     training = passes.training
     target_loss = _FITTED_LOSS_FRACTION * loss_magnitude

@@ -32,9 +32,9 @@ _TARGETS_PER_CLASS = 20  # on average: a class with a quarter of the mean freque
 class PerTargetResults(NamedTuple):
     """The targets that a cross entropy counts, with one entry for each in every array.
 
-    `losses` are the negative log probabilities of the `labels`, and `is_predicted_correctly` says whether a label is the most likely
-    class. `positions` count from the first labeled token of a sequence, with -1 for the last one; they are None if an
-    example has a single target.
+    `losses` are the negative log probabilities of the `labels`, and `is_predicted_correctly` says whether a label is
+    the most likely class. `positions` count from the first labeled token of a sequence, with -1 for the last one; they
+    are None if an example has a single target.
     """
 
     labels: np.ndarray

@@ -57,8 +57,8 @@ def _is_linear_in_scalars(node: Node) -> bool:
 def list_gradient_free_terms(trace: Trace) -> list[Node]:
     """Return the additions that bring an inert term into the loss: one that comes from the model but has no gradient.
 
-    `walk_ancestors` walks back through the recorded graph. A node has `summand_values` if it adds two scalars of which exactly one
-    has a gradient.
+    `walk_ancestors` walks back through the recorded graph. A node has `summand_values` if it adds two scalars of which
+    exactly one has a gradient.
     """
     # Consider only the scalar sums and scalings at the end of the loss.
     linear_part = [] if trace.loss_node is None else list(walk_ancestors([trace.loss_node], _is_linear_in_scalars))

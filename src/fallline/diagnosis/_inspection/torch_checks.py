@@ -71,8 +71,9 @@ def find_unregistered_weights(
 ) -> Iterator[FaultSign]:
     """Yield a sign if the loss depends on weights that no module has registered, so that no optimizer trains them.
 
-    `unregistered_tensors` maps leaves of the recorded pass to tensors that require gradients but are no parameters. They count
-    as weights if a module stores them, or if the pass initializes them; others are inputs whose gradient is wanted.
+    `unregistered_tensors` maps leaves of the recorded pass to tensors that require gradients but are no parameters.
+    They count as weights if a module stores them, or if the pass initializes them; others are inputs whose gradient is
+    wanted.
     """
     ancestors = set(trace.loss_ancestors)
     untrained = {
@@ -324,8 +325,8 @@ class SchedulerState(NamedTuple):
 def check_scheduler_step_counts(schedules: Sequence[SchedulerState], optimizer_steps: int) -> Iterator[FaultSign]:
     """Yield a sign for each learning rate scheduler that is stepped too rarely or too often.
 
-    A `SchedulerState` has the scheduler's class name, its number of steps so far, the present and the peak rate, and its
-    planned length in steps, if any. `optimizer_steps` is the number of steps of the optimizer.
+    A `SchedulerState` has the scheduler's class name, its number of steps so far, the present and the peak rate, and
+    its planned length in steps, if any. `optimizer_steps` is the number of steps of the optimizer.
     """
     if optimizer_steps < _STEPS_TO_SETTLE_AVERAGES:
         return

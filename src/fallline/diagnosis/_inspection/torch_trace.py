@@ -138,9 +138,10 @@ def find_user_line() -> str:
 class TraceRecorder:
     """A handler for `intercept_calls` that builds `trace`. It holds no result, so a pass needs no more device memory.
 
-    With `checks_finiteness` it looks for entries that are not finite, and with `keeps_samples` it keeps some entries of each result.
-    A failure of its own ends the recording and is kept in `error`, while the pass continues. `unregistered_tensors` has the
-    tensors that require gradients, but are no parameters of a known module.
+    With `checks_finiteness` it looks for entries that are not finite, and with `keeps_samples` it keeps some entries of
+    each result.
+    A failure of its own ends the recording and is kept in `error`, while the pass continues. `unregistered_tensors` has
+    the tensors that require gradients, but are no parameters of a known module.
     """
 
     def __init__(self, *, checks: bool = False, samples: bool = False):
@@ -222,8 +223,8 @@ class TraceRecorder:
     def _record_operation(self, op: str, args: _Args, kwargs: _Kwargs, result: object) -> None:
         """Add a node to the trace for a finished PyTorch call of the operation `op`.
 
-        A call that takes a value out of PyTorch, as `item` does, goes to `trace.escaping_nodes` instead. Other calls that
-        return no tensor are ignored.
+        A call that takes a value out of PyTorch, as `item` does, goes to `trace.escaping_nodes` instead. Other calls
+        that return no tensor are ignored.
         """
         # Item assignment returns nothing, but changes its first argument.
         outputs = list(iterate_tensors([args[0] if op == "setitem" else result]))
@@ -264,8 +265,10 @@ class TraceRecorder:
     def _make_node(self, op: str, operands: Sequence[Tensor]) -> Node:
         """Return the next node of the trace for the operation `op`, without its shape.
 
-        From its operands it inherits whether it depends on parameters (`depends_on_parameters`), and on which arrays of the batch
-        (`batch_input_paths`). The call stack gives the user's line (`source_line`) and the module that runs it (`layer_name`).
+        From its operands it inherits whether it depends on parameters (`depends_on_parameters`), and on which arrays of
+        the batch
+        (`batch_input_paths`). The call stack gives the user's line (`source_line`) and the module that runs it
+        (`layer_name`).
         """
         inputs = tuple(map(self.get_producer_node, operands))
         node = Node(op, inputs, index=len(self.trace.nodes))
@@ -315,9 +318,9 @@ class TraceRecorder:
     def _measure_gradient_direction(self, node: Node, predictions: Tensor, targets: Tensor) -> None:
         """Register a backward hook that measures whether the loss rises as the predictions near their targets.
 
-        It stores in `trace.target_gradient_cosines[node]` the cosine between targets − predictions and the gradient with respect
-        to the predictions, on the first rows. A positive cosine means a wrong sign. Only targets of 0 and 1 are
-        measured.
+        It stores in `trace.target_gradient_cosines[node]` the cosine between targets − predictions and the gradient
+        with respect to the predictions, on the first rows. A positive cosine means a wrong sign. Only targets of 0 and
+        1 are measured.
         """
         predicted_values = _copy_first_rows(predictions)
         target_values = _copy_first_rows(targets)
@@ -345,8 +348,8 @@ class TraceRecorder:
     def checking_gradients(self, loss: Tensor) -> Generator[None]:
         """Open a context in which a backward pass from `loss` is checked for NaN, inf and float16 underflow.
 
-        A hook on each autograd function sets `trace.nonfinite_gradient_node` to the operation that made a parameter's gradient not
-        finite, and `trace.underflow_node` to the first one whose gradient is lost in float16.
+        A hook on each autograd function sets `trace.nonfinite_gradient_node` to the operation that made a parameter's
+        gradient not finite, and `trace.underflow_node` to the first one whose gradient is lost in float16.
         """
         numbered_nodes = sorted(self._autograd_order)
         suspects: list[Node] = []  # the operations that made a finite gradient NaN or inf
@@ -487,8 +490,8 @@ def make_edited_loss(
 ) -> Callable[[nn.Module, PyTree], Tensor]:
     """Return a loss function like `loss(model, batch)`, but with one of its operations changed.
 
-    The operation is call number `edit.occurrence_index`, from 0, among those named `edit.op`. The change "only" makes its result
-    the whole loss; the other changes are made by `_call_edited`.
+    The operation is call number `edit.occurrence_index`, from 0, among those named `edit.op`. The change "only" makes
+    its result the whole loss; the other changes are made by `_call_edited`.
     """
 
     def edited_loss(model: nn.Module, batch: PyTree) -> Tensor:

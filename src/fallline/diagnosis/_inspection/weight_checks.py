@@ -144,9 +144,9 @@ def find_matrices_without_gradient(
 ) -> Iterator[FaultSign]:
     """Yield a sign if most trainable weight matrices get no gradient, while some other parameters do.
 
-    `names_without_gradient` names the parameters without a gradient, and `are_gradients_zero` says that theirs exists but is exactly 0. A model
-    may carry parts that it does not use, so the sign needs either such zeros, or a model that is partly frozen, whose
-    trainable parameters were chosen on purpose.
+    `names_without_gradient` names the parameters without a gradient, and `are_gradients_zero` says that theirs exists
+    but is exactly 0. A model may carry parts that it does not use, so the sign needs either such zeros, or a model that
+    is partly frozen, whose trainable parameters were chosen on purpose.
     """
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     matrices = [name for name in trainable if parameters[name].ndim > 1]

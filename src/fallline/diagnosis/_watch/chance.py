@@ -94,7 +94,8 @@ class RecognizedLoss(NamedTuple):
         """Return the mean loss per entry of the recorded predictions, and that of the best constant prediction.
 
         `labels` has the targets of many batches, from which the constant is estimated; if it is empty, the recorded
-        batch is used. Where the formula or the operands are unknown, the result is NaN and an empty `ConstantPredictionLoss`.
+        batch is used. Where the formula or the operands are unknown, the result is NaN and an empty
+        `ConstantPredictionLoss`.
         """
         comparison = self.loss_call
         predictions = comparison.predicted_values
@@ -160,8 +161,8 @@ def _compute_entropies(
 ) -> tuple[float, ConstantPredictionLoss]:
     """Return the cross entropy of `logits` for their `labels`, and the loss of the best constant prediction.
 
-    The latter is the entropy of the class frequencies in `label_batches`, as a `ConstantPredictionLoss` with lower and upper bounds.
-    Labels equal to `ignored_label` do not count.
+    The latter is the entropy of the class frequencies in `label_batches`, as a `ConstantPredictionLoss` with lower and
+    upper bounds. Labels equal to `ignored_label` do not count.
     """
     all_labels = np.concatenate([batch.ravel() for batch in label_batches])
     _, class_counts = np.unique(all_labels[all_labels != ignored_label], return_counts=True)

@@ -111,9 +111,9 @@ class ClipOrderCheck:
     ) -> Iterator[FaultSign]:
         """At an optimizer step, yield a sign if gradient clipping has been misplaced for several steps in a row.
 
-        `events` lists, in order, what happened since the last step ("backward", "clip", …), and `event_counts` has the number
-        of each event in the whole loop. `can_accumulate` says that several backward passes in a step mean gradient
-        accumulation, and not a closure or several optimizers.
+        `events` lists, in order, what happened since the last step ("backward", "clip", …), and `event_counts` has the
+        number of each event in the whole loop. `can_accumulate` says that several backward passes in a step mean
+        gradient accumulation, and not a closure or several optimizers.
         """
         # First fault: clipping after each accumulated batch. A step that the scaler skipped also leaves two clips.
         clips_each_batch = events.count("clip") > 1 and events.count("backward") > 1

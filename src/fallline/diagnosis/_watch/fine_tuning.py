@@ -90,7 +90,8 @@ class FineTuningChecks:
     def check_step_gradients(self) -> Iterator[FaultSign]:
         """At each of the first optimizer steps, note which parameters have a gradient; then report those that had none.
 
-        `_names_without_gradient` holds the names of the trainable parameters whose gradient has been missing or 0 in every step so far.
+        `_names_without_gradient` holds the names of the trainable parameters whose gradient has been missing or 0 in
+        every step so far.
         """
         self._num_steps += 1
         model = self._find_model()

@@ -100,8 +100,8 @@ class TorchLoopHooks:
         """Wrap the PyTorch functions that have no hooks, so that their calls are reported to the listener.
 
         These are `backward`, `autograd.grad`, the clipping functions, the methods of `GradScaler`, the start of an
-        iteration over a loader, and `load_state_dict`. `_find_imported_aliases` lists the (module, name) under which the user's
-        modules have imported a function, so that those references are wrapped too.
+        iteration over a loader, and `load_state_dict`. `_find_imported_aliases` lists the (module, name) under which
+        the user's modules have imported a function, so that those references are wrapped too.
         """
         torch = self._torch
         self._patch_function(torch.autograd, "backward", self._around_backward)

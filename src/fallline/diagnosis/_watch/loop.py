@@ -50,8 +50,10 @@ _SCALER_EVENTS = {"scale": "scale", "unscale_": "unscale", "step": "scaler step"
 class LoopWatcher:
     """Follows `models` and `optimizers`, or all that run where none are given.
 
-    Each sign of a fault goes to `report`, and the exception of a check that fails goes to `warn`. `step_event_order` has the
-    events of one whole step, such as "forward", "backward" and "step"; `event_counts` has the number of each kind of event.
+    Each sign of a fault goes to `report`, and the exception of a check that fails goes to `warn`. `step_event_order`
+    has the
+    events of one whole step, such as "forward", "backward" and "step"; `event_counts` has the number of each kind of
+    event.
     """
 
     def __init__(
@@ -202,8 +204,9 @@ class LoopWatcher:
     def on_module_enter(self, module: nn.Module, args: tuple[object, ...], frame: FrameType) -> None:
         """Handle the start of any module's forward pass. Only an outermost call counts as a call of a model.
 
-        `frame` is the stack frame in which PyTorch calls the module. `pass_inspector` records the first passes as graphs, and
-        `_replay_probes` the operations between a model's output and the loss, which is why it pauses inside the model.
+        `frame` is the stack frame in which PyTorch calls the module. `pass_inspector` records the first passes as
+        graphs, and `_replay_probes` the operations between a model's output and the loss, which is why it pauses inside
+        the model.
         """
         if self.pass_inspector.is_recording:
             self.pass_inspector.on_module_enter(module)

@@ -154,8 +154,8 @@ class LossHistory:
         """Return a sign for the cause of a loss that is NaN or inf.
 
         The candidates are tried in order: the data, a divergence of the loss, weights spoiled by the last step, an
-        operation in the model, and the loss function. `nonfinite_weights` has "NaN" or "inf" for each parameter with such
-        entries. `call` is the model's last call, and `trace` an earlier recorded pass, if any.
+        operation in the model, and the loss function. `nonfinite_weights` has "NaN" or "inf" for each parameter with
+        such entries. `call` is the model's last call, and `trace` an earlier recorded pass, if any.
         """
         pass_name = f"pass {len(self.values)}"
         place = find_user_line()

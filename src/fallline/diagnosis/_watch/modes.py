@@ -54,8 +54,8 @@ class TrainEvalModeChecks:
         """Record the mode of a model's call, and yield a sign if the model is being evaluated in training mode.
 
         Evaluation is recognized by calls without gradients. `num_steps` is the number of optimizer steps so far.
-        Models without dropout or batch normalization (`history.mode_dependent_layer`) are ignored, since their mode makes no
-        difference.
+        Models without dropout or batch normalization (`history.mode_dependent_layer`) are ignored, since their mode
+        makes no difference.
         """
         if module not in self._histories:
             self._histories[module] = _ModeHistory(_find_mode_dependent_layer(module, must_be_training=False))

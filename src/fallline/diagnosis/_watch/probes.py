@@ -115,7 +115,8 @@ class _RecordedPass:
             evaluation_loss = self._replay_pass(self._first_call, evaluation=True).value
         measurement = _ProbeResult(pass_number, ", ".join(dict.fromkeys(self._model_names)), loss, evaluation_loss)
 
-        # Permuting the first call's inputs mismatches them only if all data enter through that call (`_has_single_data_entry`).
+        # Permuting the first call's inputs mismatches them only if all data enter through that call
+        # (`_has_single_data_entry`).
         permuted_call = _permute_inputs(self._first_call)
         if permuted_call is None or may_hide_targets or not self._has_single_data_entry:
             return measurement
@@ -361,8 +362,8 @@ class ReplayProbes:
 def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> ModelCall | None:
     """Return the call with the examples of its input tensors permuted, but not those of arguments named as labels.
 
-    With a `num_permuted_inputs`, only the first `num_permuted_inputs` inputs are permuted, and the result is None unless some input remains in its
-    order. It is also None for a batch that is too small.
+    With a `num_permuted_inputs`, only the first `num_permuted_inputs` inputs are permuted, and the result is None
+    unless some input remains in its order. It is also None for a batch that is too small.
     """
     arguments = (call.args, call.kwargs)
     tensors = {path: array for path, array in arrays_by_path(arguments).items() if is_tensor(array) and array.ndim}

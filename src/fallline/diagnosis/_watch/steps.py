@@ -174,14 +174,15 @@ class OptimizerTracker:
     ) -> Iterator[FaultSign]:
         """Yield signs of a wrong order of `zero_grad`, `backward` and `step` that recurs in consecutive steps.
 
-        `has_gradient` says whether this step has a nonzero gradient. `_update_fault_streak(fault, is_present)` counts the
-        consecutive steps with a fault, and is true just once per streak, when it is long enough.
+        `has_gradient` says whether this step has a nonzero gradient. `_update_fault_streak(fault, is_present)` counts
+        the consecutive steps with a fault, and is true just once per streak, when it is long enough.
         """
         parameters = self.parameters
         line = find_user_line()
         has_backward = self._num_passes_since_step > 0
 
-        # `_was_gradient_cleared` is tracked on one parameter, `_sentinel_parameter`, which exists only if the previous step had a gradient.
+        # `_was_gradient_cleared` is tracked on one parameter, `_sentinel_parameter`, which exists only if the previous
+        # step had a gradient.
         is_stale = (
             has_gradient and has_backward and not self._was_gradient_cleared and self._sentinel_parameter is not None
         )

@@ -238,8 +238,9 @@ class Watch:
     def _describe_coverage(self, loop: LoopWatcher) -> list[tuple[str, str]]:
         """Return (name, text) rows on which checks were made, which were not, and why there is no all-clear.
 
-        `_HEALTH_PROPERTIES` are the general properties of a healthy training, and `loop.measured_properties` those that could be
-        measured. `trace.loss_function_calls` are the loss functions that were recognized in the recorded passes.
+        `_HEALTH_PROPERTIES` are the general properties of a healthy training, and `loop.measured_properties` those that
+        could be measured. `trace.loss_function_calls` are the loss functions that were recognized in the recorded
+        passes.
         """
         checked = ["the order of the calls", "modes", "the rates", "numbers that are not finite"]
         trace = loop.pass_inspector.last_trace

@@ -123,7 +123,8 @@ class LoaderData:
         else:
             assert self._reader is not None
 
-            # `_next_batch_index` is the number of the batch that the reader would give. It lags after resuming from a checkpoint.
+            # `_next_batch_index` is the number of the batch that the reader would give. It lags after resuming from a
+            # checkpoint.
             if self._next_batch_index < batch_number:
                 self._skip_to(batch_number)
             batch = self._read_next()
@@ -166,8 +167,8 @@ class LoaderData:
     def _skip_to(self, number: int) -> None:
         """Advance the reader so that it gives the batch with this `number` next, as needed to resume from a checkpoint.
 
-        Restore the loader's stored state if it has one. Otherwise read and discard the batches before that one. `_next_batch_index`
-        is the number of the batch that the reader gives next.
+        Restore the loader's stored state if it has one. Otherwise read and discard the batches before that one.
+        `_next_batch_index` is the number of the batch that the reader gives next.
         """
         assert self._reader is not None
         if self._reader.seek(self.position["state"]):

@@ -48,8 +48,8 @@ class ModuleParty:
         """Prepare the agreed method for clients of these `sizes`, and build the state before the first round.
 
         `node_info` has what the nodes have told the server: the model's "layers" if the method needs them, whether all
-        nodes know their sizes ("has_sizes"), and a "step_size" from their trials. `local_size` is this party's number of
-        rows.
+        nodes know their sizes ("has_sizes"), and a "step_size" from their trials. `local_size` is this party's number
+        of rows.
         """
         layers = [Layer(layer["weights"], tuple(layer["axes"]), layer["bias"]) for layer in node_info["layers"] or ()]
         weights = normalize_client_weights(
@@ -65,7 +65,8 @@ class ModuleParty:
         if node_info.get("step_size") and self.method.measured:
             self.method = cast(Federation, self.method.with_step_size(node_info["step_size"]))
 
-        # The initial state (`state_template`) and a client's initial memory also serve as templates for decoding messages.
+        # The initial state (`state_template`) and a client's initial memory also serve as templates for decoding
+        # messages.
         self.state_template = methods.init_federation_state(self.method, self.clients, self.key, memories=None)
         self.memory_template = methods.init_client_memory(
             self.method, self.clients, agreement.x, number=0, key=self.key

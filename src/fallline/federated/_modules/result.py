@@ -33,7 +33,8 @@ def build_training_result(
 ) -> Trained:
     """Finish a simulated training of a PyTorch module, and build the result of `train`.
 
-    Losses are computed only if `is_evaluated`. With `has_local_statistics` each client keeps its own running statistics.
+    Losses are computed only if `is_evaluated`. With `has_local_statistics` each client keeps its own running
+    statistics.
     """
     loss = simulation.loss
     warn_if_diverged(run.status)
@@ -79,9 +80,9 @@ def _find_personal_models(
 ) -> tuple[dict[int, Model], bool]:
     """Find the clients whose model differs from the `common` one. A model is a pair (weights, running statistics).
 
-    A client has its own if the method gives it personal weights, or if `has_local_statistics` lets it keep its own running
-    statistics. Return these models by client, and whether any has personal weights. Clients whose data were never read
-    are skipped.
+    A client has its own if the method gives it personal weights, or if `has_local_statistics` lets it keep its own
+    running statistics. Return these models by client, and whether any has personal weights. Clients whose data were
+    never read are skipped.
     """
     loss = simulation.loss
     _, common_statistics = common

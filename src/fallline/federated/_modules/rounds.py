@@ -96,7 +96,8 @@ class RoundLoop:
         identity = self._describe_run()
         self.initial_carry = self._make_initial_carry()
 
-        # Callbacks and metrics get complete modules. `met` is the index of a stopping rule that is met, or `SOLVER_TEST_INDEX`.
+        # Callbacks and metrics get complete modules. `met` is the index of a stopping rule that is met, or
+        # `SOLVER_TEST_INDEX`.
         with using_point_transform(lambda x: x, simulation.export, self._metrics):
             loop = run_host_loop(
                 simulation.method.name,
@@ -242,8 +243,8 @@ class RoundLoop:
     def _restore_from_carry(self, carry: Carry) -> None:
         """Set the module's buffers and the loaders' positions to those in the loop state `carry`.
 
-        The carry may come from a checkpoint. Then its loss on the first batch must match this run's (`self.initial_carry`), or
-        an error says that the loss function has changed.
+        The carry may come from a checkpoint. Then its loss on the first batch must match this run's
+        (`self.initial_carry`), or an error says that the loss function has changed.
         """
         self._simulation.loss.buffers.load_list(carry.buffers)
         if self._checkpoint is None:
@@ -286,8 +287,8 @@ class RoundLoop:
     def _check_stopping_rules(self, carry: Carry, *, is_measured: bool) -> Carry:
         """Evaluate the stopping rules, and return the carry with their new memories and the first rule that is met.
 
-        `met` is that rule's index, or `SOLVER_TEST_INDEX` for none. Rules that need the loss or the model's norm are skipped
-        unless it `is_measured` in this round.
+        `met` is that rule's index, or `SOLVER_TEST_INDEX` for none. Rules that need the loss or the model's norm are
+        skipped unless it `is_measured` in this round.
         """
         if not self._rules:
             return carry

@@ -260,7 +260,8 @@ class Simulation:
         """Choose the clients whose data are measured: all, or if that is costly those of the first round."""
         candidates = range(len(weights))
         if self._clients_per_round:
-            # These are the splits by which `Federation.run_phase` and `FedAvg.round` derive the key of the first sample.
+            # These are the splits by which `Federation.run_phase` and `FedAvg.round` derive the key of the first
+            # sample.
             server_key, _ = split_keys(fold_into_key(self.key, 1), 2)
             choice_key, _ = split_keys(server_key, 2)
             candidates = draw_permutation(choice_key, len(weights)).tolist()

@@ -39,8 +39,8 @@ class _StepSizeTrials:
     def __init__(self, loss: ModuleLoss, method: FedAvg, clients: Sequence[ArrayData | LoaderData]):
         """Set aside batches of a few clients for the trials' steps and for their test, and measure the initial losses.
 
-        `training_batches` has a list of batches for each client, and `test_batches` pools the last few batches of all of them. A
-        trial has blown up if the loss of a batch exceeds `max_loss`.
+        `training_batches` has a list of batches for each client, and `test_batches` pools the last few batches of all
+        of them. A trial has blown up if the loss of a batch exceeds `max_loss`.
         """
         # A trial takes up to 8 gradients of a large model, and 120 of a small one.
         client_count = 2 if loss.is_large else 4

@@ -85,8 +85,8 @@ class ParameterSampler:
         """Draw one random value for each row of `units`, with a magnitude that suits that unit and the data.
 
         A unit is a row of powers of the data's columns (the inputs, and then the targets), followed by a constant
-        factor. The fraction `any_magnitude_fraction` of the values is also scaled by a random power of ten, for a unit that is
-        hidden in a constant of the model.
+        factor. The fraction `any_magnitude_fraction` of the values is also scaled by a random power of ten, for a unit
+        that is hidden in a constant of the model.
         """
         random = self.random
         count = len(units)

@@ -92,8 +92,8 @@ class _PeakResponse(NamedTuple):
 def _find_peaks(residual_parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Find the strongest distinct peaks of residuals, and return their positions, standard deviations and strengths.
 
-    `x` is the sorted input. `residual_parts` has the residuals as one row, or as two for real and imaginary parts. A peak's
-    strength is the sum of squares that it explains.
+    `x` is the sorted input. `residual_parts` has the residuals as one row, or as two for real and imaginary parts. A
+    peak's strength is the sum of squares that it explains.
     """
     # A response is (strength, center, width), measured in points. Go through them from the strongest down, and skip
     # those that are an earlier peak seen at a similar width.
@@ -116,9 +116,9 @@ def _find_peaks(residual_parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, 
 def _scan_for_peaks(residual_parts: np.ndarray) -> list[_PeakResponse]:
     """Apply a peak filter of many widths to the residuals, and return the strongest responses at each width.
 
-    `residual_parts` has the residuals in the order of the input, as one row, or as two for real and imaginary parts. The filter
-    is a window between two flanks of the opposite sign, so that it ignores a constant background. A response's strength
-    is the sum of squares that the filter explains at its center.
+    `residual_parts` has the residuals in the order of the input, as one row, or as two for real and imaginary parts.
+    The filter is a window between two flanks of the opposite sign, so that it ignores a constant background. A
+    response's strength is the sum of squares that the filter explains at its center.
     """
     count = residual_parts.shape[1]
 

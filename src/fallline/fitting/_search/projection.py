@@ -71,8 +71,8 @@ class VariableProjection:
         """Solve for the best linear parameters in each row of `points`, given its nonlinear ones, and evaluate the fit.
 
         The result has the completed rows, their residuals and objective values, the design matrices, and the square
-        roots of the weights of a robust loss. The best row is also reported to the search's `monitor`, which may end the
-        search after a time limit or Ctrl-C.
+        roots of the weights of a robust loss. The best row is also reported to the search's `monitor`, which may end
+        the search after a time limit or Ctrl-C.
         """
         # For each row, the residuals are offset + c · design in the linear parameters c.
         offset, design = self.linearize(points)

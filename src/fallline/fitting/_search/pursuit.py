@@ -58,9 +58,9 @@ class MatchingPursuit:
     def place_terms(self, point: np.ndarray, terms: list[Term]) -> Candidate:
         """Remove these terms of the model's sum from a point, place them anew one by one, and return the result.
 
-        `term.amplitude_indices` are the indices of a term's amplitudes, and `term.nonlinear_indices` those of its other parameters. Terms
-        that wait for their turn are switched off by amplitudes of 0. A term without amplitudes cannot be switched off,
-        and so is placed first.
+        `term.amplitude_indices` are the indices of a term's amplitudes, and `term.nonlinear_indices` those of its other
+        parameters. Terms that wait for their turn are switched off by amplitudes of 0. A term without amplitudes cannot
+        be switched off, and so is placed first.
         """
         unplaced = sorted(terms, key=lambda term: bool(term.amplitude_indices))
         current = Candidate(point, np.inf)
@@ -206,10 +206,10 @@ class MatchingPursuit:
     def _place_term(self, point: np.ndarray, term: Term, absent_terms: list[Term]) -> Candidate:
         """Find the best nonlinear parameters for one term of the sum, such as the position and the width of a peak.
 
-        The `absent_terms` terms are switched off, and all others ("present") stay and may adjust. Many placements are drawn
-        at the peaks and frequencies of what the present terms leave unexplained, and the best few are refined. Return
-        the best result, or `point` with an infinite value if none is finite. If no term is absent, all results are
-        complete fits, and are added to `self.candidates`.
+        The `absent_terms` terms are switched off, and all others ("present") stay and may adjust. Many placements are
+        drawn at the peaks and frequencies of what the present terms leave unexplained, and the best few are refined.
+        Return the best result, or `point` with an infinite value if none is finite. If no term is absent, all results
+        are complete fits, and are added to `self.candidates`.
         """
         absent_terms = [
             other for other in absent_terms if other.amplitude_indices

@@ -29,9 +29,10 @@ def find_linear_parameters(
 ) -> list[int]:
     """Find numerically a set of parameters in which the model is jointly linear, and return their indices.
 
-    Each of the `free_indices` parameters is added in turn if the second difference of the residuals still vanishes along a
-    random direction in all parameters of the set. `evaluator` computes a row of residuals for each row of parameters, and
-    the test must hold at all rows of `trial_points` at which it is informative.
+    Each of the `free_indices` parameters is added in turn if the second difference of the residuals still vanishes
+    along a
+    random direction in all parameters of the set. `evaluator` computes a row of residuals for each row of parameters,
+    and the test must hold at all rows of `trial_points` at which it is informative.
     """
     linear: list[int] = []
     at_trials = evaluator(trial_points)
@@ -105,9 +106,9 @@ def _group_by_interaction(
 ) -> list[list[int]]:
     """Split the parameters of a model's offset into groups that enter it additively, and return their indices.
 
-    `offset` has the residuals at the `trial_points` with all linear parameters set to 0. `changed_offsets` has the same after
-    a change of one parameter, for each parameter on which it depends. Two parameters belong to one group if a chain of
-    nonzero mixed second differences links them.
+    `offset` has the residuals at the `trial_points` with all linear parameters set to 0. `changed_offsets` has the same
+    after a change of one parameter, for each parameter on which it depends. Two parameters belong to one group if a
+    chain of nonzero mixed second differences links them.
     """
     without_amplitudes = trial_points.copy()
     without_amplitudes[:, projection.linear_indices] = 0
@@ -118,7 +119,8 @@ def _group_by_interaction(
         mixed_difference = both_changed + offset - changed_offsets[i] - changed_offsets[j]
         magnitudes = np.abs(both_changed) + np.abs(offset) + np.abs(changed_offsets[i]) + np.abs(changed_offsets[j])
 
-        # `_differ_beyond_rounding` is a relative test, so this compares the mixed difference with the size of its four terms.
+        # `_differ_beyond_rounding` is a relative test, so this compares the mixed difference with the size of its four
+        # terms.
         return bool(_differ_beyond_rounding(mixed_difference + magnitudes, magnitudes).any())
 
     # Each parameter joins all earlier groups with which it interacts into one.

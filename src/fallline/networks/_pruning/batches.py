@@ -131,8 +131,8 @@ def _extras_to_keywords(
     """Return keyword arguments for a padding mask and the decoder's tokens, if they are among the `extras` of a batch.
 
     `extras` are the entries of a batch's tuple after the required arguments, and `inputs` is its first entry.
-    `optional_parameter_names` has the names of the model's remaining parameters. The tokens are passed as `label_name`, or are dropped
-    if that is None.
+    `optional_parameter_names` has the names of the model's remaining parameters. The tokens are passed as `label_name`,
+    or are dropped if that is None.
     """
     mask_names = [name for name in optional_parameter_names if name.endswith(("attention_mask", "padding_mask"))]
     mask_names += [name for name in optional_parameter_names if name == "mask"]

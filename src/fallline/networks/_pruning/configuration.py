@@ -39,8 +39,9 @@ class ConfigChange(NamedTuple):
 def find_config_changes(model: Model, unit_counts: Mapping[UnitGroup, int]) -> list[ConfigChange]:
     """Find the changes of a Transformers configuration that narrow groups of hidden units to the given `unit_counts`.
 
-    Each entry that may hold a width is changed in turn, and the `ConfigShapeProbe` reports which axes of the parameters change
-    their length. Return a `ConfigChange` for each change that narrows some of the groups and resizes nothing else.
+    Each entry that may hold a width is changed in turn, and the `ConfigShapeProbe` reports which axes of the parameters
+    change their length. Return a `ConfigChange` for each change that narrows some of the groups and resizes nothing
+    else.
     """
     settings = []
 

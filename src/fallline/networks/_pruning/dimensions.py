@@ -37,7 +37,8 @@ _MIN_MULTIPLICATION_FRACTION = (
 class PrunableWidth:
     """Groups that shrink in proportion. `counts` are the units that the first may have, from all of them down.
 
-    `config_change` describes `units_in_config_change` units in the configuration, if there is one. The units may be attention heads.
+    `config_change` describes `units_in_config_change` units in the configuration, if there is one. The units may be
+    attention heads.
     """
 
     groups: tuple[UnitGroup, ...]
@@ -104,8 +105,8 @@ def count_multiplications(network: TorchNetwork, layers: Collection[Layer]) -> i
 def find_prunable_widths(network: TorchNetwork, layers: Collection[Layer]) -> list[PrunableWidth]:
     """Find the independent ways to narrow these layers: their numbers of hidden units, and of attention heads.
 
-    A `PrunableWidth` has groups of units that must shrink together, and the numbers of units that its first group may have.
-    Widths that account for little work, or that cannot shrink at all, are left out.
+    A `PrunableWidth` has groups of units that must shrink together, and the numbers of units that its first group may
+    have. Widths that account for little work, or that cannot shrink at all, are left out.
     """
     module = network.module
 
@@ -171,8 +172,8 @@ def _drop_counts_config_rejects(module: Model, width: PrunableWidth) -> Prunable
     """Return a copy of `width` with only those numbers of units or heads that the model's configuration accepts.
 
     For instance, a ratio of two widths may have to be an integer, or the number of heads must divide the hidden size.
-    `width.config_change` is the change of the configuration that gives `width.units_in_config_change` units, or None outside a
-    Transformers model.
+    `width.config_change` is the change of the configuration that gives `width.units_in_config_change` units, or None
+    outside a Transformers model.
     """
     if width.config_change is None:
         return width

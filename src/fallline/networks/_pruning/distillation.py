@@ -73,9 +73,11 @@ def distill_model(
 ) -> int:
     """Train the pruned `model` in place to imitate the dense `network`, and return the number of steps taken.
 
-    `removed_blocks` has the paths of the deleted blocks, and weights stay 0 where `mask` is False. `calibration_batches` and
-    `held_out_batches` are numbers of batches. `length` is a number of steps, or True for the default. Layers that `where` does
-    not select are not trained. `model` keeps its old weights unless the new ones are better on the held-out batches.
+    `removed_blocks` has the paths of the deleted blocks, and weights stay 0 where `mask` is False.
+    `calibration_batches` and
+    `held_out_batches` are numbers of batches. `length` is a number of steps, or True for the default. Layers that
+    `where` does not select are not trained. `model` keeps its old weights unless the new ones are better on the
+    held-out batches.
     """
     # The default is one pass over the batches, or up to two if they are few.
     default_steps = max(len(calibration_batches), min(2 * len(calibration_batches), _MAX_TWO_PASS_STEPS))
@@ -169,8 +171,8 @@ def _pair_student_teacher_blocks(
 class _Student:
     """A working copy of a pruned model in at least 32 bits, with the dense model as its teacher.
 
-    `parameters` are those that are trained. While it `caches_teacher_outputs`, the teacher need not see a batch twice. The
-    arguments are those of `distill_model`.
+    `parameters` are those that are trained. While it `caches_teacher_outputs`, the teacher need not see a batch twice.
+    The arguments are those of `distill_model`.
     """
 
     def __init__(
@@ -189,8 +191,8 @@ class _Student:
         self._teacher_cache: dict[int, _Activations] = {}  # the teacher's cached activations, by batch
         self._cached_bytes = 0
 
-        # Each surviving block is compared with the dense block whose output it should reproduce. `path_after_deletion` translates a
-        # path in the dense model to that in the pruned one.
+        # Each surviving block is compared with the dense block whose output it should reproduce. `path_after_deletion`
+        # translates a path in the dense model to that in the pruned one.
         block_pairs = _pair_student_teacher_blocks(network, removed_blocks)
         self._student_blocks = [
             str(path_after_deletion(block.name, network.module, removed_blocks)) for block, _ in block_pairs

@@ -25,7 +25,8 @@ _MIN_EXAMPLES = 8  # that differ from the constant answer; with fewer, chance de
 class FidelityVerdict(NamedTuple):
     """The `quality` of a pruned model in its users' terms, and the relative `relative_output_change` of its outputs.
 
-    `failing_metric` is the figure by which the model looks ruined, or None. It is the change where `quality` cannot decide.
+    `failing_metric` is the figure by which the model looks ruined, or None. It is the change where `quality` cannot
+    decide.
     """
 
     quality: Quality
@@ -51,7 +52,8 @@ def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> F
             raise ShapeMismatch
         change_tally.add(dense, pruned)
         if dense.role in _METRIC_BY_OUTPUT_ROLE:
-            # `_METRIC_BY_OUTPUT_ROLE` has the class that accumulates the quality for each kind of output but plain values.
+            # `_METRIC_BY_OUTPUT_ROLE` has the class that accumulates the quality for each kind of output but plain
+            # values.
             quality_tally = quality_tally or _METRIC_BY_OUTPUT_ROLE[dense.role]()
             quality_tally.add(dense, pruned)
 

@@ -34,8 +34,8 @@ def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -
 
     settings = []
 
-    # Each Transformers model in the module has its own configuration. A `ConfigShapeProbe` tells which axes of its parameters a
-    # change of that configuration resizes.
+    # Each Transformers model in the module has its own configuration. A `ConfigShapeProbe` tells which axes of its
+    # parameters a change of that configuration resizes.
     for prefix, submodel in find_transformers_models(network.module):
         probe = ConfigShapeProbe(prefix, submodel)
         groups = [group for group in query_heads_of if group.consumers[0].weight.startswith(prefix)]
@@ -126,8 +126,8 @@ def _find_attentions_resized_by(
     Return a map from each such group to a copy whose members also include the tables with a slice for each head, such
     as the position bias of T5. The map is empty if the entries resize anything else.
     """
-    # An axis is a triple (name of a parameter, axis, new length). `predict_resized_axes(group, 1)` lists those that a group
-    # has with one head.
+    # An axis is a triple (name of a parameter, axis, new length). `predict_resized_axes(group, 1)` lists those that a
+    # group has with one head.
     resized_axes = probe.find_resized_axes(entries)
     matches = {}
     for group in groups:

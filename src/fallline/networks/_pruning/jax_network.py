@@ -31,7 +31,8 @@ _RESHAPE_OPS = (*_CAST_OPS, "transpose", "reshape", "squeeze", "broadcast_in_dim
 class _WeightMark(NamedTuple):
     """The mark of a value that is made of the model's arrays alone.
 
-    `is_single_array`: it is one array in another shape or type; `axes`: the origin of its axes, if it was at most transposed.
+    `is_single_array`: it is one array in another shape or type; `axes`: the origin of its axes, if it was at most
+    transposed.
     """
 
     array_names: tuple[str, ...]
@@ -77,8 +78,8 @@ class JaxNetwork:
         self._jaxpr_cache = {}  # jaxprs, by the shapes and types of their arguments
 
         # Equinox's layers take one example and need `vmap`, while Flax's take a batch. A model may do otherwise, so the
-        # other way is tried if the first fails. `_run_and_record_graph({}, 0)` runs the dense model on batch 0, and returns its graph
-        # and its outputs.
+        # other way is tried if the first fails. `_run_and_record_graph({}, 0)` runs the dense model on batch 0, and
+        # returns its graph and its outputs.
         self._is_vmapped = not inputs.is_nnx_module(model)
         try:
             self.graph = self._run_and_record_graph({}, 0)[0]
@@ -94,8 +95,9 @@ class JaxNetwork:
     ) -> Iterator[Tensor]:
         """Run the model on the batch with this number, and return the inputs of `layer` at each of its uses.
 
-        Each has the shape (groups, rows, inputs). The arrays in `changed_arrays` replace the model's own; None means the dense
-        model. `first_changeable_node` belongs to the `Network` protocol and is ignored here, since nothing is cached.
+        Each has the shape (groups, rows, inputs). The arrays in `changed_arrays` replace the model's own; None means
+        the dense model. `first_changeable_node` belongs to the `Network` protocol and is ignored here, since nothing is
+        cached.
         """
         layer_inputs = []
 

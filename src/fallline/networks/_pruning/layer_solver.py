@@ -42,8 +42,8 @@ _MAX_RELATIVE_ROW_NORM = 5.0
 class CalibrationSample(NamedTuple):
     """Rows of a layer's `inputs` X in the pruned model, with a `dense_reference` from the dense model.
 
-    The reference is X₀. If `residual_stream` is given, which is the residual stream after the layer has added to it, the
-    reference is the dense model's stream, and the layer is to correct the whole difference.
+    The reference is X₀. If `residual_stream` is given, which is the residual stream after the layer has added to it,
+    the reference is the dense model's stream, and the layer is to correct the whole difference.
     """
 
     dense_reference: Tensor
@@ -68,8 +68,8 @@ def compute_outlier_row_weights(xp: ModuleType, weights: Tensor, sample: Calibra
     """Return a factor for each row of a sample, which scales outliers down to a multiple of the median norm.
 
     `weights` are the layer's, of shape (groups, outputs, inputs), and `xp` is `torch` or `numpy`. The sample has the
-    layer's `inputs` in the pruned model and a `dense_reference` from the dense one: its inputs, or its residual stream if the
-    pruned model's `residual_stream` is given. The factors have the shape (1, rows, 1).
+    layer's `inputs` in the pruned model and a `dense_reference` from the dense one: its inputs, or its residual stream
+    if the pruned model's `residual_stream` is given. The factors have the shape (1, rows, 1).
     """
     # An input counts by the norm of its outgoing weights, which estimates the output without computing it.
     squared_column_norms = (weights * weights).sum(1)[..., None]
@@ -213,9 +213,10 @@ class LayerProblem:
         """Minimize the quadratic over weights with this `sparsity`, by ADMM in the form of Douglas–Rachford splitting.
 
         Each step projects the point v to a sparse Z, and moves v by a multiple of W − Z, where W = W₀ + (ρ(2Z − v − W₀)
-        + drift)(H + ρI)⁻¹ is the proximal point of the quadratic at the reflection 2Z − v. W₀ is `_scaled_dense_weights`, the scaled
-        dense weights, and ρ is `_ADMM_PENALTY`. The projection removes more weights in each step, on a cubic schedule. With
-        `two_of_four`, it keeps two of every four consecutive weights.
+        + drift)(H + ρI)⁻¹ is the proximal point of the quadratic at the reflection 2Z − v. W₀ is
+        `_scaled_dense_weights`, the scaled
+        dense weights, and ρ is `_ADMM_PENALTY`. The projection removes more weights in each step, on a cubic schedule.
+        With `two_of_four`, it keeps two of every four consecutive weights.
 
         Return the sparse weights in the layer's own scale.
         """

@@ -69,8 +69,10 @@ class Node(NamedTuple):
 class Graph:
     """The operations of one forward pass, in their order. `nodes_by_layer` has the nodes of each layer.
 
-    `router_weight_names` names the weights of the layers whose outputs become indices, as in a mixture of experts. The nodes in
-    `row_selection_nodes` hold rows that the model selects by their values, such as the tokens of one expert or detected boxes.
+    `router_weight_names` names the weights of the layers whose outputs become indices, as in a mixture of experts. The
+    nodes in
+    `row_selection_nodes` hold rows that the model selects by their values, such as the tokens of one expert or detected
+    boxes.
     """
 
     def __init__(self) -> None:
@@ -139,7 +141,8 @@ class Graph:
 class Network(Protocol):
     """A model with its batches. `xp` is `torch` or `numpy`, and `arrays` has the dense model's arrays by name.
 
-    `parameter_names` names the arrays that are trained, and `machine_epsilon` is the machine epsilon of the coarsest one.
+    `parameter_names` names the arrays that are trained, and `machine_epsilon` is the machine epsilon of the coarsest
+    one.
     """
 
     xp: ModuleType
@@ -157,8 +160,8 @@ class Network(Protocol):
     ) -> Iterator[Tensor]:
         """Yield the inputs of a layer in pieces of shape (groups, rows, inputs), without padding tokens.
 
-        The model has the `changed_arrays` arrays; None is the dense model. No later call changes a layer before the node
-        `first_changeable_node`.
+        The model has the `changed_arrays` arrays; None is the dense model. No later call changes a layer before the
+        node `first_changeable_node`.
         """
         ...
 

@@ -30,8 +30,8 @@ from .torch_network import TorchNetwork
 class UndistilledModel(NamedTuple):
     """A pruned `model` before its distillation, after so many `steps`, with the warnings so far in `warnings`.
 
-    `pruned_name_by_dense_name` leads from each pruned array of the dense model to its name in this one, or to None if its block is gone.
-    `removed_blocks` has the paths of such blocks in the dense model.
+    `pruned_name_by_dense_name` leads from each pruned array of the dense model to its name in this one, or to None if
+    its block is gone. `removed_blocks` has the paths of such blocks in the dense model.
     """
 
     model: Model
@@ -90,9 +90,9 @@ def finish_pruning(
 ) -> PrunedModel:
     """Finish a pruning run: distill the `draft` if asked to, judge it on held-out data, warn, and return the result.
 
-    `network` wraps the `dense` model and its batches, whose numbers are in `calibration_batches` and `held_out_batches`. `distill` is
-    False, True or a number of training steps, and `where` selects the layers, as in `prune`. The distillation changes
-    `draft.model` in place.
+    `network` wraps the `dense` model and its batches, whose numbers are in `calibration_batches` and
+    `held_out_batches`. `distill` is False, True or a number of training steps, and `where` selects the layers, as in
+    `prune`. The distillation changes `draft.model` in place.
     """
     notes = list(draft.warnings)
     pruned_names = {name for name in draft.pruned_name_by_dense_name.values() if name}

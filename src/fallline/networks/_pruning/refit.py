@@ -50,12 +50,13 @@ class ResidualStreamPruner(Pruner):
     ) -> Iterator[CalibrationSample]:
         """Yield the inputs of a layer of the shallow model on one batch, with their targets from the dense model.
 
-        The shallow model lacks the deleted blocks and has the `changed_arrays` arrays. The target of a layer that adds to a
-        residual stream is the dense model's stream; that of any other layer is the input of its dense counterpart.
-        `first_changeable_node` is the number of the first node in the shallow graph that may still change, so results before it can
-        be cached.
+        The shallow model lacks the deleted blocks and has the `changed_arrays` arrays. The target of a layer that adds
+        to a residual stream is the dense model's stream; that of any other layer is the input of its dense counterpart.
+        `first_changeable_node` is the number of the first node in the shallow graph that may still change, so results
+        before it can be cached.
         """
-        # `_dense_layer_by_layer` maps layers to their dense counterparts. Translate `first_changeable_node` to a node of the dense graph too.
+        # `_dense_layer_by_layer` maps layers to their dense counterparts. Translate `first_changeable_node` to a node
+        # of the dense graph too.
         dense_layer = self._dense_layer_by_layer[layer]
         first_unsettled_layer = self.shallow_network.graph.nodes[first_changeable_node].layer or layer
         dense_settled = self._dense_network.graph.nodes_by_layer[self._dense_layer_by_layer[first_unsettled_layer]][0]
@@ -92,8 +93,8 @@ def plan_refit(
 ) -> ResidualStreamPruner:
     """Delete an architecture's blocks from a copy of the model, and return the pruner that will narrow and refit it.
 
-    `trials` holds the dense network and its stacks of blocks. Only `layers` may change, and `held_out_batches` has the numbers
-    of the batches that validate each refit.
+    `trials` holds the dense network and its stacks of blocks. Only `layers` may change, and `held_out_batches` has the
+    numbers of the batches that validate each refit.
     """
     dense = trials.network
     removed = architecture.removed

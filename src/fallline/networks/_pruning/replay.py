@@ -40,9 +40,9 @@ class ActivationCache:
     def skipping(self, batch: int, skip_plan: Mapping[str, bool]) -> Generator[None]:
         """Return a context for one forward pass on a numbered batch, in which submodules replay stored results.
 
-        A submodule with a stored result returns it without running. `skip_plan` names the submodules to skip in the next
-        pass, whose results are stored now; its values tell whether that pass reads the result or needs only its shape.
-        Results that are no longer read are freed at the end.
+        A submodule with a stored result returns it without running. `skip_plan` names the submodules to skip in the
+        next pass, whose results are stored now; its values tell whether that pass reads the result or needs only its
+        shape. Results that are no longer read are freed at the end.
         """
         stored_results = self._results.setdefault(batch, {})
         submodules = {name: self.module.get_submodule(name) for name in (*stored_results, *skip_plan)}

@@ -64,7 +64,8 @@ def find_architecture(
     array of the results so far, from which the search can be replayed. A checkpoint is resumed only if the entries of
     `checkpoint_identity` and the arguments of the call are the same.
     """
-    # `_generate_search_measurements` is a generator that yields measurements as functions. `_SearchDriver` sends it their results.
+    # `_generate_search_measurements` is a generator that yields measurements as functions. `_SearchDriver` sends it
+    # their results.
     replay = _SearchDriver(_generate_search_measurements(trials, target_speedup))
 
     def measure(state: _State, number: int) -> _State:
@@ -113,7 +114,8 @@ class _SearchDriver:
 class _BlockDeletionPlan:
     """The `deletion_order` in which the blocks of a stack are deleted, which is found greedily and as far as it is needed.
 
-    `output_errors` has the harm after each deletion, from none on. `block_time_fraction` is the fraction of the time that a block takes.
+    `output_errors` has the harm after each deletion, from none on. `block_time_fraction` is the fraction of the time
+    that a block takes.
     """
 
     def __init__(self, trials: ArchitectureTrials, stack: BlockStack):

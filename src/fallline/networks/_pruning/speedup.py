@@ -81,11 +81,11 @@ def _build_and_refit(
 ) -> UndistilledModel:
     """Delete an architecture's blocks, remove its units and heads, and refit the `layers` on the calibration data.
 
-    Return the model before distillation, with a map from the dense names of the weights to their new ones. `held_out_batches`
-    has the numbers of the batches that validate each refit. Warnings are appended to `notes`.
+    Return the model before distillation, with a map from the dense names of the weights to their new ones.
+    `held_out_batches` has the numbers of the batches that validate each refit. Warnings are appended to `notes`.
     """
-    # `pruner.shallow_network` is the network without the deleted blocks. The loop sets the outgoing weights of removed units to
-    # 0, and collects the new arrays in `loop.state.changed_arrays`.
+    # `pruner.shallow_network` is the network without the deleted blocks. The loop sets the outgoing weights of removed
+    # units to 0, and collects the new arrays in `loop.state.changed_arrays`.
     pruner = plan_refit(trials, architecture, layers, held_out_batches)
     with contextlib.closing(trials.network):
         loop = run_pruner(pruner, [], {}, notes)

@@ -121,7 +121,8 @@ class Pruner:
     ) -> tuple[Tensor, LayerMoments]:
         """Measure the moments of the input that these layers share. Return their stacked matrices, and the moments.
 
-        The model has the `changed_arrays` arrays, and its layers before `first_changeable_layer` will not change any more.
+        The model has the `changed_arrays` arrays, and its layers before `first_changeable_layer` will not change any
+        more.
         """
         xp = self.network.xp
         weights = xp.concatenate([layer.weight_matrices(xp, self.network.arrays[layer.weight]) for layer in layers], 1)
@@ -152,7 +153,8 @@ class Pruner:
                 # The copy is contiguous, as it would be after resuming.
                 changed_arrays[name] = xp.asarray(array.reshape(-1), copy=True).reshape(array.shape)
 
-        # `view_outputs_first` and `select_part` return views of this layer's part of an array, so these assignments change `changed_arrays`.
+        # `view_outputs_first` and `select_part` return views of this layer's part of an array, so these assignments
+        # change `changed_arrays`.
         weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
         weights_view[...] = fit.weights.reshape(weights_view.shape)
         if layer.bias is not None:
@@ -204,8 +206,8 @@ class Pruner:
         xp = self.network.xp
         consumers = list(task.group.consumers)
 
-        # `measure_input_moments` returns a layer's matrix and the moments of its inputs. Its last argument is the first layer that
-        # may still change, before which the activations can be cached.
+        # `measure_input_moments` returns a layer's matrix and the moments of its inputs. Its last argument is the first
+        # layer that may still change, before which the activations can be cached.
         weights, moments = self.measure_input_moments(consumers[-1:], changed_arrays, consumers[0])
         problem = LayerProblem(xp, weights, moments)
         units = task.units

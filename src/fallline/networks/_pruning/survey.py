@@ -109,8 +109,8 @@ def _add_trial_refits(
 ) -> None:
     """Refit the layers that read a group of units for each trial number of units, and add them to the survey.
 
-    `statistics_by_expert` has the measurements of these layers for each expert, and `rankings` orders each expert's units, the most
-    needed first. An ordinary group counts as one expert.
+    `statistics_by_expert` has the measurements of these layers for each expert, and `rankings` orders each expert's
+    units, the most needed first. An ordinary group counts as one expert.
     """
     for count in list_trial_unit_counts(width):
         kept = np.sort(np.stack(rankings)[:, : width.compute_units_per_group(count)[group]])

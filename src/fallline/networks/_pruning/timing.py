@@ -22,8 +22,8 @@ _MAX_ROUNDS = 10
 def measure_speedup(runner: BatchRunner, dense: Model, pruned: Model, batches: Sequence[int], min_rounds: int) -> float:
     """Return the time of the dense model over that of the pruned one, summed over the batches with these numbers.
 
-    The models take turns for at least so many `min_rounds`, and fast ones for more. For each model and batch the least time
-    counts, since other work on the machine can only add to it.
+    The models take turns for at least so many `min_rounds`, and fast ones for more. For each model and batch the least
+    time counts, since other work on the machine can only add to it.
     """
     torch = import_torch()
     device = next(dense.parameters()).device

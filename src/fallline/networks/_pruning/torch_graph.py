@@ -42,7 +42,8 @@ class SubmoduleCall(NamedTuple):
 class TorchGraph(Graph):
     """The graph of `run()`, which calls `module` on the named `inputs`.
 
-    `input_nodes` has the node of each input, `shapes` the shape of each node's result, and `submodule_calls` the submodules.
+    `input_nodes` has the node of each input, `shapes` the shape of each node's result, and `submodule_calls` the
+    submodules.
     """
 
     def __init__(self, module: Model, inputs: Mapping[str, object], run: Callable[[], object]):
@@ -65,7 +66,8 @@ class TorchGraph(Graph):
             name: self._register_producer(value, self.add_node("input")) for name, value in inputs.items()
         }
 
-        # The hooks note which nodes belong to each submodule, and `intercept_torch_calls` sends each operation to `_record_operation`.
+        # The hooks note which nodes belong to each submodule, and `intercept_torch_calls` sends each operation to
+        # `_record_operation`.
         with contextlib.ExitStack() as hooks:
             for name, submodule in module.named_modules():
                 hooks.enter_context(submodule.register_forward_pre_hook(self._on_module_enter))
@@ -89,8 +91,8 @@ class TorchGraph(Graph):
                 skipped.append(call)
                 boundary = call.nodes.start
 
-        # Mark the nodes whose values are needed: those from `first_changeable_node` on, those that decide a Python branch, and their
-        # inputs, which are followed backward as far as a skipped call.
+        # Mark the nodes whose values are needed: those from `first_changeable_node` on, those that decide a Python
+        # branch, and their inputs, which are followed backward as far as a skipped call.
         skipped_nodes = {number for call in skipped for number in call.nodes}
         needed = set(range(first_changeable_node, len(self.nodes)))
         for number in reversed(range(len(self.nodes))):
@@ -116,8 +118,8 @@ class TorchGraph(Graph):
         ):
             return []
 
-        # Follow the output through sums and `_VALUE_PRESERVING_OPS` operations, such as dropout and reshapes, that keep its last
-        # axis.
+        # Follow the output through sums and `_VALUE_PRESERVING_OPS` operations, such as dropout and reshapes, that keep
+        # its last axis.
         input_ancestors = self.find_ancestors(self.nodes[layer_nodes[0]].inputs[:1])
         path = [layer_nodes[0]]
         for number in range(layer_nodes[0] + 1, len(self.nodes)):
@@ -156,8 +158,8 @@ class TorchGraph(Graph):
         """Call a function of PyTorch, add its nodes to the graph, and return its result.
 
         A product with weights becomes the node of a layer, any other operation that yields tensors a plain node, and a
-        conversion of a tensor to a Python value a "branch". `_register_producer` records a node as the producer of tensors, by which
-        later operations find their inputs.
+        conversion of a tensor to a Python value a "branch". `_register_producer` records a node as the producer of
+        tensors, by which later operations find their inputs.
         """
         operation = getattr(function, "__name__", "")
         products = find_layer_calls(function, args, kwargs, self._parameter_names, with_experts=True)

@@ -65,8 +65,9 @@ class TorchNetwork:
         """Yield the inputs of a layer on one batch, in pieces of shape (groups, rows, inputs) and without padding
         tokens.
 
-        The model has the `changed_arrays` arrays, or is the dense one for None. `first_changeable_node` is the number of the first node of
-        the graph that may still change, so the results of submodules before it are cached for the next call.
+        The model has the `changed_arrays` arrays, or is the dense one for None. `first_changeable_node` is the number
+        of the first node of the graph that may still change, so the results of submodules before it are cached for the
+        next call.
         """
         uses = self.graph.nodes_by_layer[layer]
         stops_at_first_use = len(uses) == 1 or layer.expert is not None
@@ -96,8 +97,10 @@ class TorchNetwork:
     ) -> tuple[Tensor, Tensor]:
         """Return the inputs of a layer that adds to a residual stream, and the stream after that addition.
 
-        Both have the shape (1, rows, width), without padding tokens. The model has the `changed_arrays` arrays, or is the
-        dense one for None, and runs on the batch with this number. Results before the node `first_changeable_node` are cached.
+        Both have the shape (1, rows, width), without padding tokens. The model has the `changed_arrays` arrays, or is
+        the
+        dense one for None, and runs on the batch with this number. Results before the node `first_changeable_node` are
+        cached.
         """
         # The operations from the layer to the sum are counted off as they occur.
         remaining_operations = [self.graph.nodes[number].operation for number in self.find_residual_path(layer)]
@@ -211,8 +214,10 @@ class TorchNetwork:
         """Run the model on the batch with this number under the control of `observe`, which ends the pass at `layer`.
 
         `observe(products, compute, operands)` is called for each operation of PyTorch. It gets the layers in that
-        operation, runs it by `compute()`, and may end the pass by raising `_LayerReached`. The model has the `changed_arrays`
-        arrays, or is the dense one for None. Submodules before the node `first_changeable_node` replay their cached results.
+        operation, runs it by `compute()`, and may end the pass by raising `_LayerReached`. The model has the
+        `changed_arrays`
+        arrays, or is the dense one for None. Submodules before the node `first_changeable_node` replay their cached
+        results.
 
         Return a mask of shape (examples, tokens) that is False for the padding in the layer's input, or None if there
         is none that applies.

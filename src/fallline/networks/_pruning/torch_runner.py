@@ -17,8 +17,10 @@ from .network import Batch, Layer, Model, ModelOutput, OutputRole, Tensor, promo
 class BatchRunner:
     """Runs `module`, and pruned copies of it, on `batches`. `argument` names the batches in messages.
 
-    Three attributes are set once the module's graph is known: whether it `has_decoder`; the size of its `vocabulary_size`,
-    if it predicts tokens; and a layer as the `output_layer_override` whose output stands for that of the model, if that is unusable.
+    Three attributes are set once the module's graph is known: whether it `has_decoder`; the size of its
+    `vocabulary_size`,
+    if it predicts tokens; and a layer as the `output_layer_override` whose output stands for that of the model, if that
+    is unusable.
     """
 
     def __init__(self, module: Model, batches: Sequence[Batch], argument_name: str = "data"):

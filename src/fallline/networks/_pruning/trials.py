@@ -157,8 +157,8 @@ class ArchitectureTrials:
     def _sample_outputs(self) -> list[ModelOutput]:
         """The dense model's outputs on the sample of batches on which the harm of an architecture is measured.
 
-        Batches are read until the outputs have `_MIN_SAMPLE_OUTPUT_ROWS` rows. As a side effect, the sample becomes the batches of
-        `_sample_runner`.
+        Batches are read until the outputs have `_MIN_SAMPLE_OUTPUT_ROWS` rows. As a side effect, the sample becomes the
+        batches of `_sample_runner`.
         """
         runner = self._sample_runner
 

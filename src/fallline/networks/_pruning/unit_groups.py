@@ -109,8 +109,8 @@ def remove_units(
 ) -> dict[str, Tensor]:
     """Return the `changed_arrays` arrays, together with the arrays of the groups in `kept_units` cut down to the kept units.
 
-    `kept_units` has the numbers of the units for each group; for stacked experts, a row of them for each expert. Arrays that
-    are not in `changed_arrays` are taken from the network. Groups that share an array must keep the same units.
+    `kept_units` has the numbers of the units for each group; for stacked experts, a row of them for each expert. Arrays
+    that are not in `changed_arrays` are taken from the network. Groups that share an array must keep the same units.
     """
     kept_positions = {}  # the positions that stay, by the name of an array and one of its axes
 
@@ -215,8 +215,8 @@ def _is_channelwise(
     for node in (graph.nodes[number] for number in component if not graph.nodes[number].layer):
         operands = [graph.nodes[number] for number in node.inputs]
 
-        # A residual sum adds values with different `upstream_layer_nodes`, the nearest layers before them. A bias is an array
-        # without inputs, and does not count.
+        # A residual sum adds values with different `upstream_layer_nodes`, the nearest layers before them. A bias is an
+        # array without inputs, and does not count.
         operand_sources = {
             operand.upstream_layer_nodes for operand in operands if operand.inputs or not operand.array_names
         }

@@ -307,7 +307,8 @@ def _check_representable(argument: str, columns: np.ndarray) -> None:
     magnitudes = np.abs(columns).max(0)
     ranges = np.ptp(columns, axis=0)
 
-    # A range must span at least `_MIN_REPRESENTABLE_VALUES` representable numbers, and its reciprocal must not be too large.
+    # A range must span at least `_MIN_REPRESENTABLE_VALUES` representable numbers, and its reciprocal must not be too
+    # large.
     min_ranges = np.maximum(_MIN_REPRESENTABLE_VALUES * precision.eps * magnitudes, 1 / max_magnitude)
     is_unresolved = (magnitudes > max_magnitude) | ((ranges > 0) & (ranges < min_ranges))
     if not is_unresolved.any():

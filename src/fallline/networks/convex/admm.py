@@ -161,8 +161,8 @@ def run_admm_in_chunks(
     """Run up to `steps` steps of ADMM in compiled chunks, between which progress, checkpoints and Ctrl-C are handled.
 
     `fit(limit, resumed)` runs `admm` from the state `resumed`, or from its start for None, up to step number `limit`.
-    Its result has the last state in the field `split`. One step takes about `multiplications_per_step` multiplications, which sets the size
-    of a chunk. `label` names the run in the progress display. Return the last result of `fit`.
+    Its result has the last state in the field `split`. One step takes about `multiplications_per_step` multiplications,
+    which sets the size of a chunk. `label` names the run in the progress display. Return the last result of `fit`.
     """
     rounds_per_chunk = max(_MULTIPLICATIONS_PER_CHUNK // (_STEPS_PER_ROUND * multiplications_per_step), 1)
     chunk_steps = _STEPS_PER_ROUND * rounds_per_chunk

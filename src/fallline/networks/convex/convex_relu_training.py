@@ -264,8 +264,8 @@ def _check_settings(
 class _TrainingSetup:
     """The data and the initial network of a training, for the inputs (x − `input_center`) / `input_scale`.
 
-    `model` is the user's model, or None; then `initial_network` has no units. `example_input` is one input in its original shape.
-    `design_matrix` are the `inputs` with a column of ones, if the units have biases.
+    `model` is the user's model, or None; then `initial_network` has no units. `example_input` is one input in its
+    original shape. `design_matrix` are the `inputs` with a column of ones, if the units have biases.
     """
 
     model: PyTree | None
@@ -452,9 +452,9 @@ def _make_result(
     The user's initial model is returned if the new one is no better. A bound on the value of all networks is computed
     only if `all_patterns` lists every activation pattern and the training is not robust.
     """
-    # `absorb_standardization(input_center, input_scale)` composes a network with x ↦ (x − center) / scale: the model takes the original inputs,
-    # and `network` the standardized ones. The network is read back from the model, so that it is judged with its
-    # rounded weights.
+    # `absorb_standardization(input_center, input_scale)` composes a network with x ↦ (x − center) / scale: the model
+    # takes the original inputs, and `network` the standardized ones. The network is read back from the model, so that
+    # it is judged with its rounded weights.
     model = write_weights_to_model(
         task.model,
         task.example_input,

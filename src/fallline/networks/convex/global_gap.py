@@ -142,9 +142,10 @@ def compute_value_and_dual_bound(
 ) -> GlobalGap:
     """Return a network's objective value, and a dual lower bound on that of every network with one hidden ReLU layer.
 
-    `all_patterns` lists all activation patterns of the inputs `rows`. If it is None there is no bound, and the function only
-    searches for a unit worth adding, from the present units and `num_starts` random ones. A unit u is worth adding if its
-    response |νᵀ max(Xu, 0)| to the dual variables ν exceeds the `penalty`, for ‖u‖ = 1. JAX must be set to float64.
+    `all_patterns` lists all activation patterns of the inputs `rows`. If it is None there is no bound, and the function
+    only
+    searches for a unit worth adding, from the present units and `num_starts` random ones. A unit u is worth adding if
+    its response |νᵀ max(Xu, 0)| to the dual variables ν exceeds the `penalty`, for ‖u‖ = 1. JAX must be set to float64.
     """
     unit_inputs = network.make_design_matrix(rows)
     value, _ = evaluate_objective_and_score(network, rows, y, penalty, loss)
@@ -250,7 +251,8 @@ def _stationarity_conditions(
     """Return the Jacobian J of the predictions and the gradient g of the penalty; a stationary network has νᵀJ = g.
 
     Here ν are the negative derivatives of the loss. J has a row for each example, and a column for each direction in
-    which a hidden unit's weights or the output's bias can move smoothly. `design_matrix` are the inputs of the hidden units.
+    which a hidden unit's weights or the output's bias can move smoothly. `design_matrix` are the inputs of the hidden
+    units.
     """
     example_count = len(design_matrix)
     example_norms = np.linalg.norm(design_matrix, axis=1)

@@ -38,8 +38,8 @@ _MIN_RELATIVE_VARIANCE = 1e-20  # targets that vary less are equal up to roundin
 class TwoLayerNetwork:
     """f(x) = Σ_j a_j max(u_jᵀx, 0) + c in float64.
 
-    `units`: the u_j, whose last entries are the biases if there are any; `output_weights`: the a_j; `output_bias`: c; `has_biases`:
-    whether there are biases, and whether there is a c.
+    `units`: the u_j, whose last entries are the biases if there are any; `output_weights`: the a_j; `output_bias`: c;
+    `has_biases`: whether there are biases, and whether there is a c.
     """
 
     units: Float[np.ndarray, "m d"]
@@ -110,8 +110,8 @@ def read_two_layer_network(
 ) -> tuple[PyTree, TwoLayerNetwork]:
     """Read the weights of a model with one hidden layer of ReLUs and one output, which takes inputs like `example`.
 
-    Return the model as a callable, and its weights in float64 as `TwoLayerNetwork`. `biased` is a pair that says whether the
-    hidden layer and the output have biases. By default that is read from the model.
+    Return the model as a callable, and its weights in float64 as `TwoLayerNetwork`. `biased` is a pair that says
+    whether the hidden layer and the output have biases. By default that is read from the model.
 
     **Raises:** `InputError` for other networks.
     """

@@ -107,9 +107,11 @@ def distill_cosine_network(
 ) -> tuple[CosineNetwork, float]:
     """Train all weights of the cosine network `initial_network` to match the network `target_network` in values and gradients (H¹).
 
-    The training uses random points in the unit cube, and natural gradients if `use_natural_gradients` is set, or else Adam.
+    The training uses random points in the unit cube, and natural gradients if `use_natural_gradients` is set, or else
+    Adam.
 
-    **Returns:** the trained network, and its L² distance from `target_network` at random points that the training did not see.
+    **Returns:** the trained network, and its L² distance from `target_network` at random points that the training did
+    not see.
     """
     points = rng.uniform(size=(2 * _NUM_TRAINING_POINTS, initial_network.weights.shape[1]))
     training_points, test_points = np.split(points, 2)

@@ -428,8 +428,8 @@ def _normalize_operator(product: _Product, probe: Grid) -> _Product:
 def _draw_right_sides(product: _Product, template: Grid, num_ritz_vectors: int, num_examples: int, key: Array) -> Grid:
     """Draw so many `num_examples` of right sides for training: grids of norm 1, with the shape and dtype of `template`.
 
-    They are random combinations of `num_ritz_vectors` Ritz vectors of the operator `product`, which are approximate eigenvectors from
-    the Lanczos process. The lower half of the spectrum gets a larger weight.
+    They are random combinations of `num_ritz_vectors` Ritz vectors of the operator `product`, which are approximate
+    eigenvectors from the Lanczos process. The lower half of the spectrum gets a larger weight.
     """
     start_key, coefficient_key = jax.random.split(key)
 

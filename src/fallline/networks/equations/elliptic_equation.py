@@ -30,8 +30,8 @@ Grid = Float[np.ndarray, "..."]
 class EllipticEquation:
     """The equation with its nodes and modes.
 
-    **Arguments:** `source_at_nodes`, `reaction` — functions of arrays, f of the coordinates and r of u; `dimension`; `modes`,
-    `nodes` — along each axis.
+    **Arguments:** `source_at_nodes`, `reaction` — functions of arrays, f of the coordinates and r of u; `dimension`;
+    `modes`, `nodes` — along each axis.
 
     **Raises:** `InputError` for a function that fails, or returns other shapes or numbers that are not finite.
     """
@@ -110,8 +110,8 @@ class EllipticEquation:
         The bound is (1 + (b − a)/(2 (π²d + a))) ‖(σ − Δ)⁻¹ρ‖, where π²d is the least eigenvalue of −Δ. It is infinite
         where a ≤ −π²d, since there may then be several solutions.
         """
-        # `evaluate_at_nodes` evaluates a sum of sines at the quadrature nodes, `laplacian_eigenvalues` has the eigenvalue of −Δ for each mode,
-        # and `compute_reaction_minus_source` is r(u) − f.
+        # `evaluate_at_nodes` evaluates a sum of sines at the quadrature nodes, `laplacian_eigenvalues` has the
+        # eigenvalue of −Δ for each mode, and `compute_reaction_minus_source` is r(u) − f.
         u = self.evaluate_at_nodes(c)
         residual = self.evaluate_at_nodes(self.laplacian_eigenvalues * c) + self.compute_reaction_minus_source(u)
         a, b = self.bound_reaction_derivative(u)

@@ -215,9 +215,10 @@ def _solve_by_truncated_iteration(
 ) -> tuple[_FourierSum, float, int]:
     """Solve −Δu + r(u) = f by the steps u ← u − (shift − Δ)⁻¹ residual, keeping the `max_terms` largest terms of u.
 
-    `f` and u are Fourier sums with the coefficients `c`, and `laplacian_eigenvalues` has the eigenvalue of −Δ for each term. The
-    slope of the polynomial `r` is at least `min_derivative` > 0. Residuals v are measured in the dual norm ‖(shift − Δ)^(−½)
-    v‖. Return u, a bound on its L² error, and the number of steps.
+    `f` and u are Fourier sums with the coefficients `c`, and `laplacian_eigenvalues` has the eigenvalue of −Δ for each
+    term. The
+    slope of the polynomial `r` is at least `min_derivative` > 0. Residuals v are measured in the dual norm ‖(shift −
+    Δ)^(−½) v‖. Return u, a bound on its L² error, and the number of steps.
     """
     # Start at u = 0, with the slope of r there as the shift. `dropped_norm` bounds what truncation has removed from the
     # residual.

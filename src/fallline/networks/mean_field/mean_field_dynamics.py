@@ -174,7 +174,8 @@ def _search_best_new_unit(layers: DenseNetwork, rows: Array, targets: Array, key
     feature_deviations = jnp.where(jnp.ptp(features, 0) > 0, feature_deviations, jnp.inf)
     inputs = jnp.column_stack([(features - feature_means) / feature_deviations, jnp.ones(n)])
 
-    # `_fit_each_unit_alone` returns the gain and the best outgoing weights of each candidate. The search maximizes the gain.
+    # `_fit_each_unit_alone` returns the gain and the best outgoing weights of each candidate. The search maximizes the
+    # gain.
     starts = jax.random.normal(key, (_NUM_SEARCH_STARTS, inputs.shape[1]), inputs.dtype)
     unit = best_unit(lambda units: _fit_each_unit_alone(inputs, unit_residuals, units)[0], inputs, starts)
     (gain,), (outgoing,) = _fit_each_unit_alone(inputs, unit_residuals, unit[None])

@@ -92,7 +92,8 @@ def mean_field_flow(
     if times[0] < 0 or np.any(np.diff(times) <= 0) or times[-1] == 0:
         raise InputError("times", got=times, expected="increasing numbers from 0 on, the last one above it")
 
-    # Trace the risk to check that it returns a real number. `call_or_raise_input_error` reports a failure as one of the argument `risk`.
+    # Trace the risk to check that it returns a real number. `call_or_raise_input_error` reports a failure as one of the
+    # argument `risk`.
     output = call_or_raise_input_error(
         "risk", getattr(risk, "__name__", "a function"), lambda: jax.eval_shape(risk, start)
     )

@@ -266,7 +266,8 @@ def _fold_rearrangement_into_steps(
     """Change the optimizer's `steps` so that, after adding them to `params`, slot i holds the updated unit `source_units[i]`.
 
     The slots marked by `is_new` get a fresh unit instead: from `prior(key)`, or with normal weights if `prior` is None.
-    `unit_axes_by_leaf` has for each array the axis of its units, or −1, and marks the next layer's weights as `Outgoing`.
+    `unit_axes_by_leaf` has for each array the axis of its units, or −1, and marks the next layer's weights as
+    `Outgoing`.
     """
     updated = optax.apply_updates(params, steps)
     fresh_units = _draw_normal_units(key, updated, unit_axes_by_leaf) if prior is None else prior(key)
@@ -320,8 +321,8 @@ def _draw_normal_units(key: Array, params: PyTree, unit_axes_by_leaf: PyTree) ->
 def _find_state_axes(state: optax.OptState, params: PyTree, unit_axes_by_leaf: PyTree) -> PyTree:
     """Return a pytree like an optimizer's `state`, with the axis of the hidden units in each array, or −1 for none.
 
-    `unit_axes_by_leaf` has that axis for each of the `params`. An array of the state, such as a moment of Adam, inherits a
-    parameter's axis if it has the same shape and its path ends with that parameter's path.
+    `unit_axes_by_leaf` has that axis for each of the `params`. An array of the state, such as a moment of Adam,
+    inherits a parameter's axis if it has the same shape and its path ends with that parameter's path.
     """
     parameter_by_path = {}
     for (path, leaf), axis in zip(jax.tree.leaves_with_path(params), jax.tree.leaves(unit_axes_by_leaf), strict=True):

@@ -71,8 +71,8 @@ class _CachedTorchFunction:
 def as_jax_function(function: Callable[[Tensor], Tensor], template: Tensor, row: tuple[int, ...]) -> Generator[Partial]:
     """Wrap a PyTorch function as a JAX function with a reverse derivative, which is valid inside the context.
 
-    **Arguments:** `function` — from a tensor with any number of rows to one with as many; `template` — a tensor with the
-    dtype, device and row shape of its input; `row` — the shape of a row of its result.
+    **Arguments:** `function` — from a tensor with any number of rows to one with as many; `template` — a tensor with
+    the dtype, device and row shape of its input; `row` — the shape of a row of its result.
     """
     handle = next(_handle_counter) % _MAX_HANDLES
     _functions_by_handle[handle] = _CachedTorchFunction(function, template)
@@ -96,8 +96,8 @@ def _backward(x: np.ndarray, handle: np.ndarray, cotangent: np.ndarray) -> np.nd
 def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Array]:
     """Build a differentiable JAX function `(handle, x)` that calls a PyTorch function through a callback to the host.
 
-    `handle` is an array whose one entry is the function's key in `_functions_by_handle`. Each row of `x` gives a row of the
-    result, of shape `row_shape`. The wrapper is cached by that shape, so that compiled code is reused.
+    `handle` is an array whose one entry is the function's key in `_functions_by_handle`. Each row of `x` gives a row of
+    the result, of shape `row_shape`. The wrapper is cached by that shape, so that compiled code is reused.
     """
 
     @jax.custom_vjp

@@ -130,8 +130,9 @@ class _UnsupportedOperation(NamedTuple):
 class _LipschitzInfo:
     """What is known of an array that depends on the input: its Lipschitz `lipschitz_constant`, or else the `failure` before it.
 
-    `elementwise_sources` has the earlier values of which this one is an elementwise function. For each, a callable gives that
-    function's results at `ACTIVATION_TEST_POINTS`, by which an activation of several operations is recognized.
+    `elementwise_sources` has the earlier values of which this one is an elementwise function. For each, a callable
+    gives that function's results at `ACTIVATION_TEST_POINTS`, by which an activation of several operations is
+    recognized.
     """
 
     lipschitz_constant: Scalar | None = None
@@ -150,8 +151,8 @@ def _make_lipschitz_info(constant: Scalar) -> _LipschitzInfo:
 def _bound_network(network: _Network, x: Array) -> Array:
     """Return a Lipschitz constant of the network, by propagating constants through its operations.
 
-    Only the shape and dtype of the input `x` matter. `follow` runs the network's program and carries a `_LipschitzInfo` along
-    with each array that depends on the input: its Lipschitz `constant`, or the `failure` that prevents one.
+    Only the shape and dtype of the input `x` matter. `follow` runs the network's program and carries a `_LipschitzInfo`
+    along with each array that depends on the input: its Lipschitz `constant`, or the `failure` that prevents one.
     """
     positions = itertools.count()
 
@@ -188,9 +189,9 @@ def _propagate_lipschitz_bound(
 ) -> _LipschitzInfo:
     """Return the Lipschitz constant of one operation's result as a `_LipschitzInfo`, or the failure that prevents a bound.
 
-    `position` is the operation's number in the program. `operand_infos` describes the operands, with None for those that do
-    not depend on the input. A failure is not raised yet, since the operation may be one step of an activation such as
-    GELU, which is recognized as a whole at its last step.
+    `position` is the operation's number in the program. `operand_infos` describes the operands, with None for those
+    that do not depend on the input. A failure is not raised yet, since the operation may be one step of an activation
+    such as GELU, which is recognized as a whole at its last step.
     """
     # The sources are the earlier values of which this result is an elementwise function.
     sources = _find_elementwise_sources(operation, operands, operand_infos)
@@ -231,8 +232,10 @@ def _find_elementwise_sources(
 ) -> dict[_LipschitzInfo, Callable[[], np.ndarray]]:
     """Find the earlier values s for which an operation's result is g(s), with one scalar function g on every entry.
 
-    Return a map from each such source to a callable that gives g at the test points `ACTIVATION_TEST_POINTS`. `values` describes the
-    operands, each with its own such map `elementwise_sources`, and has None for those that do not depend on the network's input.
+    Return a map from each such source to a callable that gives g at the test points `ACTIVATION_TEST_POINTS`. `values`
+    describes the
+    operands, each with its own such map `elementwise_sources`, and has None for those that do not depend on the
+    network's input.
     """
     if operation.name not in _ELEMENTWISE_OPS:
         return {}

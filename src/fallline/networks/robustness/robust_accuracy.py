@@ -340,9 +340,9 @@ def _attack_in_batches(
     """Attack the rows `indices` of the inputs `x` within a `radius`, in batches.
 
     `search` is the projected gradient ascent `worst_inputs`, with the norm, the key and the bounds already set. It
-    takes `steps` steps from each of so many `num_starts`. It raises the named `loss` of the model `scores`, or of `source_scores`
-    if that is given. Return, for all rows of `x`, whether the attack caused a misclassification, and whether it left
-    the row unchanged.
+    takes `steps` steps from each of so many `num_starts`. It raises the named `loss` of the model `scores`, or of
+    `source_scores` if that is given. Return, for all rows of `x`, whether the attack caused a misclassification, and
+    whether it left the row unchanged.
     """
     is_broken = np.zeros(len(x), bool)
     is_unmoved = np.zeros(len(x), bool)

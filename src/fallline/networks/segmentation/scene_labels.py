@@ -32,7 +32,8 @@ _EXPECTED_LABELS = "whole numbers: a class from 1 on, or 0 where it is not known
 def stratified_masks(labels: npt.ArrayLike, size: int = 10, *, key: Array | int = 0) -> Bool[np.ndarray, "masks ..."]:
     """Draw the masks of one epoch, in random order: each has `size` labeled pixels of every class that has some left.
 
-    For a training loop of your own: `for mask in stratified_masks(labels, 10, key=draw_epoch_masks): …`, with `masked_loss`.
+    For a training loop of your own: `for mask in stratified_masks(labels, 10, key=draw_epoch_masks): …`, with
+    `masked_loss`.
 
     **Arguments:** `labels`: integers of any shape, 0 where the class is not known; `key`: a JAX PRNG key or an integer
     seed.

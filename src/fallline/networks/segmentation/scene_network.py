@@ -100,8 +100,8 @@ class FreeNet(eqx.Module):
     def __call__(self, image: FeatureMaps) -> Float[Array, "height width classes"]:
         """Compute the scores of the classes for every pixel of an image of shape (bands, height, width).
 
-        `apply_pointwise_layer` is a dense layer on the channels of each pixel, and `_apply_block` a convolution with normalization and
-        ReLU.
+        `apply_pointwise_layer` is a dense layer on the channels of each pixel, and `_apply_block` a convolution with
+        normalization and ReLU.
         """
         _, height, width = image.shape
 

@@ -223,8 +223,8 @@ class _CountingOracle:
     def __init__(self, problem: Problem, x: PyTree, has_gradient: bool):
         """Prepare to evaluate `problem` at flat vectors with the structure of `x`, with its gradient if `has_gradient`.
 
-        For a large sum with minibatches, the mean over a fixed sample of `_num_batches` minibatches stands in for the exact
-        objective.
+        For a large sum with minibatches, the mean over a fixed sample of `_num_batches` minibatches stands in for the
+        exact objective.
         """
         self.batch_size: int | None = None
         self._num_batches = 0  # 0 stands for the exact objective

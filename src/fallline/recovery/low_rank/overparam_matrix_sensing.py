@@ -114,7 +114,8 @@ class OverparamMatrixSensing(StepSolver):
             _, gradient = unpenalized.value_and_gradient(rescaled)
             return rescaled, gradient, calls + ONE_GRADIENT_CALL
 
-        # Apply `rescale` only if it is due. `counts_as_int32` fixes the dtypes of the counts, which both cases must share.
+        # Apply `rescale` only if it is due. `counts_as_int32` fixes the dtypes of the counts, which both cases must
+        # share.
         x, gradient, calls = in_place(should_rescale, rescale, (x, gradient, counts_as_int32(calls)))
         return OverparamMatrixSensingState(
             x,
