@@ -415,7 +415,7 @@ class _PointConverter:
         if not self.splits_complex:
             return tree
         return jax.tree.map(
-            lambda leaf, parts: jax.lax.is_complex(*parts) if jnp.iscomplexobj(leaf) else parts, self.template, tree
+            lambda leaf, parts: jax.lax.complex(*parts) if jnp.iscomplexobj(leaf) else parts, self.template, tree
         )
 
 

@@ -144,7 +144,7 @@ def unflatten(vector: Array | np.ndarray, like: PyTree) -> PyTree:
         if jnp.iscomplexobj(template):
             imaginary_part = vector[offset : offset + template.size].reshape(template.shape)
             offset += template.size
-            leaf = jax.lax.is_complex(leaf, imaginary_part)
+            leaf = jax.lax.complex(leaf, imaginary_part)
         leaves.append(leaf.astype(template.dtype))
     return jax.tree.unflatten(structure, leaves)
 
