@@ -87,7 +87,7 @@ def timed(runs, rounds=3):
 def products(model, batches, optimizer):
     own = adapt(model, loss)
     vectors = [torch.randn_like(p) for p in model.parameters()]
-    v = own.gathered(list(vectors))
+    v = own.join_into_vector(list(vectors))
 
     def native():
         with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH):

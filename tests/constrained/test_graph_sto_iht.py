@@ -130,7 +130,9 @@ def test_with_noise_it_converges_to_the_least_squares_on_its_support():
 @pytest.mark.usefixtures("long_call")
 def test_ctrl_c_keeps_the_best_point(monkeypatch):
     monkeypatch.setattr("fallline.core.running.pacing.CHUNK_SECONDS", 0.0)
-    monkeypatch.setattr("fallline.core.running.progress.Bar.update", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(
+        "fallline.core.running.progress.ProgressBar.update", lambda *_: signal.raise_signal(signal.SIGINT)
+    )
     found = graph_sto_iht(A, Y, GRID, 6)
     assert found.status.name == "interrupted" and found.status.step == 1 and not found.success
 

@@ -278,7 +278,7 @@ def test_ctrl_c_keeps_the_points_and_their_metrics(x64, monkeypatch):
         if len(shown) == 2:
             signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("fallline.core.running.progress.Bar.update", update)
+    monkeypatch.setattr("fallline.core.running.progress.ProgressBar.update", update)
     monkeypatch.setattr("fallline.core.running.pacing.CHUNK_SECONDS", 0.0)
     swept = fl.sweep(bowl, jnp.ones(3), SGDS, keys=range(3), metrics={"first": lambda x: x[0]})
     assert (swept.status.code == fl.Ending.INTERRUPTED).all()

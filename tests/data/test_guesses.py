@@ -81,7 +81,7 @@ def test_a_category_is_no_subtotal(labels, read):
 def test_shortened_dates(cells, options, first, last, note, read):
     table = read(column(cells), **options)
     columns, _, reading = table.select(dates=["x"])
-    assert table.kind("x") == "dates" and format_dates(columns["x"][[0, -1]]) == [first, last]
+    assert table.column_kind("x") == "dates" and format_dates(columns["x"][[0, -1]]) == [first, last]
     assert note in str(reading)
 
 
@@ -95,7 +95,7 @@ def test_shortened_dates(cells, options, first, last, note, read):
     ],
 )
 def test_numbers_that_are_no_dates(cells, options, read):
-    assert read(column(cells), **options).kind("x") == "numbers"
+    assert read(column(cells), **options).column_kind("x") == "numbers"
 
 
 def test_compact_dates_in_parquet(tmp_path):
@@ -121,7 +121,7 @@ def test_percentages_beside_plain_numbers(read):
     with pytest.raises(InputError, match="'0.19' in column x, line 3.*--percent fraction"):
         read(column("17% 0.19 21%")).select(["x"])
     for percent, expected in {"fraction": [0.17, 0.19, 0.21], "number": [17, 0.19, 21]}.items():
-        np.testing.assert_allclose(read(column("17% 0.19 21%"), percent=percent).numbers("x"), expected)
+        np.testing.assert_allclose(read(column("17% 0.19 21%"), percent=percent).read_numbers("x"), expected)
     assert "17% is 17 (--percent" in str(read(column("17% 19 21%")).select(["x"]).reading)
     assert not read(column("17% 0 21%")).select(["x"]).reading.notes
 

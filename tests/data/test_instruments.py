@@ -133,7 +133,7 @@ def test_ordinary_tables_are_read_whole(case, read):
 
 def test_repeated_names(read):
     table = read("Time (s),Abs,Time (s),Abs\n" + rows(3, "{i},{y},{i},-{y}"))
-    found = table.select([table.find(name, "column") for name in ("Time", "Abs#1", "Abs#2")]).columns
+    found = table.select([table.resolve_column_name(name, "column") for name in ("Time", "Abs#1", "Abs#2")]).columns
     assert [column.tolist() for column in found.values()] == [[0, 1, 2], [10, 11, 12], [-10, -11, -12]]
     with pytest.raises(InputError, match="two columns Abs; expected one of Abs#1, Abs#2"):
         table.select(["Abs"])

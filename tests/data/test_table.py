@@ -146,7 +146,7 @@ def test_unusable_options(options, read):
 
 def test_the_account_has_the_lines_left_out(read):
     table = read('Title\n\nx,y,note\n1,2,"two\nlines"\n\n2,,\n# off\n3,4,\n4,NA,\nTotal,6,\n')
-    about = table.select(["x", "y"]).reading.about()
+    about = table.select(["x", "y"]).reading.as_json_dict()
     assert (about["columns"], about["rows"]) == (["x", "y"], 2)
     assert {item["reason"].split(" (")[0]: item["lines"] for item in about["left out"]} == {
         "above the table": "line 1",
@@ -191,8 +191,8 @@ def test_dates(cells, expected, read):
 def test_day_and_month_in_either_order(read):
     text = "when,y\n01/01/2024,1\n01/02/2024,2\n01/03/2024,3"
     with pytest.raises(InputError, match="'01/01/2024' in column when, line 2.*--dates dmy or --dates mdy"):
-        read(text).dates("when")
-    assert str(read(text, dates="dmy").dates("when").values[-1]).startswith("2024-03-01")
+        read(text).read_dates("when")
+    assert str(read(text, dates="dmy").read_dates("when").values[-1]).startswith("2024-03-01")
 
 
 @pytest.mark.parametrize(("name", "encoding"), [("Время", "cp1251"), ("時間", "cp932"), ("Größe €", "cp1252")])
@@ -306,7 +306,7 @@ def test_a_random_table_in_a_random_dialect_reads_back_equal(seed, read):
     for _ in range(20):
         columns, content = random_table(draw)
         table = read(content)
-        assert [name for name in table.names if name != table.index] == list(columns), content
+        assert [name for name in table.names if name != table.index_column] == list(columns), content
         numeric, dates, texts = ([n for n in columns if n.startswith(k)] for k in (("number", "whole"), "date", "text"))
         found = table.select(numeric, dates, texts, keeps_missing=True).columns
         for name, values in columns.items():
@@ -325,7 +325,7 @@ def test_a_damaged_file_is_read_or_raises_input_error(name, read):
             content[draw.randrange(len(content))] = draw.choice(b',;\t\n" #.-\x00\xff1a')
         try:
             table = read(bytes(content))
-            table.select([name for name in table.names if table.kind(name) == "numbers"] or table.names)
+            table.select([name for name in table.names if table.column_kind(name) == "numbers"] or table.names)
             outcomes.add("read")
         except InputError:
             outcomes.add("refused")

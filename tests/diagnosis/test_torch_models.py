@@ -111,7 +111,7 @@ def test_derivatives_of_a_cubic(cube, is_exact):
     v = np.arange(6.0)
     np.testing.assert_allclose(model.gradient(x, None, 0)[1], 6 * x**5)
     np.testing.assert_allclose(model.product(x, v, None, 0), 30 * x**4 * v, rtol=1e-7)
-    assert model.is_exact == is_exact
+    assert model.has_exact_hvp == is_exact
 
 
 def test_top_eigenvalues_are_those_of_the_dense_hessian_with_and_without_adam():

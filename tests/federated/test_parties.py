@@ -49,7 +49,7 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
     said = []
 
     def carried(letter):
-        return NodeMessage(json.loads(json.dumps(letter.words)), letter.arrays)
+        return NodeMessage(json.loads(json.dumps(letter.header)), letter.arrays)
 
     def post(letters):
         replies = {}
@@ -57,7 +57,7 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
             reply = handle_message(
                 agreements[i], CLIENTS[i], carried(letter), kept[i], lambda x, i=i: models.update({i: x})
             )
-            if reply := on_the_way(i, letter.words, carried(reply)):
+            if reply := on_the_way(i, letter.header, carried(reply)):
                 replies[i] = reply
         return replies
 

@@ -65,7 +65,7 @@ def on_nodes(method, start, clients=CLIENTS, rounds=2, **options):
     models = {}
 
     def carry(letter):
-        return letter._replace(words=json.loads(json.dumps(letter.words)))
+        return letter._replace(header=json.loads(json.dumps(letter.header)))
 
     def ask(i, letter):
         return carry(

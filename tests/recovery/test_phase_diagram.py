@@ -98,7 +98,7 @@ def test_a_bar_counts_the_rows(monkeypatch):
         def close(self):
             said.append("closed")
 
-    monkeypatch.setattr(module, "Bar", Recorded)
+    monkeypatch.setattr(module, "ProgressBar", Recorded)
     labels = ("m / n", "b")
     phase_diagram(lambda a, b, key: a > b, [1.0, 2.5], [0.0], seeds=1, labels=labels, progress=False)
     assert said == [("phase diagram", 2, False), (1, "m / n 1"), (2, "m / n 2.5"), "closed"]

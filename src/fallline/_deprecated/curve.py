@@ -12,7 +12,7 @@ __all__ = ["Bounds", "Data", "Fit", "Point", "fit"]
 
 Point = dict[str, float]
 Bounds = Mapping[str, tuple[float, float]]
-Data = load("cli._fit_one:Data")
+Data = load("cli._fit_one:FitData")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Fit:
 
     def band(self, inputs: Mapping[str, np.ndarray]) -> np.ndarray | None:
         """Half the width of the 95% confidence band of the curve."""
-        return load("cli._fit_one:half_band")(self.whole, inputs)
+        return load("cli._fit_one:confidence_half_width")(self.whole, inputs)
 
 
 def fit(formula: object, data: object, given: Point, bounds: Bounds, **options: object) -> Fit | None:

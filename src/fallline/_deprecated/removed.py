@@ -41,10 +41,11 @@ def digest(tree: Any) -> str:
     leaves, structure = jax.tree.flatten(tree)
     total = hashlib.sha256(re.sub(r"0x[0-9a-f]+", "", str(structure)).encode())
     for leaf in leaves:
-        if load("core.running.hosts:is_spread")(leaf):
+        if load("core.running.hosts:is_multiprocess_array")(leaf):
             total.update(load("core.tracing.fingerprint:fingerprint")(leaf).encode())
         elif hasattr(leaf, "dtype"):
-            array = np.ascontiguousarray(jax.random.key_data(leaf) if load("core.arrays.trees:is_key")(leaf) else leaf)
+            is_key = load("core.arrays.trees:is_random_key")(leaf)
+            array = np.ascontiguousarray(jax.random.key_data(leaf) if is_key else leaf)
             total.update(f"{array.dtype}{array.shape}".encode() + array.tobytes())
         else:
             total.update(re.sub(r"0x[0-9a-f]+", "", repr(leaf)).encode())
@@ -53,7 +54,7 @@ def digest(tree: Any) -> str:
 
 def train(problem: Any, policy: Any, solver: Any, **options: Any) -> Any:
     """`minimize` from a policy; the status says if nothing was gained."""
-    return load("policy.training:train")(problem, lambda _: (policy, solver), **options)
+    return load("policy.training:train_policy")(problem, lambda _: (policy, solver), **options)
 
 
 def warn_if_uninterruptible() -> None:
@@ -63,13 +64,13 @@ def warn_if_uninterruptible() -> None:
 @contextmanager
 def watched(label: str, steps: int) -> Generator[Callable[[int, str], bool]]:
     """Give `report(step, words)`, which shows progress and says whether Ctrl-C was pressed."""
-    make_view = load("core.running._host_loop:View")
+    make_view = load("core.running._host_loop:ProgressView")
     view = make_view(0)
 
     def report(step: int, words: str) -> bool:
         nonlocal view
         view = make_view(step, note=words)
-        return loop.poll()
+        return loop.report_and_check_stop()
 
     with load("core.running._host_loop:HostLoop")(label, steps, lambda: view) as loop:
         yield report

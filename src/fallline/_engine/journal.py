@@ -55,7 +55,7 @@ def is_host_journal(saved: SavedRun) -> bool:
 
 @dataclasses.dataclass
 class _JournalEntry:
-    """The journal's record of one run: its initial point and its last restart point. It is the run's `CheckpointManager`."""
+    """The record of one run: its initial point and its last restart point. It is the run's `CheckpointManager`."""
 
     start: np.ndarray
     restart: Restart | None = None
@@ -172,7 +172,7 @@ class Journal:
         return reproduces_values(stored_sums, evaluate, problem.rounding, errors[:, :num_sums])
 
     def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
-        """Return the journal's entry for the solver's next run, which begins at `start` and continues the run `previous_run`.
+        """Return the entry for the solver's next run, which begins at `start` and continues the run `previous_run`.
 
         If a loaded checkpoint has this run, its entry has the restart point. The entry gets a callback that writes a
         checkpoint whenever one is due. A tentative run may be discarded, so its checkpoints show the point and the

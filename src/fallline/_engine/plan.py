@@ -55,7 +55,7 @@ class LinearAlgebra(enum.StrEnum):
 
 
 class CurvatureSource(enum.StrEnum):
-    """Where a certificate's curvature comes from. The spectrum is dense up to `MAX_DENSE_SPECTRUM_SIZE`, else from Lanczos."""
+    """Where a certificate's curvature comes from. Above `MAX_DENSE_SPECTRUM_SIZE`, the spectrum is from Lanczos."""
 
     FACTORIZATION = "factorization"
     SPECTRUM = "spectrum"
@@ -148,16 +148,17 @@ PLANS = (
         (_SPECTRUM,),
     ),
     Plan(
-        f"a sparse or small Hessian; a symmetry, or JAX with kinks, or JAX with up to {MAX_DENSE_SPECTRUM_SIZE:,} variables",
+        "a sparse or small Hessian; a symmetry, or JAX with kinks, "
+        f"or JAX with up to {MAX_DENSE_SPECTRUM_SIZE:,} variables",
         lambda p: (
-            p.has_matrices
+            p.can_factorize
             and ((p.has_jax_hessians and (p.n <= MAX_DENSE_SPECTRUM_SIZE or p.has_kinks)) or p.has_symmetry)
         ),
         (_TRUST_REGION,),
         _FACTORIZED,
         (_FACTORIZATION, _SPECTRUM),
     ),
-    Plan("a sparse or small Hessian", lambda p: p.has_matrices, (_TRUST_REGION,), _FACTORIZED, (_FACTORIZATION,)),
+    Plan("a sparse or small Hessian", lambda p: p.can_factorize, (_TRUST_REGION,), _FACTORIZED, (_FACTORIZATION,)),
     Plan(
         "a large dense Hessian; exact gradient",
         lambda p: p.has_hessian_products,

@@ -132,7 +132,7 @@ class BatchedFunction:
         return np.concatenate([values, skipped])
 
     def _evaluate(self, points: Points) -> Values:
-        """Call the function in the fastest way that it allows. After `should_stop`, there are fewer values than points."""
+        """Call the function in the fastest way it allows. After `should_stop`, there are fewer values than points."""
         if self.compiled_evaluation is not None:
             return self.compiled_evaluation(points)
         if self._is_vectorized:

@@ -17,7 +17,7 @@ class CallsExhausted(BaseException):
 
 
 class CountedFunction:
-    """Wraps `function(x, *args)` for one point. It raises `CallsExhausted` after `max_calls` calls, and once `should_stop()` is true.
+    """Wraps `function(x, *args)` for one point. Raises `CallsExhausted` after `max_calls` calls or `should_stop()`.
 
     A `vectorized` function gets the point with a last axis of length 1.
     """

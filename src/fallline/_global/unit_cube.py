@@ -39,7 +39,7 @@ class CubeObjective:
         max_calls: int,
         should_stop: Callable[[], bool],
     ):
-        """Wrap the function `evaluate`, which takes rows of points between `lower` and `upper`, as one on the unit cube.
+        """Wrap `evaluate`, which takes rows of points between `lower` and `upper`, as a function on the unit cube.
 
         Variables whose bounds are equal stay fixed, and are no axes of the cube. A call raises `BudgetSpent` after
         `max_calls` points, or once `should_stop()` is true.

@@ -71,7 +71,7 @@ class LowerLevel:
         return jax.jvp(jax.grad(self.value), (y,), (v,))[1]
 
     def improve_preconditioner(self, preconditioner_factor: Float[Array, "d d"]) -> tuple[Float[Array, "d d"], Vector]:
-        """Improve the preconditioner's factor by the Hessian at the start; see `metric.improve_preconditioner_factor`."""
+        """Improve the preconditioner by the Hessian at the start; see `metric.improve_preconditioner_factor`."""
         # The columns of a batch divide the size, since a remainder would be compiled separately.
         columns = max(count for count in range(1, _MAX_HESSIAN_COLUMNS + 1) if len(preconditioner_factor) % count == 0)
         return improve_preconditioner_factor(

@@ -381,7 +381,7 @@ def _set_blocks(tree: PyTree, indices: Array, blocks: PyTree) -> PyTree:
 def _refresh_preconditioners(
     problem: BilevelBlocks, state: BlocksState, drawn_count: int
 ) -> tuple[Metric | None, int | Array]:
-    """Recompute the preconditioners of all blocks, each time that a block has had `REFRESH_INTERVAL` more visits on average.
+    """Recompute the preconditioners of all blocks after every `REFRESH_INTERVAL` visits per block, on average.
 
     A step visits `drawn_count` blocks. Return the preconditioners, unchanged if no refresh is due or None if there are
     none, and the number of Hessian–vector products spent.

@@ -66,7 +66,7 @@ def read_text(path: Path, encoding: str | None) -> str:
 
 
 def cut_into_batches(text: str, text_model: TextModel, num_tokens: int) -> tuple[list[Batch], list[Batch]]:
-    """Return batches of up to `num_tokens` tokens for the calibration, and a quarter as many others for measurements."""
+    """Return batches of up to `num_tokens` tokens for calibration, and a quarter as many others for measurements."""
     if len(text) > _CHARACTERS_PER_TOKEN * num_tokens:
         size = _CHARACTERS_PER_TOKEN * num_tokens // _NUM_PASSAGES
         starts = np.linspace(0, len(text) - size, _NUM_PASSAGES, dtype=int)

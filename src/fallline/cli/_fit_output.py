@@ -30,7 +30,7 @@ NamedColumns = list[tuple[str, np.ndarray | list[str]]]  # not a dictionary, sin
 
 
 class SingleFit(NamedTuple):
-    """The `result` of fitting the equation `left_side` = `model` to `data`, which come from these `columns` of a table."""
+    """The `result` of fitting the equation `left_side` = `model` to `data`, taken from these `columns` of a table."""
 
     result: Fit
     left_side: Formula
@@ -42,7 +42,7 @@ class SingleFit(NamedTuple):
 
 
 def show_fit(fit: SingleFit, heading: Mapping[str, str], report_folder: Path | None, *, json: bool, quiet: bool) -> int:
-    """Write the report into `report_folder`, print the fit, and return the exit code. `heading` has command and formula."""
+    """Write the report, print the fit, and return the exit code. `heading` has command and formula."""
     about = {**heading, **_as_json(fit)}
     if report_folder is not None:
         picture = _make_picture(fit)

@@ -154,7 +154,7 @@ class _ColumnData(NamedTuple):
 
 
 def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence[str]) -> StackedDataSets:
-    """Build one data set for each column in `fitted_columns`, and stack the rows of all sets into one `StackedDataSets`.
+    """Build one data set for each of `fitted_columns`, and stack the rows of all sets into one `StackedDataSets`.
 
     Each row is labeled with its column's name and, with `--group_columns`, with its group too. Empty columns get no
     rows, and are listed in `StackedDataSets.empty_reasons` with that reason.
@@ -260,7 +260,7 @@ def _nearest_column_named(table: Table, name: str, column: str, side: int) -> st
 
 
 def _merge_readings(table: Table, readings: Sequence[ReadSummary]) -> ReadSummary:
-    """Merge the `ReadSummary` of each fitted column into one. A `ReadSummary` tells the user what was read from the file."""
+    """Merge the `ReadSummary` of each fitted column into one, which tells the user what was read from the file."""
     used_columns = list(dict.fromkeys(name for reading in readings for name in reading.columns))
     skipped_lines_by_reason = {reason: lines for reading in readings for reason, lines in reading.left_out.items()}
     notes = list(dict.fromkeys(note for reading in readings for note in reading.notes))

@@ -35,7 +35,7 @@ class TextModelKind(enum.Enum):
 
 
 class TextModel(NamedTuple):
-    """A model with its tokenizer. `extra_files` are the files and folders that Sentence Transformers keeps beside them."""
+    """A model with its tokenizer. `extra_files` are files and folders that Sentence Transformers keeps beside them."""
 
     model: Module
     tokenizer: Module
@@ -119,7 +119,8 @@ def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
         raise InputError("MODEL", got, expected="the class of its weights under `architectures` in config.json")
     if unused:
         warn_user(
-            f"{type(model).__name__} has no use for {join_first_names(unused, 2)} of the checkpoint, which are not saved"
+            f"{type(model).__name__} has no use for {join_first_names(unused, 2)} of the checkpoint, "
+            "which are not saved"
         )
     return model
 

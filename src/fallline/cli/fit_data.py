@@ -43,7 +43,7 @@ class FitColumns(NamedTuple):
 
 
 class _TimeAxis(NamedTuple):
-    """How dates become numbers: the count of `unit`s since `origin`. `is_time_of_day` says that they are times of day."""
+    """How dates become numbers: the count of `unit`s since `origin`. `is_time_of_day` marks times of day."""
 
     origin: np.datetime64
     unit: str
@@ -295,7 +295,7 @@ def _compute_targets(columns: FitColumns, left_side: Formula) -> np.ndarray:
 
 
 def _prepare_errors(columns: FitColumns, left_side: Formula, model: Formula, sigma_column: str) -> FitColumns:
-    """Check that the standard errors in the column `sigma_column` are positive, and convert them to errors of the left side.
+    """Check that the standard errors in `sigma_column` are positive, and convert them to errors of the left side.
 
     If the left side is an expression such as log(y), the returned columns hold the propagated errors under
     `sigma_column`.
@@ -303,14 +303,18 @@ def _prepare_errors(columns: FitColumns, left_side: Formula, model: Formula, sig
     is_positive = columns.values[sigma_column] > 0
     if not is_positive.all():
         first_bad_row = int(np.argmin(is_positive))
-        got = f"{columns.values[sigma_column][first_bad_row]:g} in column {sigma_column}, line {columns.line_numbers[first_bad_row]}"
+        bad_sigma = columns.values[sigma_column][first_bad_row]
+        got = f"{bad_sigma:g} in column {sigma_column}, line {columns.line_numbers[first_bad_row]}"
         raise InputError("--sigma", got, expected="standard errors above 0")
 
     is_plain_column = isinstance(left_side.tree, str)
     if is_plain_column:
         return columns
 
-    note = f"{sigma_column} is in the units of {left_side.names[0]}, and is propagated to {left_side.text} by its derivative"
+    note = (
+        f"{sigma_column} is in the units of {left_side.names[0]}, "
+        f"and is propagated to {left_side.text} by its derivative"
+    )
     return columns._replace(
         values={
             **columns.values,
@@ -343,7 +347,8 @@ def _propagate_errors(
     errors = np.abs(derivatives) * values[sigma_column]
     is_usable = np.isfinite(errors) & (errors > 0)
     if not is_usable.all():
-        got = f"{sigma_column} for {left_side.text!r}, whose derivative is 0 or not finite in line {line_numbers[np.argmin(is_usable)]}"
+        first_bad_line = line_numbers[np.argmin(is_usable)]
+        got = f"{sigma_column} for {left_side.text!r}, whose derivative is 0 or not finite in line {first_bad_line}"
         raise InputError(
             "--sigma", got, expected=f"a left side that can carry the standard errors, such as {fitted_column} alone"
         )

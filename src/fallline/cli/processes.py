@@ -165,7 +165,7 @@ class Processes:
         return set(range(len(self._children))) - self.exited_ranks
 
     def _record_script_exit(self, rank: int, script_exit: ScriptExit) -> None:
-        """Store how a script has ended. A later report replaces an earlier one, and moves to the end of `script_exits`."""
+        """Store how a script ended. A later report replaces an earlier one, and moves to the end of `script_exits`."""
         self.script_exits.pop(rank, None)
         self.script_exits[rank] = script_exit
         self.idle_times.reset()  # the others may have waited for this

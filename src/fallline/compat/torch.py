@@ -208,8 +208,9 @@ def _warn_of_dense_adapters(module: Module, sparse_names: Collection[str]) -> No
     sparse_layers = [name for name in adapted_layers if f"{name}.weight" in sparse_names]
     if sparse_layers:
         warn_user(
-            f"the adapters of {join_first_names(sparse_layers, _MAX_NAMES_SHOWN)} are dense, so merging them will fill the "
-            "zeros. Tune first and prune afterward, train the weights themselves, or prune with pattern='units'"
+            f"the adapters of {join_first_names(sparse_layers, _MAX_NAMES_SHOWN)} are dense, so merging them will "
+            "fill the zeros. Tune first and prune afterward, train the weights themselves, "
+            "or prune with pattern='units'"
         )
 
 

@@ -116,7 +116,7 @@ class Built(ModelFunction):
             flat_x,
             project=on_flat_vectors(self.within.project),
             lmo=on_flat_vectors(self.within.lmo),
-            average=on_flat_vectors(self.within.average),
+            average=on_flat_vectors(self.within.average_by_factor),
             copies=memory,
         )
         return Found(

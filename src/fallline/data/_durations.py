@@ -16,7 +16,10 @@ from .cells import DAYS_PATTERN
 
 __all__ = ["ClockColumn", "format_duration", "parse_clock_times", "unify_elapsed_times"]
 
-_CLOCK_PATTERN = rf"(?i)^(?P<days>{DAYS_PATTERN})?(?P<first>\d{{1,5}}):(?P<second>[0-5]\d)(?::(?P<third>[0-6]\d))?(?P<fraction>[.,]\d+)?$"
+_CLOCK_PATTERN = (
+    rf"(?i)^(?P<days>{DAYS_PATTERN})?(?P<first>\d{{1,5}}):(?P<second>[0-5]\d)"
+    r"(?::(?P<third>[0-6]\d))?(?P<fraction>[.,]\d+)?$"
+)
 _NAME_WITH_HOURS = re.compile(r"(?i)\bh+\s*:|(?<![a-z])(?:h|hrs?|hours?|std|of.day|local|utc|gmt|uhrzeit)(?![a-z])")
 # A unit ends the name: neither `Min Time` nor `Operator's time` has one.
 _NAME_WITH_MINUTES = re.compile(r"(?i)\bm+\s*:|(?<![a-z'’])(?:s|secs?|seconds?|mins?|minutes?)(?:\s*[)\]]|[^a-z]*$)")

@@ -26,7 +26,7 @@ _READ_ERRORS = (
 
 
 def read_arrays(path: Path | str, argument: str, expected: str, single_array_name: str) -> dict[str, np.ndarray]:
-    """Read the arrays of a file by name. The one array of a `.npy` file gets the name `single_array_name`. Nothing is unpickled.
+    """Read the arrays of a file by name. That of a `.npy` file is named `single_array_name`. Nothing is unpickled.
 
     An error names the `argument`, and says what was `expected`.
 

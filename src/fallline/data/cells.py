@@ -71,7 +71,7 @@ _UNIT_PATTERN = re.compile(
 
 
 def classify_cell(cell: str, missing_marks: Collection[str] = ()) -> CellKind:
-    """Classify a cell as "missing", "value" (a number, date or time) or "text". `missing_marks` also count as missing."""
+    """Classify a cell as "missing", "value" (a number, date or time) or "text". `missing_marks` count as missing."""
     if cell.lower() in MISSING_MARKS or cell.lower() in missing_marks:
         return "missing"
     if len(cell) >= _MAX_VALUE_LENGTH:

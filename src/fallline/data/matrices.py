@@ -60,7 +60,7 @@ def read_matrix(path: Path | str) -> KnownEntries:
 
 
 def load_matrix(path: Path | str, reader_options: Mapping[str, Any] | None = None) -> LabeledMatrix:
-    """Read a matrix as `read_matrix` does, with its labels and a summary. `reader_options` has options of the table reader."""
+    """Read a matrix as `read_matrix` does, with its labels and a summary. `reader_options` go to the table reader."""
     path = Path(path)
     suffix = path.suffix.lower()
     if suffix == ".mtx":

@@ -113,7 +113,7 @@ def load_indian_pines_scene() -> Float[np.ndarray, "145 145 200"]:
 
 
 def load_indian_pines_labels() -> Int[np.ndarray, "145 145"]:
-    """Load the land cover of each pixel of `load_indian_pines_scene`: a class from 1 to 16, or 0 where it was not surveyed.
+    """Load the land cover of each pixel of `load_indian_pines_scene`: a class from 1 to 16, or 0 if not surveyed.
 
     **Raises:** `InputError` if TensorLy is not installed.
     """

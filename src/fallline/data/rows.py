@@ -47,7 +47,7 @@ def find_data_rows(grid: CellGrid, options: TableOptions) -> tuple[np.ndarray, d
 
 
 class _RowFilter:
-    """The mask `is_kept` of a grid's rows that still count as data, and by reason the lines that were `dropped_lines`."""
+    """The mask `is_kept` of a grid's rows that still count as data, and the `dropped_lines` by reason."""
 
     def __init__(self, grid: CellGrid, options: TableOptions):
         self.grid = grid

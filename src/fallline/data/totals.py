@@ -58,7 +58,7 @@ def find_subtotal_rows(grid: CellGrid, is_kept: np.ndarray, options: TableOption
 
 
 def _find_total_labels(grid: CellGrid, is_kept: np.ndarray) -> dict[int, np.ndarray]:
-    """Map each column that has labels such as `Total` or `A mean` to a mask of those rows, within the mask `is_kept`."""
+    """Map each column that has labels such as `Total` or `A mean` to a mask of those rows, within `is_kept`."""
     columns = range(min(len(grid.columns), MAX_INSPECTED_COLUMNS))
     text_columns = [column for column in columns if column not in grid.layout.numeric_columns]
 

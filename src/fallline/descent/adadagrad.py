@@ -264,7 +264,7 @@ class AdAdaGrad(Solver):
 
         # A sweep does not call `check`, so the size may still exceed the number of examples.
         batch_size = jnp.minimum(jnp.asarray(self._initial_batch_size(), jnp.int32), problem.size)
-        optimizer_state = trees.drop_weak_types(self.update.begin(x))  # `update` is the Optax optimizer
+        optimizer_state = trees.drop_weak_types(self.update.init_optax_state(x))  # `update` is the Optax optimizer
 
         order = None
         cursor = None
@@ -398,7 +398,7 @@ class AdAdaGrad(Solver):
         """Take a step with placeholders for the gradient and the batch, to see whether the optimizer can be traced."""
         value = jnp.zeros((), trees.real_dtype(x))
         new_x, _ = self._apply_optimizer(
-            x, self.update.begin(x), gradient=x, value=value, batch_size=2, key=jax.random.key(0)
+            x, self.update.init_optax_state(x), gradient=x, value=value, batch_size=2, key=jax.random.key(0)
         )
         return new_x
 

@@ -81,7 +81,7 @@ class Batch(NamedTuple):
     def accumulate_moments(
         self, j: Array, x: PyTree, value: Array, running_moments: Moments, *, by_coordinate: bool
     ) -> tuple[Array, Moments]:
-        """Add micro-batch j to the running sum `value` for the mean loss, and its gradients to the moments `running_moments`.
+        """Add micro-batch j to the running sum `value` for the mean loss, and its gradients to `running_moments`.
 
         Return the new sum and moments. The moments are the count, the mean and the squared deviations of the
         per-example gradients, which are kept for each coordinate if `by_coordinate`, and else summed. The examples are
@@ -113,7 +113,7 @@ class Batch(NamedTuple):
         return sums
 
     def directional_moments(self, j: Array, x: PyTree, unit_direction: PyTree) -> Moments:
-        """Return the moments of the examples' derivatives in the direction `unit_direction`, by forward differentiation."""
+        """Return the moments of the examples' derivatives along `unit_direction`, by forward differentiation."""
         rows, is_example = self.micro_batch(j)
         _, derivatives = jax.jvp(lambda x: self.problem.losses(x, rows), (x,), (unit_direction,))
         return moments(derivatives, is_example)

@@ -74,7 +74,7 @@ def compute_loss_magnitude(diagnosis: Diagnosis) -> float:
 def is_significant_change(
     diagnosis: Diagnosis, change: Estimate, min_fraction: float, num_standard_errors: float = 2
 ) -> bool:
-    """Return whether a change of the loss is above so many standard `num_standard_errors`, and at least a fraction of its scale."""
+    """Return whether a change of the loss exceeds `num_standard_errors` and is at least a fraction of its scale."""
     return change.value > num_standard_errors * change.error and change.value >= min_fraction * compute_loss_magnitude(
         diagnosis
     )

@@ -144,7 +144,7 @@ def _init_lanczos(start: Array, capacity: int) -> Lanczos:
 def _has_converged(
     values: np.ndarray, errors: np.ndarray, num_largest: int, num_smallest: int, tolerance: float
 ) -> bool:
-    """Return whether so many of the `num_largest` and of the `num_smallest` of ascending eigenvalues meet the tolerance."""
+    """Return whether the `num_largest` and the `num_smallest` of ascending eigenvalues meet the tolerance."""
     if len(values) < num_largest + num_smallest:
         return False
     top = slice(len(values) - num_largest, None)

@@ -169,7 +169,7 @@ def mark_data_dependent_parameters(training: Training, gradients: GradientStatis
 
 
 def mark_revivable_parameters(training: Training, data_dependent_mask: np.ndarray) -> np.ndarray:
-    """Mark the parameters whose gradient can depend on the data, at present (`data_dependent_mask`) or with other weights.
+    """Mark the parameters whose gradient can depend on the data, now (`data_dependent_mask`) or with other weights.
 
     The other weights have the usual size and random signs, and then the opposite signs, which revives a dead ReLU. The
     unmarked parameters belong to inputs that are always 0, to tokens that no batch has, or to unused parts.

@@ -210,7 +210,7 @@ class Monitor:
     def _make_training_from_loop(
         self, model: PyTree, state: PyTree, batches: list[PyTree], cleanup_stack: contextlib.ExitStack
     ) -> Training | None:
-        """Return the user's training on two batches; None if it is no longer finite. `cleanup_stack` restores side effects."""
+        """Return the user's training on two batches; None if not finite. `cleanup_stack` restores side effects."""
         loss = self._loss
         if loss is not None and is_torch_module(model):
             loss = cleanup_stack.enter_context(SideEffectRestorer(model, loss)).wrap_with_recording(loss)

@@ -260,8 +260,10 @@ def _find_bad_weight_size(diagnosis: Diagnosis, training: Training) -> list[Find
         return []
 
     sentence = (
-        f"the weights of {format_name_list([layer.name for layer in unusual])} have up to {size:.2g} times the usual size; "
-        f"rescaled, the loss is {trial.loss} after {diagnosis.steps} steps, and not {diagnosis.trials[UNCHANGED_TRIAL].loss}"
+        f"the weights of {format_name_list([layer.name for layer in unusual])} "
+        f"have up to {size:.2g} times the usual size; "
+        f"rescaled, the loss is {trial.loss} after {diagnosis.steps} steps, "
+        f"and not {diagnosis.trials[UNCHANGED_TRIAL].loss}"
     )
     advice = "initialize them with a standard deviation of about 1/√(inputs of a unit), or with the library's default"
     return [
@@ -463,7 +465,8 @@ def _confirm_saddle(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return the signs of a saddle, if the trial with noise on the weights has lowered the loss."""
     if not has_trial_helped(diagnosis, PERTURBED_WEIGHTS_TRIAL):
         return []
-    outcome = f"{PERTURBED_WEIGHTS_TRIAL} the loss is {diagnosis.trials[PERTURBED_WEIGHTS_TRIAL].gain} lower after {diagnosis.steps} steps"
+    perturbed_gain = diagnosis.trials[PERTURBED_WEIGHTS_TRIAL].gain
+    outcome = f"{PERTURBED_WEIGHTS_TRIAL} the loss is {perturbed_gain} lower after {diagnosis.steps} steps"
     signs = find_saddle_signs(diagnosis, training)
     return [dataclasses.replace(sign, sentence=f"{sign.sentence}; {outcome}") for sign in signs]
 

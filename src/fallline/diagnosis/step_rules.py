@@ -245,7 +245,10 @@ def _find_large_steps(
         and np.isfinite(trials[LOWEST_RATE_TRIAL].loss.value)
         and not np.isfinite(usual_loss.value)
     ):
-        sentence = f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; with {LOWEST_RATE_TRIAL} it is {trials[LOWEST_RATE_TRIAL].loss}"
+        sentence = (
+            f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; "
+            f"with {LOWEST_RATE_TRIAL} it is {trials[LOWEST_RATE_TRIAL].loss}"
+        )
         finding = _blame_rate_or_batch(diagnosis, sentence, np.inf, threshold)
         return [dataclasses.replace(finding, advice="lower the learning rate, a hundred times or more")]
 

@@ -28,7 +28,7 @@ class Run(NamedTuple):
 
 
 class OptimizerAdapter(Protocol):
-    """An optimizer. `current_run` is the training as it is now; `unoptimized_names` names the parameters that it does not hold."""
+    """An optimizer. `current_run` is the training now; `unoptimized_names` are the parameters it does not hold."""
 
     current_run: Run
     unoptimized_names: frozenset[str]

@@ -45,7 +45,7 @@ class TorchOptimizerAdapter:
     """
 
     def __init__(self, optimizer: object, state: object, model: TorchModel, restarts: bool = False):
-        """Check that `optimizer` belongs to `model` and needs no closure, and describe its present state as `current_run`.
+        """Check that `optimizer` belongs to `model` and needs no closure, and record its state as `current_run`.
 
         `state` must be None or the optimizer itself. `unoptimized_names` names the parameters that the optimizer does
         not hold.
@@ -90,7 +90,7 @@ class TorchOptimizerAdapter:
         return Run(x, self.current_run.state._replace(x=None, forgets=True))
 
     def with_extra_parameters(self, extra_parameters: Sequence[Tensor]) -> Optimizer:
-        """Return an optimizer with the same state that holds `extra_parameters` tensors, with the options of its first group."""
+        """Return an optimizer with the same state that holds `extra_parameters`, with its first group's options."""
         optimizer = object.__new__(type(self.user_optimizer))
         # A scheduler has replaced `step` by a wrapper that is bound to the original.
         vars(optimizer).update({name: value for name, value in vars(self.user_optimizer).items() if name != "step"})
@@ -168,7 +168,7 @@ class TorchOptimizerAdapter:
         return get_peak_rate(group) / 2 if self.is_schedule_restarted else group["lr"]
 
     def _apply_scaled_step(self, optimizer: Optimizer, rate_factor: float, use_weight_decay: bool) -> None:
-        """Call `optimizer.step()` with `rate_factor` times the learning rate, and without weight decay unless `use_weight_decay`.
+        """Call `optimizer.step()` with `rate_factor` times the rate, with weight decay only if `use_weight_decay`.
 
         The options of the parameter groups are changed for this step, and restored after it. `_get_group_rate` is a
         group's present rate, or half of its peak if the schedule was restarted.

@@ -90,7 +90,7 @@ def run_trial(
 def run_trial_updating_idle(
     training: Training, steps: int, batches: Sequence[int], idle_mask: np.ndarray, adam_rate: float
 ) -> PyTree:
-    """Continue the training for `steps` steps, while a separate Adam with this `adam_rate` trains the coordinates in `idle_mask`.
+    """Train for `steps` more steps, while a separate Adam at `adam_rate` trains the coordinates in `idle_mask`.
 
     `idle_mask` masks the coordinates that the user's optimizer does not move. Adam's progress is kept as an offset from
     that optimizer's parameters; gradients are taken at their sum, which is returned. `batches` are indices to cycle

@@ -209,7 +209,9 @@ class CO2(Method):
         def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
             """Train the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
             data, inner, pending = local
-            return workers.update(train_worker, (workers.ids(), data, pending), inner, shared), None
+            return workers.map_with_memory(
+                train_worker, (workers.local_worker_ids(), data, pending), inner, shared
+            ), None
 
         # For the lookahead, a worker needs this solver's settings, the state of the outer step, and the last step size.
         last_step_size = evaluate_schedule(self.step_size, jnp.maximum(state.rounds - 1, 0))
@@ -218,7 +220,9 @@ class CO2(Method):
         shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key, for_lookahead
 
         # `spread` runs the function on each device. It divides the first argument by worker, and shares the second.
-        (pending, inner), _ = workers.spread(train_on_device)((problem.data, state.inner, state.pending), shared)
+        (pending, inner), _ = workers.run_on_devices(train_on_device)(
+            (problem.data, state.inner, state.pending), shared
+        )
 
         calls = state.calls + self._calls_per_round(problem)
         return dataclasses.replace(state, calls=calls, rounds=state.rounds + 1, pending=pending, inner=inner)
@@ -287,7 +291,7 @@ class CO2(Method):
         def gather_finiteness(changes: Array, _: PyTree) -> tuple[None, Array]:
             return None, workers.gather(jnp.isfinite(changes).all(axis=1))
 
-        _, is_finite = jax.jit(workers.spread(gather_finiteness))(state.pending, ())
+        _, is_finite = jax.jit(workers.run_on_devices(gather_finiteness))(state.pending, ())
         return describe_nonfinite_workers(is_finite)
 
 
@@ -346,12 +350,14 @@ class CompressedCO2(CO2):
         def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
             """Train the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
             data, inner, pending, messages = local
-            return workers.update(train_worker, (workers.ids(), data, pending, messages), inner, shared), None
+            return workers.map_with_memory(
+                train_worker, (workers.local_worker_ids(), data, pending, messages), inner, shared
+            ), None
 
         # `spread` runs the function on each device. It divides `local` by worker, and gives `shared` to all.
         local = problem.data, state.inner, state.pending, state.messages
         shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key
-        ((pending, messages), inner), _ = workers.spread(train_on_device)(local, shared)
+        ((pending, messages), inner), _ = workers.run_on_devices(train_on_device)(local, shared)
 
         calls = state.calls + self._calls_per_round(problem)
         return _CodecState(
@@ -370,7 +376,7 @@ class CompressedCO2(CO2):
         def sum_messages(local_messages: PyTree, _: PyTree) -> tuple[None, Array]:
             return None, codec.total(workers.gather(local_messages), size)
 
-        _, total = workers.spread(sum_messages)(state.messages, ())
+        _, total = workers.run_on_devices(sum_messages)(state.messages, ())
         return mean_weight * total / workers.count
 
     def last_exchange(self, problem: Sharded, state: _CodecState) -> Float[Array, " d"]:  # type: ignore[override]
@@ -389,14 +395,16 @@ class CompressedCO2(CO2):
 def _mean_over_workers(problem: Sharded, vectors: Float[Array, "workers d"]) -> Float[Array, " d"]:
     """Average a vector of each worker, across all devices."""
     workers = problem.workers
-    _, mean = workers.spread(lambda local, _: (None, workers.mean(local)))(vectors, ())
+    _, mean = workers.run_on_devices(lambda local, _: (None, workers.mean(local)))(vectors, ())
     return mean
 
 
 def _copy_to_workers(problem: Sharded, tree: PyTree) -> PyTree:
     """Stack a copy of each array for every worker, on that worker's device."""
     workers = problem.workers
-    stacked, _ = workers.spread(lambda _, tree: (stack_copies(tree, workers.local), None))((), tree)
+    stacked, _ = workers.run_on_devices(lambda _, tree: (stack_copies(tree, workers.workers_per_device), None))(
+        (), tree
+    )
     return stacked
 
 

@@ -156,10 +156,10 @@ class Dadao(OnGraph):
             pairs, event_flows, final_flows = shared
             apply_event = functools.partial(_apply_event, problem, dynamics, state.x, data)
             nodes, _ = jax.lax.scan(apply_event, nodes, (pairs, event_flows))
-            nodes = _follow_flow(final_flows[workers.ids()], nodes)
+            nodes = _follow_flow(final_flows[workers.local_worker_ids()], nodes)
             return nodes, mean_model(workers.gather(nodes[:, _X]), state.x)
 
-        nodes, x = workers.spread(simulate_on_device)((problem.data, nodes), (pairs, event_flows, final_flows))
+        nodes, x = workers.run_on_devices(simulate_on_device)((problem.data, nodes), (pairs, event_flows, final_flows))
         gradient_count = jnp.sum(pairs[:, 0] == pairs[:, 1], dtype=jnp.int32)
         return dataclasses.replace(
             state,
@@ -243,10 +243,10 @@ def _apply_event(
     workers = problem.workers
     pair, flows = event
 
-    # Each device holds `workers.local` consecutive nodes. Find which nodes of the pair are here, and their local rows.
-    first_local_node = workers.ids()[0]
-    is_local = pair // workers.local * workers.local == first_local_node
-    i, j = pair % workers.local
+    # Each device holds a range of consecutive nodes. Find which nodes of the pair are here, and their local rows.
+    first_local_node = workers.local_worker_ids()[0]
+    is_local = pair // workers.workers_per_device * workers.workers_per_device == first_local_node
+    i, j = pair % workers.workers_per_device
     node_i, node_j = _follow_flow(flows, jnp.stack([nodes[i], nodes[j]]))
 
     def gradient_jump() -> Array:
@@ -262,7 +262,7 @@ def _apply_event(
         # Each device contributes the terms of its own nodes.
         term_i = jnp.where(is_local[0], node_i[_Y] + node_i[_Z], 0)
         local_terms = term_i - jnp.where(is_local[1], node_j[_Y] + node_j[_Z], 0)
-        spans_devices = pair[0] // workers.local != pair[1] // workers.local
+        spans_devices = pair[0] // workers.workers_per_device != pair[1] // workers.workers_per_device
         difference = jax.lax.cond(spans_devices, lambda: jax.lax.psum(local_terms, WORKER_AXIS), lambda: local_terms)
         return jnp.outer(dynamics.gossip_factors, difference)
 
@@ -276,7 +276,7 @@ def _apply_event(
     # (branch 1), while the others do nothing (branch 0).
     branch = jnp.where(pair[0] == pair[1], is_local[0], 2)
     jump = jax.lax.switch(branch, (lambda: 0 * node_i, gradient_jump, gossip_jump))
-    i, j = jnp.where(is_local, jnp.stack([i, j]), workers.local)  # an index out of range drops the write
+    i, j = jnp.where(is_local, jnp.stack([i, j]), workers.workers_per_device)  # an index out of range drops the write
     nodes = nodes.at[j].set(node_j - jump, mode="drop")
     return nodes.at[i].set(node_i + jump, mode="drop"), None
 

@@ -168,7 +168,7 @@ class Reply(NamedTuple):
 
 
 class AggregatedReplies(NamedTuple):
-    """What the server receives: the weighted `mean` of the messages, and the total weight `total_weight` of those who replied.
+    """What the server receives: the weighted `mean` of the messages, and the `total_weight` of those who replied.
 
     `values` has the loss that each client reported; it is NaN for those who were not asked or did not reply.
     """
@@ -557,7 +557,7 @@ def _finish(method: Federation, problem: Sharded, state: FederationState, key: A
     def personal_model(number_and_memory: tuple[Array, PyTree]) -> PyTree:
         number, memory = number_and_memory
         client = make_client(problem, number, final_state.rounds)
-        return method.personal(client, memory, final_state.x, final_state.server)
+        return method.personal_model(client, memory, final_state.x, final_state.server)
 
     models = jax.lax.map(personal_model, (jnp.arange(problem.workers.count), state.clients))
     return dataclasses.replace(final_state, clients=None), models

@@ -57,7 +57,7 @@ def _data_on_host(problem: Sharded) -> PyTree:
 
 
 def _put_on_devices(problem: Sharded, rows: PyTree) -> PyTree:
-    return jax.device_put(rows) if problem.workers.mesh is None else problem.workers.put(rows)
+    return jax.device_put(rows) if problem.workers.mesh is None else problem.workers.put_on_devices(rows)
 
 
 def get_feature_matrix(problem: Sharded) -> Float[np.ndarray, "rows features"]:
@@ -103,7 +103,7 @@ def _sample_gradients(nodes: Sharded, models: Float[np.ndarray, "nodes d"], like
         row_losses, row_gradients = example_gradients(nodes, trees.unflatten(model, like), rows)
         return gradient, row_losses, row_gradients
 
-    return nodes.workers.gathered(at_node, nodes.data, models)
+    return nodes.workers.map_and_gather(at_node, nodes.data, models)
 
 
 @jit_run_once

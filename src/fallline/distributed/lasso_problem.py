@@ -62,9 +62,9 @@ class Coupled(Problem):
             return jnp.sum(batch.weights * self.nodes.losses(model, batch.rows))
 
         vectors = jax.vmap(trees.flatten)(x)
-        (i, j), strengths = self.method.edges(len(vectors))
-        penalties = strengths * self.method.penalty(self.method.lengths(vectors[i] - vectors[j]))
-        losses = self.nodes.workers.gathered(node_loss, x, self.nodes.data)
+        (i, j), strengths = self.method.edge_endpoints_and_strengths(len(vectors))
+        penalties = strengths * self.method.penalty(self.method.edge_distances(vectors[i] - vectors[j]))
+        losses = self.nodes.workers.map_and_gather(node_loss, x, self.nodes.data)
         return (jnp.sum(losses) + jnp.sum(penalties)) / len(vectors)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:

@@ -186,7 +186,9 @@ class NetworkLasso(OnGraph):
         endpoints, _ = self.edge_endpoints_and_strengths(len(models))
         z = models[endpoints]
         one = jnp.ones((), models.dtype)
-        memories = nodes.workers.gathered(lambda data: make_node_solver(nodes, data, like).initial_memory(), nodes.data)
+        memories = nodes.workers.map_and_gather(
+            lambda data: make_node_solver(nodes, data, like).initial_memory(), nodes.data
+        )
         if self.warm is None:
             admm = Admm(z=z, u=0 * z, have_met=jnp.zeros(z.shape[1], bool), rho=one, force=0 * one, memories=memories)
         else:
@@ -225,7 +227,7 @@ class NetworkLasso(OnGraph):
             """Minimize one node's loss plus weight/2 ‖x − center‖², starting from its model."""
             return make_node_solver(nodes, data, like).solve(model, memory, weight, center, self.local_steps)
 
-        solved = nodes.workers.gathered(solve_node, nodes.data, models, old.memories, old.rho * degrees, centers)
+        solved = nodes.workers.map_and_gather(solve_node, nodes.data, models, old.memories, old.rho * degrees, centers)
         models = solved.model
 
         # The two copies on each edge start at model + u and move toward each other, by the proximal operator of the
@@ -583,7 +585,7 @@ def network_lasso_path(
     like, rebuild = inputs.split_parameters(x0)
     nodes = cast(Sharded, trace_problem(problem, like, rebuild))
     strongest = max(solvers, key=lambda solver: solver.strength)
-    coupled, start, prepared_solver = strongest.prepared(nodes, like, steps)
+    coupled, start, prepared_solver = strongest.prepare_run(nodes, like, steps)
     assert isinstance(coupled, Coupled)
     initial_value = nodes.workers.count * float(_mean_objective(coupled, start))
 

@@ -251,7 +251,7 @@ def _bisect(holds: Callable[[float], bool], low: float, high: float) -> float:
 
 
 def _renyi_divergences(multiplier: float, sampled: float) -> np.ndarray:
-    """Bound the Rényi divergences of one Gaussian release on a random fraction of the examples, for all `_RENYI_ORDERS`.
+    """Bound the Rényi divergences of one Gaussian release on a random sample of the examples, for all `_RENYI_ORDERS`.
 
     For the order α and the fraction q = `sampled`, the bound is log(1 + Σ_{j=2…α} binom(α, j) q^j B_j) / (α − 1), where
     B_j bounds the j-th term of a binomial expansion (Wang, Balle and Kasiviswanathan 2019, Theorems 9 and 27). It is

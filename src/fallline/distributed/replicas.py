@@ -149,7 +149,7 @@ def estimate_curvature_range(problem: Sharded, x: PyTree) -> tuple[Float[Array, 
     def on_device(data: PyTree, _: PyTree) -> tuple[None, Array]:
         return None, problem.workers.gather(jax.lax.map(extreme_eigenvalues, data))
 
-    _, eigenvalues = problem.workers.spread(on_device)(problem.data, ())
+    _, eigenvalues = problem.workers.run_on_devices(on_device)(problem.data, ())
     return jnp.min(eigenvalues), jnp.max(jnp.abs(eigenvalues)), Calls(hvp=2 * steps)
 
 
@@ -164,7 +164,7 @@ def _have_finite_gradients(problem: Sharded, replicas: Array, template: PyTree) 
 
         return None, problem.workers.gather(jax.lax.map(is_finite, local))
 
-    _, are_finite = problem.workers.spread(on_device)((problem.data, replicas), template)
+    _, are_finite = problem.workers.run_on_devices(on_device)((problem.data, replicas), template)
     return are_finite
 
 
@@ -186,7 +186,7 @@ def describe_nonfinite_workers(is_finite: Bool[Array, " workers"]) -> str:
 
 
 class Arrivals(NamedTuple):
-    """Whether a worker's block reaches the worker who averages it (`reaches_server`), and whether the mean comes `reaches_worker`."""
+    """Whether a worker's block reaches the worker who averages it (its server), and whether the mean comes back."""
 
     reaches_server: Bool[Array, "workers blocks"]
     reaches_worker: Bool[Array, "workers blocks"]

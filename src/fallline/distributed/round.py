@@ -302,14 +302,16 @@ class Round(Solver):
         def on_device(_: PyTree, x: PyTree) -> tuple[PyTree, PyTree]:
             uplink = _initial_errors(self.uplink, (self.blocks, block_size), dtype)
             channel = self._initial_channel(block_size, dtype)
-            memories = stack_copies((self.worker.init(x), uplink, channel), workers.local)
+            memories = stack_copies((self.worker.init(x), uplink, channel), workers.workers_per_device)
 
             served_blocks = self.blocks // workers.num_devices if self.exchange == "sliced" else self.blocks
             downlink = _initial_errors(self.downlink, (served_blocks, block_size), dtype)
             local_downlink, shared_downlink = self._split_downlink_memory(downlink)
             return (memories, local_downlink), (self.server.init(x), shared_downlink)
 
-        ((worker, uplink, channel), local_downlink), (server, shared_downlink) = workers.spread(on_device)((), x)
+        ((worker, uplink, channel), local_downlink), (server, shared_downlink) = workers.run_on_devices(on_device)(
+            (), x
+        )
         zero = jnp.zeros((), dtype)
         return RoundState(
             x=x,
@@ -353,7 +355,7 @@ class Round(Solver):
         local = problem.data, (state.worker, state.uplink, state.channel), local_downlink
         shared = _Broadcast(state.x, state.reads, state.rounds, key), state.server, shared_downlink
 
-        local, shared = problem.workers.spread(functools.partial(self._step_on_device, problem))(local, shared)
+        local, shared = problem.workers.run_on_devices(functools.partial(self._step_on_device, problem))(local, shared)
         (worker, uplink, channel), local_downlink = local
         x, server, shared_downlink, value = shared
 
@@ -425,7 +427,9 @@ class Round(Solver):
         Return the next model, the server's memory and the mean value.
         """
         assert isinstance(self.worker, Gradient)
-        sample_keys = jax.vmap(lambda number: _worker_keys(broadcast.key, number)[0])(problem.workers.ids())
+        sample_keys = jax.vmap(lambda number: _worker_keys(broadcast.key, number)[0])(
+            problem.workers.local_worker_ids()
+        )
         value, gradient = problem.ask_pooled(broadcast.x, sample_keys)
         message = scale_by_step_size(self.worker.step_size, broadcast.round, trees.flatten(gradient))
         x, server = self.server.apply(message, broadcast.x, server)
@@ -462,7 +466,9 @@ class Round(Solver):
             return (payload, value), (rule_memory, errors, channel_memory)
 
         workers = problem.workers
-        (payloads, values), memories = workers.update(send, (workers.ids(), data), memories, broadcast)
+        (payloads, values), memories = workers.map_with_memory(
+            send, (workers.local_worker_ids(), data), memories, broadcast
+        )
         return payloads, memories, values
 
     def _exchange(self, problem: Sharded, payloads: PyTree) -> tuple[PyTree, Count]:
@@ -474,7 +480,7 @@ class Round(Solver):
             return _communicate_as_words(workers.gather, payloads, leading_axes=2), 0
 
         payloads = _communicate_as_words(workers.transpose, payloads, leading_axes=2)
-        device = workers.ids()[0] // workers.local
+        device = workers.local_worker_ids()[0] // workers.workers_per_device
         return payloads, device * (self.blocks // workers.num_devices)
 
     def _aggregate(
@@ -509,10 +515,10 @@ class Round(Solver):
             arguments = jax.lax.optimization_barrier((block, _drop_leading_axis(errors), shared))
             return _add_leading_axis(jax.lax.optimization_barrier(aggregate_block(*arguments)))
 
-        # `workers.update` maps over a leading axis, which here is that of the blocks.
+        # `workers.map_with_memory` maps over a leading axis, which here is that of the blocks.
         payloads_by_block = jax.tree.map(lambda a: jnp.moveaxis(a, 1, 0), payloads)
         numbers = first_block + jnp.arange(jax.tree.leaves(payloads_by_block)[0].shape[0])
-        return problem.workers.update(aggregate_block, (numbers, payloads_by_block), errors, shared)
+        return problem.workers.map_with_memory(aggregate_block, (numbers, payloads_by_block), errors, shared)
 
     def _apply_attack(
         self, payloads: PyTree, model_blocks: Float[Array, "B s"], block: Count, key: Array | None
@@ -577,7 +583,7 @@ class Round(Solver):
         assert isinstance(problem, Sharded)
         local = problem.data, (state.worker, state.uplink, state.channel)
         broadcast = _Broadcast(state.x, state.reads, state.rounds, key)
-        check_messages = problem.workers.spread(functools.partial(self._check_messages, problem))
+        check_messages = problem.workers.run_on_devices(functools.partial(self._check_messages, problem))
         _, are_finite = jax.jit(check_messages)(local, broadcast)
 
         failed = np.flatnonzero(~np.asarray(are_finite))

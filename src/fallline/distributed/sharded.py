@@ -119,7 +119,7 @@ class Sharded(Problem):
         self.batch_size = batch_size
         self.declared_bound = lower_bound
         self.workers = Workers(worker_count, mesh, exact=exact)
-        self.data = self.workers.put(data)
+        self.data = self.workers.put_on_devices(data)
         self.rebuild = None  # `of_arrays` sets it to the function that rebuilds the user's model from its arrays
 
     @property
@@ -307,15 +307,15 @@ class Sharded(Problem):
         def on_device(data: PyTree, x: PyTree) -> tuple[None, PyTree]:
             return None, self.workers.gather(jax.lax.map(lambda own: self.local_statistics(x, own), data))
 
-        _, by_worker = self.workers.spread(on_device)(self.data, x)
+        _, by_worker = self.workers.run_on_devices(on_device)(self.data, x)
         return model_state.mean_statistics(by_worker, self.weights)
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         def on_device(data: PyTree, x: PyTree) -> tuple[None, Array]:
-            values = self.workers.each(lambda own, x: self.mean_loss(x, own), data, x)
+            values = self.workers.map_workers(lambda own, x: self.mean_loss(x, own), data, x)
             return None, self.workers.mean(values)
 
-        _, value = self.workers.spread(on_device)(self.data, x)
+        _, value = self.workers.run_on_devices(on_device)(self.data, x)
         return value
 
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
@@ -342,9 +342,9 @@ class Sharded(Problem):
 
                 return gradient_in_blocks(losses, x, jnp.arange(self.size), block)
 
-            return None, self.workers.mean(jax.lax.map(worker_gradient, jnp.arange(self.workers.local)))
+            return None, self.workers.mean(jax.lax.map(worker_gradient, jnp.arange(self.workers.workers_per_device)))
 
-        _, value_and_gradient = self.workers.spread(on_device)(self.data, x)
+        _, value_and_gradient = self.workers.run_on_devices(on_device)(self.data, x)
         return value_and_gradient
 
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
@@ -369,7 +369,7 @@ class Sharded(Problem):
             indices = evenly_spread_rows(rows_per_worker, self.size)  # evenly spread, and the same for every worker
             return jax.tree.map(lambda a: jnp.take(a, indices, axis=1), data), None
 
-        subsample, _ = self.workers.spread(on_device)(self.data, ())
+        subsample, _ = self.workers.run_on_devices(on_device)(self.data, ())
         return eqx.tree_at(lambda p: p.data, self, subsample), Calls(minibatch=rows_per_worker // self.batch_size)
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
@@ -385,9 +385,11 @@ class Sharded(Problem):
             return self.ask(x, own, None if key is None else jax.random.fold_in(key, number))
 
         def on_device(data: PyTree, shared: PyTree) -> tuple[None, PyTree]:
-            return None, self.workers.mean(self.workers.each(ask_worker, (self.workers.ids(), data), shared))
+            return None, self.workers.mean(
+                self.workers.map_workers(ask_worker, (self.workers.local_worker_ids(), data), shared)
+            )
 
-        _, value_and_gradient = self.workers.spread(on_device)(self.data, (x, key))
+        _, value_and_gradient = self.workers.run_on_devices(on_device)(self.data, (x, key))
         return value_and_gradient
 
 

@@ -70,7 +70,7 @@ class ShardedStream(Stream):
 
     def placed(self, batch: PyTree) -> PyTree:
         data = shard(batch, self.workers.count)
-        return jax.device_put(data) if self.workers.mesh is None else self.workers.put(data)
+        return jax.device_put(data) if self.workers.mesh is None else self.workers.put_on_devices(data)
 
     def problem_of(self, data: PyTree) -> Problem:
         return _OneRound(self.loss, data, self.batch_size, self.workers.mesh)
@@ -95,7 +95,7 @@ class _OneRound(Sharded):
             return updated
 
         def on_device(data: PyTree, shared: PyTree) -> tuple[None, PyTree]:
-            return None, self.workers.gather(self.workers.each(advance, data, shared))
+            return None, self.workers.gather(self.workers.map_workers(advance, data, shared))
 
-        _, by_worker = self.workers.spread(on_device)(self.data, (x, statistics))
+        _, by_worker = self.workers.run_on_devices(on_device)(self.data, (x, statistics))
         return model_state.mean_statistics(by_worker, self.weights)

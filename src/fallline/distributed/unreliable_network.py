@@ -116,11 +116,11 @@ class UnreliableNetwork(Replicated):
             data, replicas, optimizer_states = local
             like, step_size, arrived, key = shared
             compute_gradient = functools.partial(_stochastic_gradient, problem)
-            gradients = workers.each(compute_gradient, (workers.ids(), data, replicas), (like, key))
+            gradients = workers.map_workers(compute_gradient, (workers.local_worker_ids(), data, replicas), (like, key))
             if self.average != "models":
                 gradients = self._average(workers, gradients, arrived)
 
-            replicas, optimizer_states = workers.update(
+            replicas, optimizer_states = workers.map_with_memory(
                 self._local_step, (replicas, gradients), optimizer_states, (like, step_size)
             )
             if self.average == "models":
@@ -132,7 +132,7 @@ class UnreliableNetwork(Replicated):
         blocks = self.blocks or min(state.replicas.shape)
         arrived = draw_arrivals(workers.count, blocks, self.loss_rate, jax.random.fold_in(key, workers.count))
         shared = state.x, evaluate_schedule(self.step_size, state.rounds), arrived, key
-        (replicas, inner), x = workers.spread(on_device)((problem.data, state.replicas, state.inner), shared)
+        (replicas, inner), x = workers.run_on_devices(on_device)((problem.data, state.replicas, state.inner), shared)
 
         calls = state.calls + (ONE_MINIBATCH_CALL if problem.random else ONE_GRADIENT_CALL)
         return UnreliableState(x=x, calls=calls, replicas=replicas, rounds=state.rounds + 1, inner=inner)

@@ -39,7 +39,7 @@ def to_words(payload: PyTree) -> UInt32[Array, " words"]:
 
 
 def from_words(words: UInt32[Array, " words"], payload_template: PyTree) -> PyTree:
-    """Convert words back to a payload with the shapes and dtypes of `payload_template`. This is the inverse of `to_words`.
+    """Convert words back to a payload with the shapes and dtypes of `payload_template`, undoing `to_words`.
 
     The arrays follow one another, each padded to whole 32-bit words. Booleans are stored as bytes.
     """

@@ -170,7 +170,7 @@ class Workers(eqx.Module):
         return jax.tree.map(lambda a: jax.lax.all_gather(a, WORKER_AXIS, tiled=True), stacked)
 
     def transpose(self, stacked: PyTree) -> PyTree:
-        """Exchange (local workers, all blocks, …) for (all workers, this device's blocks, …), inside `run_on_devices`."""
+        """Exchange (local workers, all blocks, …) for (all workers, this device's blocks, …), in `run_on_devices`."""
         if self.mesh is None:
             return stacked
         return jax.tree.map(lambda a: jax.lax.all_to_all(a, WORKER_AXIS, 1, 0, tiled=True), stacked)

@@ -99,7 +99,7 @@ def train_in_jax(
     if is_evaluated:
         advice = None if _handles_units(method, variables) else _SCALING_ADVICE
         doubts = find_data_warnings(data.original, trees.real_dtype(user_model.x), advice, shortfall_messages, status)
-        evaluation = _test_models(user_model, data, models)._replace(doubts=doubts)
+        evaluation = _test_models(user_model, data, models)._replace(data_warnings=doubts)
 
     # `missed` counts for each client the requests to which it gave no finite reply.
     missed = np.asarray(answer.state.missed) if isinstance(method, Federation) else np.zeros(len(data.training), int)

@@ -17,7 +17,7 @@ from .trained import FAILED_ENDINGS, describe_excluded_clients, mean_ignoring_na
 
 
 class Evaluation(NamedTuple):
-    """Each client's loss `initial_losses` and `final_losses` the training, and with a `constant_losses` prediction; NaN where it is unknown.
+    """Each client's loss before and after the training, and with a constant prediction; NaN where it is unknown.
 
     `failure_reasons` say why the model cannot be used, and `data_warnings` what in the data speaks against it.
     """

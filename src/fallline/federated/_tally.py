@@ -23,7 +23,7 @@ class HostNetwork(Network):
 
 
 class ReplyAccumulator:
-    """Collects replies into what `Network.collect` returns. `asked_clients` lists the chosen clients who have a weight."""
+    """Collects replies into what `Network.collect` returns. `asked_clients` are the chosen ones with a weight."""
 
     def __init__(self, network: Network, request: Request, chosen: Array):
         self._weights = np.asarray(network.problem.weights)

@@ -208,7 +208,7 @@ class _OneOfMany(Clients):
 
 
 class Party:
-    """What server and nodes each derive from the agreement: the `problem`, the `method`, and the state's `state_template`.
+    """What server and nodes each derive from the agreement: the `problem`, the `method`, and the `state_template`.
 
     `update_log_template` has the shapes of the method's `update_log`, or is None.
     """
@@ -216,7 +216,7 @@ class Party:
     def __init__(self, agreement: Agreement, rows: PyTree, sizes: Sequence[int]):
         self.problem = _OneOfMany(agreement, rows, sizes)
         self.key = agreement.key_for_step(0)
-        _, _, method = agreement.method.prepared(self.problem, agreement.x, agreement.rounds)
+        _, _, method = agreement.method.prepare_run(self.problem, agreement.x, agreement.rounds)
         self.method: Federation = numbers_as_arrays(method, trees.real_dtype(agreement.x))
         self.method.check(self.problem, agreement.x)
         self.state_template: FederationState = eqx.filter_eval_shape(

@@ -396,7 +396,7 @@ def normalize_client_weights(weights: str | ArrayLike, sizes: np.ndarray) -> np.
 def convert_client_data(
     clients: Sequence[PyTree], argument: str = "clients", template: PyTree = None, *, is_numbered: bool = True
 ) -> list[PyTree]:
-    """Convert the clients' data to NumPy arrays in the run's precision, in the form of the first client or of `template`.
+    """Convert the clients' data to NumPy arrays in the run's precision, laid out like the first client or `template`.
 
     The form is the structure of the containers, the shape of a row, and the names of any columns. Errors name the
     `argument`, with a client's index if `is_numbered`.

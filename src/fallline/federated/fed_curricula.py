@@ -144,10 +144,10 @@ class FedCurricula(Federation):
             # If all examples are admitted from the start, their order is left as it is, as in the base method.
             ranking = _rank_indices(self.order, score_examples, problem.largest, client.size, key)
             ranking = jnp.where(self.initial < 1, ranking, jnp.arange(problem.largest))
-            progress = jnp.arange(self.base.max_local_steps(problem), dtype=float) / self.base.steps(client)
+            progress = jnp.arange(self.base.max_local_steps(problem), dtype=float) / self.base.count_local_steps(client)
             admitted_counts = self.count_admitted(progress, client.size, problem.batch_size or 1)
 
-        reply, local_model = self.base.train(visit, key, ranking, admitted_counts)
+        reply, local_model = self.base.train_locally(visit, key, ranking, admitted_counts)
         calls = reply.calls + Calls(local_value=len(self.judges))
         return reply._replace(memory=(reply.memory, None if last_model is None else local_model), calls=calls)
 
@@ -212,13 +212,13 @@ class FedCurricula(Federation):
         return self.base.update_log(server)
 
     def replay_update(self, x: PyTree, carried: PyTree, update: PyTree) -> tuple[PyTree, PyTree]:
-        return self.base.replay(x, carried, update)
+        return self.base.replay_update(x, carried, update)
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         return self.base.finish(network, x, server, key)
 
     def personal_model(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
-        return self.base.personal(client, memory[0], x, server)
+        return self.base.personal_model(client, memory[0], x, server)
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         return self.base.remarks(problem, state)

@@ -52,7 +52,7 @@ _DEFAULT_PROXIMAL = 0.1
 
 
 class ClientContext(NamedTuple):
-    """What a `client` has during a round: its `memory`, the server's model `x`, and what else it was `server_extras`."""
+    """What a `client` has during a round: its `memory`, the server's model `x`, and the `server_extras`."""
 
     client: Client
     memory: PyTree

@@ -114,4 +114,4 @@ class UserModel:
     def export(self, x: PyTree, statistics: model_state.Statistics | None = None) -> PyTree:
         """Build a new model in the user's form, with these parameters and running statistics."""
         model = model_state.with_statistics(self.rebuild(x), statistics)
-        return self.loss.module(model) if self.is_torch else model
+        return self.loss.export_module(model) if self.is_torch else model

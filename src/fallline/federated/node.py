@@ -209,7 +209,7 @@ class _Node:
         return NodeMessage.pack(self.site.estimate_statistics(node_message.unpack(self.agreement.x)))
 
     def end(self, node_message: NodeMessage) -> NodeMessage:
-        """Hand the final model, or the node's personal one, to the user's function `use_model`, and answer with its loss.
+        """Hand the final model, or the node's personal one, to the user's `use_model`, and answer with its loss.
 
         The letter has the common model, the server's memory and the averaged running statistics. The node estimates its
         own statistics instead if it has a personal model, or if the run keeps them local.

@@ -315,14 +315,14 @@ class Server:
             answers |= self._send(letters)
 
             # A client that has lost its state counts as not started, and is tried again.
-            pending = [client for client in started if answers[client].words.get("is_lost")]
+            pending = [client for client in started if answers[client].header.get("is_lost")]
             self.client_versions = {
                 client: version for client, version in self.client_versions.items() if client not in pending
             }
 
         for client in sorted(answers):
-            if "error" in answers[client].words:
-                self.log_excluded_client(client, answers.pop(client).words["error"])
+            if "error" in answers[client].header:
+                self.log_excluded_client(client, answers.pop(client).header["error"])
         return answers
 
     def _start_clients(self, chosen: Sequence[int]) -> dict[int, NodeMessage]:
@@ -407,7 +407,7 @@ class Server:
     def read_reply(
         self, client: int, node_message: NodeMessage, template: PyTree
     ) -> tuple[PyTree, BufferChanges] | None:
-        """Unpack a client's reply to a request in the shapes of `template`, and the module's buffers that it has changed.
+        """Unpack a client's reply in the shapes of `template`, and the module's buffers that it has changed.
 
         If they are unusable, log the reason and return None. That includes buffers with NaN, and sketches whose numbers
         of directions do not add up.

@@ -73,7 +73,7 @@ class Curve:
         return curves
 
     def judge_residuals(self, p: np.ndarray, num_parameters: int, residuals: np.ndarray) -> Judgment:
-        """Judge the fit at `p` by the solver's `residuals`, given the number of free `num_parameters` for this data set."""
+        """Judge the fit at `p` by the solver's `residuals`, given this data set's number of free parameters."""
         key = p[self.places].tobytes()
         problem = self.residuals
         if key not in self._judgments:

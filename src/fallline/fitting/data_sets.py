@@ -301,7 +301,7 @@ def _read_formula(
     reserved_columns: Collection[str],
     declared_names: Collection[str],
 ) -> tuple[Model, Reader]:
-    """Make the model of a formula, and the reader of the columns that it uses. `reserved_columns` columns have another role."""
+    """Make the model of a formula, and the reader of the columns it uses. `reserved_columns` have another role."""
     columns = list(_index_columns(table))
 
     # For complex data, j or else i is the imaginary unit, unless it is a column or a declared parameter.
@@ -441,7 +441,7 @@ def probe_output_shape(model: Model, parameters: np.ndarray, x: PyTree) -> tuple
 
 
 def group_by_labels(by: Any, data: Columns | None, num_points: int) -> tuple[list[Hashable], list[np.ndarray]]:
-    """Group `num_points` points by their labels. Return the labels in order of appearance, and the indices of each group.
+    """Group the points by their labels. Return the labels in order of appearance, and the indices of each group.
 
     `by` has a label for each point, or names one or several columns of `data` that do.
     """

@@ -52,7 +52,7 @@ class Formula:
         return linear
 
     def derive_units(self, known_names: Sequence[str]) -> dict[str, np.ndarray]:
-        """Find the units of the formula's parameters by dimensional analysis, given the names whose units are `known_names`.
+        """Find the units of the formula's parameters by dimensional analysis, given the `known_names` that have units.
 
         The result maps each other name to its powers of the units of the `known_names` names and, last, of the
         formula's value. In `a*exp(-b*x)` with the known name x, b has the powers (-1, 0) and a has (0, 1).

@@ -525,7 +525,7 @@ def _check_residuals(
     point_counts: np.ndarray,
     total_squares: np.ndarray,
 ) -> Iterator[tuple[np.ndarray, ResidualChecks]]:
-    """Test the residuals of the fits in these `rows` of a block, and yield the rows of each chunk with their `ResidualChecks`.
+    """Test the residuals of the fits in these `rows` of a block, and yield each chunk's rows and `ResidualChecks`.
 
     `batch_results` has the results of the batch. `point_counts` and `total_squares`, the weighted sums of squares about
     the mean, have an entry for each row of the block. The chunks are small enough for the processor's cache.

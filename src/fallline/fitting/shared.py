@@ -35,7 +35,7 @@ _MAX_SUSPECT_FRACTION = 0.05  # of the data sets, which chance may explain
 
 
 def fit_shared(task: Task, data_sets: Grouped | Stack, shared_names: Collection[str], progress: bool | str) -> Fit:
-    """Fit all data sets at once. The `shared_names` parameters keep their names, and the others get names like `a[label]`."""
+    """Fit all data sets at once. The shared parameters keep their names, and the others get names like `a[label]`."""
     if not needs_loss_scale(data_sets.whole):
         return _fit_at_fixed_scale(task, data_sets, shared_names, progress, previous=None)
 

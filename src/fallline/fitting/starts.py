@@ -76,7 +76,7 @@ def search_initial_values(
     upper: np.ndarray,
     hint: np.ndarray | None = None,
 ) -> FoundMinima:
-    """Search for minima of a fit. Parameters that are not NaN in `initial_values` start there. `hint` is a point to refine."""
+    """Search for minima of a fit. Parameters start at `initial_values`, unless NaN. `hint` is a point to refine."""
     with np.errstate(all="ignore"):
         return _InitialValueSearch(
             model, problem, np.where(lower < upper, initial_values, lower), lower, upper, hint

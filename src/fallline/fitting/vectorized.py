@@ -162,7 +162,7 @@ class BatchFitter:
     mesh: jax.sharding.Mesh | None
 
     def map_over_data_sets(self, function: _Kernel, block: DataBlock, indices: np.ndarray, p: np.ndarray) -> np.ndarray:
-        """Evaluate `function` for the data sets of a block with the ascending indices `indices`, each at its row of `p`.
+        """Evaluate `function` for the data sets of a block with the ascending `indices`, each at its row of `p`.
 
         `function` computes an array for one data set, and is vectorized over many in each compiled call. Return these
         arrays stacked on a leading axis.
@@ -301,7 +301,7 @@ class _BlockOracle:
 def make_batch_fitter(
     task: Task, first_data_set: DataSet, start: np.ndarray, mesh: jax.sharding.Mesh | None, *, has_padding: bool
 ) -> BatchFitter | None:
-    """Trace the model for a batch of data sets like the `first_data_set`. Return None if they must be fitted one by one.
+    """Trace the model for a batch of data sets like `first_data_set`. Return None if they must be fitted one by one.
 
     A batch needs plain least squares or counts, real vectors as data, and a smooth model that JAX can trace. If it
     `has_padding` shorter data sets, the model's value at a point must also not depend on the other points.

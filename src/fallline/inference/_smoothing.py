@@ -298,7 +298,7 @@ def _compute_model_evidences(
 
     is_plausible = log_evidence >= log_evidence.max() - _NEGLIGIBLE_LOG_EVIDENCE
     models = [
-        Smoothing(error_models[row].a, error_models[row].m, *size_pairs[column], period, growth)
+        Smoothing(error_models[row].ar_polynomial, error_models[row].ma_polynomial, *size_pairs[column], period, growth)
         for row, column in np.argwhere(is_plausible).tolist()
     ]
     return models, log_evidence[is_plausible]

@@ -260,7 +260,7 @@ class ProgramRun:
         """
 
         def run_particle(key: Array, index: Array) -> tuple[PyTree, dict[int, Choice]]:
-            """Run the program with its own key and records. `particle` has the index in each enclosing `repeat_for_particles`."""
+            """Run the program with its own key and records. `particle` has its index in each enclosing repetition."""
             with self.override_fields(key=key, particle=(*self.particle, index), values=dict(self.values), choices={}):
                 return program(), self.choices
 

@@ -279,7 +279,7 @@ def _check_observations(y: np.ndarray, is_allowed: np.ndarray, expected: str) ->
 def _warn_if_family_rejected(
     y: np.ndarray, family: str, fitted_distribution: FrozenDistribution, rng: np.random.Generator
 ) -> None:
-    """Warn if tests show that the sample y is not from the `fitted_distribution` distribution of its family, or not independent."""
+    """Warn if tests show that the sample y is not from `fitted_distribution`, or not independent."""
     p_values = {
         family: min(_kolmogorov_p_value(y, fitted_distribution, rng), _dispersion_p_value(y, fitted_distribution)),
         "independent": _serial_correlation_p_value(y),

@@ -78,7 +78,7 @@ class Episodes(eqx.Module):
         return len(self.lengths)
 
     def map_over_tasks(self, fn: Callable[..., PyTree], num_parameters: int, *per_task_arrays: Array) -> PyTree:
-        """Call `fn(loss, *rows)` with each task's loss and its row of each array in `per_task_arrays`, and stack the results.
+        """Call `fn(loss, *rows)` with each task's loss and its row of each of `per_task_arrays`, and stack the results.
 
         `num_parameters` is the number of parameters, which limits how many tasks are processed at once.
         """

@@ -336,7 +336,7 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
     # For the model and then the guide, each term stacks its values before and after the redraw.
     for terms in jax.vmap(log_densities)(jnp.array([False, True])):
         for name, term in terms.items():
-            if term.axis(plate) is not None:
+            if term.find_plate_axis(plate) is not None:
                 before, after = term.value
                 is_same = jnp.isclose(before, after, _DENSITY_TOLERANCE, _DENSITY_TOLERANCE, equal_nan=True)
                 is_coupled[name] = is_coupled.get(name, False) | jnp.any(~is_same & ~redrawn_rows(term))

@@ -151,7 +151,7 @@ class NewtonRefinement:
         return length, gain
 
     def take_newton_steps(self, max_steps: int) -> float:
-        """Take up to `max_steps` Newton steps, if the first gains more than `gain_tolerance`. Return what one more would gain.
+        """Take up to `max_steps` Newton steps, if the first gains more than `gain_tolerance`. Return the next gain.
 
         This updates the current point, `num_steps` and `oracle_calls`. The steps end early after several small gains in
         a row, or if the gain is infinite, which stands for derivatives that are not finite.

@@ -138,10 +138,10 @@ def _apply_score_and_weight(row_results: Array, choices: Mapping[int, Choice], p
     # Only the choices with the score-function estimator ("reinforce") have a control variate.
     for choice in choices.values():
         if choice.strategy in ENUMERATING_STRATEGIES:
-            log_weight += choice.log_probability.by_row(plate)
+            log_weight += choice.log_probability.sum_by_plate_row(plate)
         elif choice.control is not None:
-            score += choice.log_probability.by_row(plate)
-            control_variate += choice.control.by_row(plate) / row_results.size
+            score += choice.log_probability.sum_by_plate_row(plate)
+            control_variate += choice.control.sum_by_plate_row(plate) / row_results.size
 
     row_results = jnp.where(jnp.isneginf(log_weight), 0, row_results)  # an impossible value counts as 0, not NaN
     return jnp.exp(log_weight) * (score_factor(score) * row_results + control_variate)
@@ -171,7 +171,7 @@ def _sum_over_enumerated_values(
 def _average_repetitions(
     inner_estimator: _Estimator, draw_index: int, num_repetitions: int, overrides: _ByDraw, repetitions: _ByDraw
 ) -> Array:
-    """Average an estimator over `num_repetitions` independent repetitions of the draw with this number and all later ones."""
+    """Average an estimator over `num_repetitions` independent repetitions of this draw and all later ones."""
     return jnp.mean(
         jax.vmap(lambda index: inner_estimator(overrides, repetitions | {draw_index: index}))(
             jnp.arange(num_repetitions)
@@ -188,7 +188,7 @@ def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: 
     """
     # The rows of the plate are independent, so one run changes the same entry in all of them.
     shape = _row_shape(choice, plate)
-    row_axis = choice.log_probability.axis(plate)
+    row_axis = choice.log_probability.find_plate_axis(plate)
     entry_numbers = np.arange(math.prod(shape)).reshape(shape)
 
     def change_one_entry(index: Array) -> Array:
@@ -224,7 +224,7 @@ def _find_independent_plate(
         overrides = {
             number: jnp.full(choice.log_probability.value.shape, option_index)
             for number, choice in choices.items()
-            if choice.log_probability.axis(plate) is not None
+            if choice.log_probability.find_plate_axis(plate) is not None
         }
         run = make_run(overrides)
         all_terms = run.collect_terms(program) + [choice.log_probability for choice in run.choices.values()]
@@ -251,7 +251,7 @@ def list_plates_with_choices(terms: list[Term], choices: Mapping[int, Choice]) -
 def _row_shape(choice: Choice, plate: str | None) -> tuple[int, ...]:
     """Return the shape of a choice with the plate's axis reduced to one row."""
     shape = list(choice.log_probability.value.shape)
-    row_axis = choice.log_probability.axis(plate)
+    row_axis = choice.log_probability.find_plate_axis(plate)
     if row_axis is not None:
         shape[row_axis] = 1
     return tuple(shape)

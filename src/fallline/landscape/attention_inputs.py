@@ -103,7 +103,7 @@ def _read_mask(mask: PyTree, shape: tuple[int, ...]) -> np.ndarray:
 
 
 class ScoreMatrix(NamedTuple):
-    """The matrix W of the scores. If `has_bias_column` is set, its last column multiplies a 1 appended to each query."""
+    """The matrix W of the scores. With `has_bias_column`, its last column multiplies a 1 appended to each query."""
 
     matrix: Float[np.ndarray, "d e"]
     has_bias_column: bool

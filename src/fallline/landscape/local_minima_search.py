@@ -241,7 +241,7 @@ def _teacher_student_loss(weights: Array) -> Array:
 
 
 def _teacher_student_gradient(weights: Array) -> Array:
-    """Compute the gradient of `_teacher_student_loss` in closed form, from the angle θ between each student unit and each unit."""
+    """Compute the gradient of `_teacher_student_loss` in closed form, from the angles θ between the units."""
     teachers = jnp.eye(weights.shape[1], dtype=weights.dtype)
     units = jnp.concatenate([weights, teachers])
     signs = jnp.concatenate([jnp.ones(len(weights)), -jnp.ones(len(teachers))])

@@ -29,7 +29,7 @@ Vector = Float[np.ndarray, " d"]
 def find_feasible_point(
     rows: Rows, lower_bounds: Float[np.ndarray, " n"], is_equality: Bool[np.ndarray, " n"]
 ) -> Vector | None:
-    """Find some w with rows @ w ≥ `lower_bounds`, and equality where `is_equality` is set. Return None if there is none.
+    """Find some w with rows @ w ≥ `lower_bounds`, and equality where `is_equality` is set. Return None if none exists.
 
     A linear program without an objective decides this on an orthonormal basis of the scaled columns, so that the units
     of the columns do not matter. A matrix of zeros counts as infeasible.

@@ -64,7 +64,7 @@ def predict_units_by_lasso(
     penalties: Sequence[float],
     one_to_one: float,
 ) -> SparsePrediction:
-    """Predict the later units from the first `num_predictors` by a lasso for each penalty, and measure the errors on held-out data.
+    """Predict the later units from the first `num_predictors` by a lasso for each penalty, and measure held-out errors.
 
     `full_covariance` is the covariance of all units on all examples, and `training_covariance` that on the training
     examples, which are the fraction `training_fraction` of them. `one_to_one` is an error to compare with, which is
@@ -118,7 +118,7 @@ def solve_lasso_path(
 def _fista(
     gram: np.ndarray, cross_moments: np.ndarray, penalty: float, lipschitz: float, start: np.ndarray
 ) -> np.ndarray:
-    """Minimize ½ wᵀ gram w − wᵀp + penalty ‖w‖₁ for each column p of `cross_moments`, by accelerated proximal steps (FISTA).
+    """Minimize ½ wᵀ gram w − wᵀp + penalty ‖w‖₁ for each column p of `cross_moments`, by FISTA.
 
     `lipschitz` is the largest eigenvalue of `gram`, whose inverse is the step size. Each column has its own momentum.
     """

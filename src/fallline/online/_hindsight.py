@@ -52,7 +52,7 @@ class Regret(NamedTuple):
 def measure_regret(
     problem: EmpiricalRisk, feasible_set: FeasibleSet, points: PyTree, losses: Float[Array, " rounds"]
 ) -> Regret:
-    """Compare a learner's `losses` with those of the best fixed point in the set `feasible_set`, and of its first point.
+    """Compare a learner's `losses` with those of the best fixed point in `feasible_set`, and of its first point.
 
     `points` are the points that the learner played, stacked along a leading axis.
     """
@@ -192,7 +192,7 @@ def _project_and_differentiate(
 
 
 class _AcceleratedSearchState(NamedTuple):
-    """The state of accelerated projected gradients. The step size is 1 / `curvature`; `frank_wolfe_gap` is Frank–Wolfe's at `x`."""
+    """The state of accelerated projected gradients. The step size is 1 / `curvature`; `frank_wolfe_gap` is at `x`."""
 
     x: PyTree
     extrapolated: PyTree

@@ -61,8 +61,8 @@ def nearest_kinks(
     layout = describe_gaps(problem, x)
 
     # If the kinks of some operation cannot be located, one may be anywhere.
-    if layout.unknown:
-        return Kinks(radius=0.0, on={}, unknown=layout.unknown)
+    if layout.unlocated_kinks:
+        return Kinks(radius=0.0, on={}, unknown=layout.unlocated_kinks)
     if not layout.sizes:  # the objective has no kinks
         return Kinks(places=np.zeros(0, int))
 

@@ -33,7 +33,7 @@ def is_legacy_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:
 
 
 def is_resuming_legacy_run() -> bool:
-    """Apply `is_legacy_checkpoint` to the checkpoint of the current call, for code that does not see the call's options."""
+    """Apply `is_legacy_checkpoint` to the current call's checkpoint, for code that does not see its options."""
     with current_job() as job:
         return is_legacy_checkpoint(job.options.get("checkpoint"))
 

@@ -43,7 +43,7 @@ class Drawn(NamedTuple):
 
 
 class FixedGraph(eqx.Module):
-    """The same graph in every state: one of `FIXED_GRAPH_NAMES`, or a matrix G. One with a cycle is rejected with `InputError`."""
+    """The same graph in every state: one of `FIXED_GRAPH_NAMES`, or a matrix G. A cycle raises `InputError`."""
 
     edges: tuple[tuple[bool, ...], ...] = eqx.field(static=True)
     order: tuple[int, ...] = eqx.field(static=True)

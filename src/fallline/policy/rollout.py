@@ -94,7 +94,7 @@ def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Ar
 def _advance_episode(
     environment: Environment, act: ChooseAction, dtype: DTypeLike, episode_state: _EpisodeState, randomness: PyTree
 ) -> tuple[_EpisodeState, tuple[Array, Array, PyTree]]:
-    """Take one step of one episode. Return its new `_EpisodeState` state, and the action, the reward and the policy's notes.
+    """Take one step of one episode. Return its new `_EpisodeState`, the action, the reward and the policy's notes.
 
     `randomness` is the pair of the environment's key and the policy's noise. An episode that has ended stays as it is,
     and earns 0. `select_tree(flag, a, b)` selects between two pytrees.
@@ -323,7 +323,7 @@ class EpisodeSolver(Solver):
     def make_next_state_fields(
         self, problem: EpisodeProblem, state: State, x: PyTree, *played_episodes: Episodes
     ) -> dict[str, PyTree]:
-        """Return the fields that every `State` has, after a step to `x` for which the episodes `played_episodes` were used.
+        """Return the fields that every `State` has, after a step to `x` that used `played_episodes`.
 
         If the return or the new point is not finite, the old point is kept and the run is marked as diverged.
         """

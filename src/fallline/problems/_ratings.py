@@ -196,7 +196,10 @@ def read_ratings(table: Table, names: tuple[str, ...]) -> Ratings:
     )
 
     # `reading` is the account of the file that is shown to the user.
-    content = f"{format_count(len(mean_ratings), 'rating')} of {format_count(len(items), 'item')} by {format_count(len(users), 'user')}"
+    content = (
+        f"{format_count(len(mean_ratings), 'rating')} of {format_count(len(items), 'item')} "
+        f"by {format_count(len(users), 'user')}"
+    )
     reading = dataclasses.replace(reading, content=content).with_notes(
         f"the users are in {user_column}, the items in {item_column} and the ratings in {rating_column} "
         "(--option ratings=USER,ITEM,RATING names other columns, and ratings=false reads a matrix)"

@@ -86,7 +86,10 @@ def coded_diffraction(
         image, reading = load_image(source, is_color=False, max_pixels=max_pixels)
         readings.append(reading)
     elif suffix != ".npz":
-        kinds = f"an image ({', '.join(IMAGE_SUFFIXES)}), a .npz file with masks and magnitudes, or {', '.join(PHOTOGRAPH_NAMES)}"
+        kinds = (
+            f"an image ({', '.join(IMAGE_SUFFIXES)}), a .npz file with masks and magnitudes, "
+            f"or {', '.join(PHOTOGRAPH_NAMES)}"
+        )
         raise InputError("--data", got=source, expected=kinds)
 
     if image is None:

@@ -93,7 +93,9 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     return Instance(
         problem=task.scene,
         start=lambda key: jnp.zeros((*task.labels.shape, len(task.class_names)), jnp.float32),
-        description=f"The land cover of {source}: {len(task.class_names)} classes, {np.count_nonzero(task.labels)} labels.",
+        description=(
+            f"The land cover of {source}: {len(task.class_names)} classes, {np.count_nonzero(task.labels)} labels."
+        ),
         answer="scores of the classes for each pixel; the map has the class with the highest one",
         measure=measure,
         view=view,

@@ -24,7 +24,7 @@ _CHECK_GROUPS = {"hypothesis": "hypotheses", "measured": "checks", "control": "c
 
 
 def draw_claim_figure(method: Entry, claim_evidence: JsonObject) -> str | None:
-    """Draw the figure of one claim as SVG, from its part `claim_evidence` of the evidence. Return None if it has no figure."""
+    """Draw the figure of one claim as SVG, from its part of the evidence. Return None if it has no figure."""
     claim = next((claim for claim in claims_of(method) if claim.name == claim_evidence["name"]), None)
     if claim is None or claim.draw is None or not claim_evidence["measured"]:
         return None

@@ -194,7 +194,7 @@ def format_to_error(number: float, error: float) -> str:
 
 
 class _InverseCurvature(NamedTuple):
-    """The pseudoinverse of a curvature matrix, and the directions of zero curvature as the rows of `flat_directions`."""
+    """The pseudoinverse of a curvature matrix, and its directions of zero curvature as rows of `flat_directions`."""
 
     matrix: np.ndarray
     flat_directions: np.ndarray

@@ -21,7 +21,7 @@ _MAX_RATIO = 4
 
 
 def find_determined_combinations(names: Sequence[str], values: np.ndarray, flat_directions: np.ndarray) -> list[str]:
-    """Return sums or products of parameters, such as `a + b` or `a/b`, that are constant along the rows of `flat_directions`.
+    """Return sums or products of parameters, such as `a + b` or `a/b`, that are constant along the `flat_directions`.
 
     The rows of `flat_directions` are the directions that the data do not determine, at the parameters' `values`.
     """

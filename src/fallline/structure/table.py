@@ -115,7 +115,7 @@ def _read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashabl
 def _refuse_redundant_columns(
     table: Table, correlations: Float[np.ndarray, "d d"], *, require_independent: bool
 ) -> None:
-    """Raise an `InputError` for two proportional columns, and with `require_independent` for any exact linear relation."""
+    """Raise an `InputError` for two proportional columns, and with `require_independent` for any linear relation."""
     proportional_pairs = np.argwhere(np.triu(np.abs(correlations), 1) > _MAX_CORRELATION)
     redundant_columns = []
     if len(proportional_pairs) > 0:

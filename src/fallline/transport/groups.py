@@ -123,11 +123,11 @@ def refined(cost: Cost, a: Array, b: Array, eta: Array, start: Refining, toleran
             """Search along the L-BFGS direction, and add the changes of v and of the column sums to the memory."""
             current = state.here
             gradient = b - current.columns
-            direction = state.memory.times(gradient, preconditioner)
+            direction = state.memory.apply_inverse_hessian(gradient, preconditioner)
             new = climb(kernel, a, b, current, direction)
             return Refining(
                 here=new,
-                memory=state.memory.add(new.v - current.v, new.columns - current.columns),
+                memory=state.memory.add_pair(new.v - current.v, new.columns - current.columns),
                 steps=state.steps + 1,
                 trace=state.trace.at[:, state.steps + 1].set(new.measures(a, b)),
             )

@@ -193,7 +193,7 @@ class AdjacentPieces:
             return np.array([_evaluate_gaps(self.problem, self.point, sides, step) for step in steps])
 
         layout = describe_gaps(self.problem, self.point)
-        is_continuous = np.repeat(layout.names, layout.sizes) != "comparison"
+        is_continuous = np.repeat(layout.operation_names, layout.sizes) != "comparison"
 
         # A gap is a multiple of a slack if their ratio is the same at all steps. Its sign gives the feasible side.
         gaps = probe_gaps(self.gaps > 0)

@@ -109,7 +109,7 @@ class ConstraintSurface:
         self.problem = OnSurface(problem, x, *(array.astype(dtype) for array in arrays))
 
     def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the fields of a certificate (`certificate_fields`), converted from the tangent coordinates to the user's variables.
+        """Return the fields of a certificate, converted from the tangent coordinates to the user's variables.
 
         A tangent coordinate of 1 is a distance of `self.length_unit`, so each field is scaled by the power of length in
         its dimension. The value and the gradient's norm get defaults, and the multipliers are added.

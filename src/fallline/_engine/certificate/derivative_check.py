@@ -23,7 +23,8 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
     """
     if examination.derivative_errors.product > 0.1 * examination.hessian_norm:
         return (
-            f"differences of the gradient are off by {examination.derivative_errors.product:.1e}: a kink at this point, or functions "
+            f"differences of the gradient are off by {examination.derivative_errors.product:.1e}: "
+            "a kink at this point, or functions "
             "too inexact for second derivatives"
         )
     if examination.derivative_errors.product:  # the Hessian itself comes from differences, whose error was just tested
@@ -37,7 +38,10 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
     if examination.machine_epsilon * examination.point_norm > examination.step_tolerance * np.min(
         examination.examined.user_unit
     ):
-        return f"{examination.dtype} does not resolve a point of size {examination.point_norm:.1e} finely enough: shift the origin"
+        return (
+            f"{examination.dtype} does not resolve a point of size {examination.point_norm:.1e} finely enough: "
+            "shift the origin"
+        )
     return (
         f"Hessian and differences of the gradient disagree by {mismatch:.1e}: a kink at this point, or a formula "
         "such as abs(z)**2 at z = 0 that JAX differentiates wrongly (write z.real**2 + z.imag**2)"

@@ -142,12 +142,12 @@ class _NewtonStep(NamedTuple):
 
 
 class _FactorizationEvidence(Evidence):
-    """`certificate_fields` collects the fields of the certificate. Curvatures are in the model's coordinates, so about 1."""
+    """Evidence from factorizations of the Hessian. Curvatures are in the model's coordinates, so about 1."""
 
     _factor: Factor  # of the Hessian, shifted to be positive definite; `curvature` sets it
 
     def __init__(self, model: ActiveSetModel, tolerance: float, curvature_tolerance: float):
-        """Record the first-order fields of the certificate in `certificate_fields`. The curvature is measured on demand.
+        """Record the first-order fields of the certificate. The curvature is measured on demand.
 
         `model` is the quadratic model at the point, along its active bounds and constraints. `model.is_free` masks the
         variables that no bound holds, and `num_active` counts the active constraints.
@@ -432,7 +432,7 @@ class _FactorizationEvidence(Evidence):
         is_flat = not self._proved_curvature
 
         def finds_lower_value() -> bool:
-            """Search along Newton's step. On success, this records the lower point and its `decrease` in `certificate_fields`."""
+            """Search along Newton's step. Record a lower point and its `decrease` in `certificate_fields`."""
             return self._find_lower_value([newton_step / relative_length], self.tolerance)
 
         # In a valley of zeros, the errors of differences promise a gain along the flat direction.

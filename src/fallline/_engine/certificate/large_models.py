@@ -65,7 +65,7 @@ def is_large_network(point: PyTree) -> bool:
 
 
 class GradientAtPoint(NamedTuple):
-    """The value and the gradient at a flat `flat_point`. `machine_epsilon` is the machine epsilon of the coarsest parameter.
+    """The value and the gradient at `flat_point`. `machine_epsilon` is that of the coarsest parameter.
 
     `value_after_step(change)` returns the value at the point plus a vector, which it may overwrite.
     """

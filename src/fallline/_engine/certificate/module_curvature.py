@@ -242,7 +242,7 @@ class _ModuleEvidence(Evidence):
         return 0.0 if gain <= min_gain or (is_short and is_beside_zero) else gain
 
     def _run_lanczos(self, product: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-        """Run Lanczos' method until the sign of the least eigenvalue is clear, and record its bounds in `certificate_fields`.
+        """Run Lanczos' method until the sign of the least eigenvalue is clear, and record its bounds.
 
         `product` multiplies a vector by the Hessian. Return the weights of the Lanczos vectors in the lowest Ritz
         vector. If the Hessian is not finite, return no weights, and set the certificate's field `rayleigh` to NaN.
@@ -273,7 +273,7 @@ class _ModuleEvidence(Evidence):
     def _record_spectrum(
         self, lanczos: Lanczos, failure_probability: float, product_error: float
     ) -> tuple[np.ndarray, bool]:
-        """Record the least Ritz value in `certificate_fields`, and a bound on the eigenvalues that fails with this probability.
+        """Record the least Ritz value, and a bound on the eigenvalues that fails with this probability.
 
         `product_error` is the error of a Hessian–vector product. Return the weights of the Lanczos vectors in the
         lowest Ritz vector, and whether the sign of the least eigenvalue is clear: a converged Ritz value is negative,

@@ -220,7 +220,7 @@ def _newton_by_products(
     gradient_noise: float,
     random: np.random.Generator,
 ) -> tuple[NewtonStep, Calls]:
-    """Take Newton's step by conjugate gradients, orthogonal to the rows of `deflated_rows`, without the Hessian's matrix.
+    """Take Newton's step by conjugate gradients, orthogonal to `deflated_rows`, without the Hessian's matrix.
 
     `spectrum.lower` is a lower bound on λ_min, and `gradient_noise` is the gradient's rounding error. Without
     eigenvectors, the Hessian's relative change is bounded by ‖H(x + step) − H(x)‖ / λ_min. Return the step with what it

@@ -281,7 +281,8 @@ def check_adjacent_pieces(
     if shape in (PieceShape.FLAT, PieceShape.LEVEL):
         reason = "no curvature is negative, but beside a kink the value is flat; higher derivatives decide"
         return Finding(Verdict.SECOND_ORDER_STATIONARY, reason)
-    reason = f"the point is on kinks ({_describe_kinks(examination.kinks)}), and {examination.kink_conditions.unclear or reason}"
+    reason = examination.kink_conditions.unclear or reason
+    reason = f"the point is on kinks ({_describe_kinks(examination.kinks)}), and {reason}"
     return judge_zero_weight_units(examination) or examination.judge_by_values(reason)
 
 
@@ -490,7 +491,8 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
         verdict, reason, _ = judge_negative_curvature(examination, lower.direction, curvature)
         return Finding(verdict, f"units have no weights, {names} are 0, but small ones lower the value: {reason}")
     reason = (
-        f"without the units that have no weights, {names}, this is a local minimum{examination.reason_suffix}; a search found "
+        f"without the units that have no weights, {names}, this is a local minimum{examination.reason_suffix}; "
+        "a search found "
         "no weights for them that lower the value, which proves nothing: remove these units to certify the rest"
     )
     return Finding(Verdict.INCONCLUSIVE, reason)

@@ -136,7 +136,7 @@ def certify_by_spectrum(
 def _settings_with_progress(
     prepared: PreparedProblem, n: int, limits: CertificateLimits, start_time: float
 ) -> Generator[ExaminationSettings]:
-    """Yield the `ExaminationSettings` for tests in `n` variables, while a progress bar is shown and interrupts are caught.
+    """Yield the `ExaminationSettings` for tests in `n` variables, showing progress and catching interrupts.
 
     The dense Hessian is used if its `n` products fit the budget, and else Lanczos' method, which needs a random key.
     The tests call `report_progress` with their progress. It raises `_ExaminationStopped` after an interrupt, or once
@@ -214,7 +214,7 @@ def _examine_reduced(
 def _examine_unconstrained(
     prepared: PreparedProblem, machine_epsilon: float, settings: ExaminationSettings
 ) -> _ExaminationResult:
-    """Test the point of a problem without bounds or constraints. `machine_epsilon` is the machine epsilon of the user's point.
+    """Test the point of a problem without bounds or constraints. `machine_epsilon` is that of the user's point.
 
     A small float32 problem with kinks is traced again in float64, since float32 cannot tell whether a point is on a
     kink. If the function does not allow that, it is tested as it is.

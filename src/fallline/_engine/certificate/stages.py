@@ -315,7 +315,8 @@ class _SpectralEvidence(Evidence):
         # A gain that only rounding errors excuse leaves the verdict open, unless a minimum is proved to be near.
         if self._why_gain_is_negligible is NegligibleGainReason.ROUNDING and not newton.proves_minimum:
             reason = (
-                f"{exam.dtype} does not suffice: rounding errors hide a decrease of {newton.predicted_decrease:.1e} from "
+                f"{exam.dtype} does not suffice: rounding errors hide a decrease of "
+                f"{newton.predicted_decrease:.1e} from "
                 f"{exam.value:.1e}; center and scale the variables"
             )
             if exam.machine_epsilon > 1e-10:  # the precision is below float64
@@ -367,7 +368,10 @@ class _SpectralEvidence(Evidence):
             and self._cached_newton_step is not None
             and self._cached_newton_step.distance_to_minimum > self._kink_distance
         ):
-            reason = f"all curvature is positive{self.confidence_text}, but there is a kink closer than the predicted minimum"
+            reason = (
+                f"all curvature is positive{self.confidence_text}, "
+                "but there is a kink closer than the predicted minimum"
+            )
             return Finding(Verdict.INCONCLUSIVE, reason)
 
         objection = None

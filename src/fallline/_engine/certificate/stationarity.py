@@ -162,7 +162,7 @@ def report_remaining_gain(examination: Examination, gain: float) -> Finding:
 def find_first_order_descent(
     examination: Examination, directions: list[np.ndarray], newton: NewtonStep | None = None, *, has_scale: bool = False
 ) -> DescentStep | None:
-    """Measure the largest significant decrease of first order along the directions `directions`. Return that point, or None.
+    """Measure the largest significant decrease of first order along `directions`. Return that point, or None.
 
     A decrease is of first order as long as it doubles with the step. If `newton` is given, the flat directions that
     Newton's step leaves out are searched too, since the Hessian does not tell what can be gained along them. A short

@@ -56,7 +56,7 @@ def _branch_in_batch(
     usual_result: PyTree,
     arguments: PyTree,
 ) -> tuple[PyTree, PyTree]:
-    """Apply `rarely` to a batch: overwrite `usual_result` with `costly_branch(*arguments)` for the members that need it.
+    """Apply `rarely` to a batch: overwrite `usual_result` with `costly_branch(*arguments)` for members that need it.
 
     This is a rule for `custom_vmap`. `batch_size` is the length of the batch axis. `in_batched` has three pytrees of
     flags,

@@ -168,7 +168,7 @@ class SlackProblem:
         return barrier * (1 / above - 1 / below + _BARRIER_DAMPING * (1.0 * self.is_bounded[0] - self.is_bounded[1]))
 
     def evaluate(self, v: np.ndarray) -> SlackPoint:
-        """Return the `SlackPoint` at v = (x, slacks), with the scaled objective and the scaled violation of each constraint.
+        """Return the `SlackPoint` at v = (x, slacks), with the scaled objective and the constraints' scaled violations.
 
         The value is infinite if v is not finite, and beyond a `keep_feasible` constraint, where the objective is not
         called. The returned v may have other slacks for such constraints, whose positions among the slacks are

@@ -88,7 +88,7 @@ class Incumbent:
         return bool(np.all(np.abs(x - other) <= _SAME_POINT_TOLERANCE * lengths))
 
     def best_result(self, value_slack: float, *, accepts_same_point: bool) -> Solved | None:
-        """Return the solution to report: a certified one within `value_slack` of the best value, if possible a converged one.
+        """Return a certified solution within `value_slack` of the best value, if possible a converged one.
 
         With `accepts_same_point`, a solution at the best point counts too, since a value of 0 leaves no relative slack.
         Without such a solution, return the best point, or else the least infeasible solution, or None.

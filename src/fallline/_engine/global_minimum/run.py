@@ -101,7 +101,7 @@ class _GlobalRun:
         progress_bar: ProgressBar,
         objective: Callable[[Points, Callable[[], bool]], Values] | None,
     ):
-        """Set up a global run of search and proof, whose time counts from `start_time`, a reading of `time.perf_counter`.
+        """Set up a global run of search and proof, whose time counts from `start_time`, read from `time.perf_counter`.
 
         `is_interrupted()` says whether the user has stopped it, and `progress_bar` shows its progress.
         `objective(points, stop)`, if given, evaluates many points at once in the place of the problem.

@@ -148,7 +148,7 @@ def _allowed_multiplier_signs(problem: HostProblem, x: np.ndarray, tolerance: fl
 
 
 def _guess_multipliers(smooth_piece: HostProblem, x: np.ndarray, allowed_signs: np.ndarray) -> np.ndarray:
-    """Guess multipliers of the allowed `allowed_signs` and the right order. With 0, a constraint's kinks have no weight."""
+    """Guess multipliers of the `allowed_signs` and the right order. With 0, a constraint's kinks have no weight."""
     if smooth_piece.constraints is None:
         return np.zeros(0)
     may_be_negative, may_be_positive = allowed_signs[:, : len(smooth_piece.constraints.least)]
@@ -232,7 +232,9 @@ def _hinges_are_maxima(relaxation: Relaxation, x: np.ndarray, state: RelaxationS
     for point in draw_nearby_points(relaxation.problem, x, _FAR_PROBE_DISTANCE * variable_sizes_of(x)):
         probes.append((point, offset_sizes * layout.max_per_kink(random.random(layout.size))))
     gaps = np.array([relaxation.offset_gaps(point, state, offsets) for point, offsets in probes])
-    excesses = np.array([relaxation.offset_gaps(point, state, offsets, "excesses") for point, offsets in probes])
+    excesses = np.array(
+        [relaxation.offset_gaps(point, state, offsets, "comparison_margins") for point, offsets in probes]
+    )
     is_far_from_switch = ~location.is_on_kink & (np.abs(excesses[0]) > _FAR_PROBE_DISTANCE * np.ptp(excesses, axis=0))
 
     # Fit gap = factor · excess by least squares, with a factor that is not negative.

@@ -98,7 +98,9 @@ class _FunctionWithKinks:
         """Return the derivative of `cotangent` · outputs with respect to the value of each entry's kink."""
         count = int(self.layout.kink_of_entry[-1]) + 1
         parameters = self._with_offsets(self.program_parameters(state, cotangent), offsets)
-        weights = self.function.derive_function(Compiled, _ProgramMethod(self.program, "weights"), parameters, count)
+        weights = self.function.derive_function(
+            Compiled, _ProgramMethod(self.program, "kink_weights"), parameters, count
+        )
         return weights.values_without_derivatives(x)[self.layout.kink_of_entry]
 
     def offset_gaps(self, x: np.ndarray, state: RelaxationState, offsets: np.ndarray, output: str) -> np.ndarray:
@@ -369,7 +371,7 @@ class Relaxation:
     def offset_gaps(
         self, x: np.ndarray, state: RelaxationState, offsets: np.ndarray, output: str = "gaps"
     ) -> np.ndarray:
-        """The "gaps" or "excesses", where the value of each kink is raised by the offset of its entries."""
+        """The "gaps" or "comparison_margins", where the value of each kink is raised by the offset of its entries."""
         parts = zip(self._split_state(state), np.split(offsets, self._part_ends), strict=True)
         return np.concatenate(
             [part.offset_gaps(x, part_state, part_offsets, output) for (part, part_state), part_offsets in parts]

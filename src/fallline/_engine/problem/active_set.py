@@ -192,7 +192,7 @@ class ActiveSetModel:
         return rises_inside & (gain <= _NEGLIGIBLE_CHANGE * abs(self.value))
 
     def _whiten(self, gram_factor: np.ndarray) -> None:
-        """Set `self.whitening_basis` to coordinates in which JᵀJ is the identity, unless the Jacobian J is nearly singular.
+        """Set `whitening_basis` to coordinates in which JᵀJ is the identity, unless the Jacobian J is nearly singular.
 
         `gram_factor` is a matrix R with RᵀR = JᵀJ, for the free variables. With its column norms D and the SVD R D⁻¹ =
         U S Vᵀ, the basis is D⁻¹ V S⁻¹. This also sets `jacobian_error` and `jacobian_condition`, both for J with unit

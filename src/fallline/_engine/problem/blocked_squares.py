@@ -38,7 +38,7 @@ class Blocks(NamedTuple):
 def _sum_over_blocks(
     blocks: Blocks, x: PyTree, block_sums: Callable[[Callable[[Array], Array], Array], Array]
 ) -> Array:
-    """Add up `block_sums(residuals, flat_x)` over all blocks of `POINTS_PER_BLOCK` data points, and return the total as a flat vector.
+    """Sum `block_sums(residuals, flat_x)` over all blocks of `POINTS_PER_BLOCK` data points, as a flat vector.
 
     `residuals` maps a flat point to the residuals of one block. `blocks.problem` is the fit traced at the length of a
     block, and `blocks.data` has the full arrays, by the names of the fields that they replace.

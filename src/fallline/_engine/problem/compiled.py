@@ -152,7 +152,7 @@ class Compiled(Function):
         size: int | None = None,
         template: PyTree = None,
     ) -> Compiled:
-        """Return the function `output(problem, x)` as a new instance of `function_class`, with this one's variables and bounds.
+        """Return `output(problem, x)` as a new instance of `function_class`, with this function's variables and bounds.
 
         Its x is a flat vector, unless `template` gives a pytree structure. `size` is the length of its output. Without
         a `size`, the output is described as this function's is: by the same length, padding, `is_scalar` and

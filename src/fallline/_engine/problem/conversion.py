@@ -273,7 +273,7 @@ def _compile_objective(
     upper: np.ndarray,
     needs_factor: bool,
 ) -> Scalar:
-    """Compile the `traced_problem` form of the user's `declared_problem` problem to the objective that the host solvers minimize.
+    """Compile `traced_problem`, the traced form of the user's `declared_problem`, to the host solvers' objective.
 
     It becomes a sum of squares if it is one and its Jacobian fits into memory, and otherwise a scalar function. `x` is
     the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
@@ -338,7 +338,7 @@ def _compile_objective(
 
 def _count_residuals(traced_problem: Residuals) -> int:
     """The number of real residuals."""
-    results = traced_problem.model.results  # type: ignore[attr-defined]
+    results = traced_problem.model.output_types  # type: ignore[attr-defined]
     if traced_problem.targets is None:
         return trees.flat_size(results)
     is_complex = jnp.iscomplexobj(results[0]) or jnp.iscomplexobj(traced_problem.targets)
@@ -373,7 +373,7 @@ def _pad_data(declared_problem: Residuals, traced_problem: Residuals, x: PyTree,
 def _resize_data(
     declared_problem: Residuals, traced_problem: Residuals, x: PyTree, rebuild: _Rebuild, length: int
 ) -> Residuals:
-    """Return the `traced_problem` fit with its data cut to `length` points, or padded to it by repeating the last point.
+    """Return the traced fit with its data cut to `length` points, or padded to it by repeating the last point.
 
     That is safe only if the model provably treats each point separately. Otherwise `traced_problem` itself is returned.
     `declared_problem` is the fit as the user gave it, which is traced again at the new length, at the point `x`.

@@ -36,7 +36,7 @@ def full_precision() -> contextlib.AbstractContextManager[None]:
 
 @dataclasses.dataclass(frozen=True)
 class ProblemSpec:
-    """The arguments of `minimize` that state a problem. A point beyond its bounds is moved to them if it `may_clip_start`."""
+    """The arguments of `minimize` that state a problem. With `may_clip_start`, a point is clipped to its bounds."""
 
     problem: Problem | Callable[..., PyTree]
     x0: PyTree
@@ -129,7 +129,7 @@ def _can_be_compiled(constraints: Constraints) -> bool:
 
 @contextlib.contextmanager
 def open_host_problem(spec: ProblemSpec, *, may_use_float64: bool = True) -> Generator[HostProblem]:
-    """Provide the `HostProblem` in a `with` block. If it `may_use_float64`, JAX has 64 bits there for a point in float64.
+    """Provide the `HostProblem` in a `with` block. With `may_use_float64`, JAX has 64 bits there for a float64 point.
 
     A function that works only in float32, or would compute something else in 64 bits, stays in 32.
     """

@@ -70,7 +70,7 @@ class BoxBounds(NamedTuple):
         )
 
     def improve_affine_bounds(self, boxes: np.ndarray, affine_minimum: np.ndarray, gradient: np.ndarray) -> None:
-        """Take over new affine bounds for some boxes, where their minimum `affine_minimum` is higher than the old one."""
+        """Take over new affine bounds for some boxes, where their `affine_minimum` is higher than the old one."""
         is_better = affine_minimum > self.affine_minimum[boxes]
         boxes = boxes[is_better]
         self.affine_minimum[boxes] = affine_minimum[is_better]

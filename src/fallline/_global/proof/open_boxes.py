@@ -43,7 +43,7 @@ class OpenBoxes:
         return self.count + count <= self._capacity
 
     def take(self, count: int, *, largest_first: bool) -> BoxBatch:
-        """Remove and return up to `count` open boxes: those with the lowest bounds, or with `largest_first` the largest ones.
+        """Remove and return up to `count` open boxes: those of lowest bound, or with `largest_first` the largest.
 
         The open boxes are the first `self.count` rows of `_table`. The largest are those of the least depth, the number
         of bisections.

@@ -34,7 +34,7 @@ class Operand(NamedTuple):
 
 
 class ScheduleStep(NamedTuple):
-    """An operation on `num_nodes` nodes. `constants` are the values of constants, or the offsets of linear combinations."""
+    """An operation on `num_nodes` nodes. `constants` are constants' values, or the offsets of linear combinations."""
 
     operation: str
     parameter: float

@@ -313,7 +313,7 @@ class MinimizeStages:
             raise StopIteration
 
     def _count_step(self, state: OptimizeResult | None) -> bool:
-        """Count a step to the iterate `last_iterate`, and call the user's callback. Return whether that ends the run."""
+        """Count a step to `last_iterate`, and call the user's callback. Return whether that ends the run."""
         self.steps += 1
         if self._iterates is not None:
             self._iterates.append(self.last_iterate.x.copy())
@@ -427,7 +427,7 @@ class MinimizeStages:
     # ---- the end -----------------------------------------------------------------------------------
 
     def result_after_early_stop(self, ending: Ending) -> OptimizeResult:
-        """Return the last iterate `self.last_iterate` as the result, after a stage was ended early. It has no certificate.
+        """Return `last_iterate` as the result, after a stage was ended early. It has no certificate.
 
         `ending` is `INTERRUPTED` if the user's callback has ended it. Otherwise the limit on the function calls has.
         """

@@ -36,7 +36,7 @@ def check_supported(label: str, optax_state: PyTree) -> None:
 
 
 def initial_lookahead_params(optax_state: PyTree, x: PyTree) -> PyTree | None:
-    """Return the pair of fast and slow weights at `x` if `optax_state` is the state of `optax.lookahead`, and else None."""
+    """Return the pair of fast and slow weights at `x` if `optax_state` is that of `optax.lookahead`, else None."""
     if isinstance(optax_state, optax.LookaheadState):
         return optax.LookaheadParams(trees.copy_tree(x), trees.copy_tree(x))
     return None

@@ -290,7 +290,7 @@ def _compute_updates(
     optax_state: PyTree,
     extra_arguments: Mapping[str, PyTree],
 ) -> tuple[PyTree, PyTree, PyTree, Calls]:
-    """Call the update of an Optax transformation from its state `optax_state`, with all the keyword arguments that it takes.
+    """Call the update of an Optax transformation from `optax_state`, with all the keyword arguments that it takes.
 
     `value` and `gradient` are those of `objective` at `x`, and `extra_arguments` has further arguments that the update
     declares. Return `x` in the form that Optax gets, the updates in that form, Optax's new state, and the calls of the
@@ -400,7 +400,7 @@ def _takes_any_keyword(parameters: Mapping[str, inspect.Parameter]) -> bool:
 
 
 class _PointConverter:
-    """Converts points like `template` to the form that Optax gets: with `splits_complex`, complex leaves become pairs."""
+    """Converts points like `template` to the form for Optax: with `splits_complex`, complex leaves become pairs."""
 
     def __init__(self, template: PyTree, splits_complex: bool):
         self.template = template

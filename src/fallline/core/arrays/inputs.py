@@ -199,7 +199,7 @@ def masked_to_nan(value: PyTree) -> PyTree:
 
 
 def as_unrounded_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree:
-    """Turn each list of numbers into an array, nested lists too; with `converts_pandas`, pandas objects and their like too."""
+    """Turn each list of numbers into an array, nested lists too; with `converts_pandas`, pandas-like objects too."""
 
     def convert(leaf: PyTree) -> PyTree:
         if _is_list_of_numbers(leaf) or isinstance(leaf, np.ma.MaskedArray):
@@ -214,7 +214,7 @@ def as_unrounded_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree
 
 
 def as_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree:
-    """Turn each list of numbers, and with `converts_pandas` each pandas object, into an array in the precision of the run."""
+    """Turn each list of numbers, and with `converts_pandas` each pandas object, into an array in run precision."""
     return cast_to_run_precision(as_unrounded_arrays(tree, converts_pandas=converts_pandas))
 
 

@@ -63,7 +63,7 @@ def reporting_damaged_file(path: Path) -> Generator[None]:
 
 
 def require_content(condition: object, expected: str) -> None:
-    """Raise `ValueError` unless a condition on a file's content holds. A surrounding `reporting_damaged_file` names the file."""
+    """Raise `ValueError` unless `condition` holds. A surrounding `reporting_damaged_file` names the file."""
     if not condition:
         raise ValueError(f"expected {expected}")
 

@@ -114,9 +114,9 @@ class VerifiedCheckpoint:
         for i, name in enumerate(plan.record):
             rows[:, i] = saved.history.get(name, np.nan)
 
-        # Record number k belongs to step k · every. `plan.best` is the column whose lowest record is always kept.
+        # Record number k belongs to step k · every. The record with the lowest first metric is always kept.
         record_numbers = saved.history["step"] // saved.about["every"]
-        history = History.from_table(record_numbers, rows, plan.best(self._setup.problem))
+        history = History.from_table(record_numbers, rows, plan.best_metric_column(self._setup.problem))
         return restore_leaves(self._arrays, initial_carry), history, saved.seconds
 
     def _raise_mismatch(self, part: str) -> NoReturn:

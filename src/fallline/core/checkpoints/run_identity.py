@@ -90,7 +90,7 @@ def build_identity_header(setup: RunSetup) -> dict[str, Any]:
 def _options_at_default(setup: RunSetup) -> list[str]:
     """Return those of the options "stop" and "record" that have their default value in this run."""
     default_rule = setup.solver.stopping()
-    default_names = [] if default_rule is None else [rule.describe() for rule in default_rule.leaves()]
+    default_names = [] if default_rule is None else [rule.describe() for rule in default_rule.alternatives()]
 
     options = []
     if list(setup.names) == default_names:

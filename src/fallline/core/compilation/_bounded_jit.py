@@ -26,7 +26,7 @@ CompilerOptions = Mapping[str, bool | int]
 
 
 class JitVariant:
-    """A copy of a function, jitted with XLA's default options (`default_jit`) and with the `custom_jit` ones, from one trace."""
+    """A function traced once, and jitted with XLA's default options (`default_jit`) and with ours (`custom_jit`)."""
 
     def __init__(self, fn: Callable[..., Any], static: tuple[str, ...], donate: str | tuple[str, ...] | None):
         @functools.wraps(fn)

@@ -42,7 +42,7 @@ _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at 
 def trainable_parameters(
     module: Module, argument: str = "model", *, includes_frozen: bool = False
 ) -> dict[str, Tensor]:
-    """Return the parameters that require a gradient, by name; with `includes_frozen`, all floating ones. Tied ones appear once.
+    """Return the trainable parameters by name; with `includes_frozen`, all floating ones. Tied ones appear once.
 
     **Raises:** `InputError`, which names `argument`, if there are none, and for lazy, complex or sharded ones.
     """
@@ -273,7 +273,7 @@ class TorchModel(Model):
             yield
 
     def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
-        """Return the loss as a scalar tensor, or another `function` in its place. It must be called inside `using_parameters`."""
+        """Return the loss as a scalar tensor, or another `function` in its place. Call it inside `using_parameters`."""
         try:
             value = (function or self.loss_function)(self.module, self._prepare_batch(batch))
         except self._torch.OutOfMemoryError:
@@ -303,7 +303,7 @@ class TorchModel(Model):
             return float(value.detach()), gradient
 
     def flat_gradient_of(self, value: Tensor, *, retain: bool = False) -> Vector:
-        """Return the gradient of a scalar tensor that was computed inside `using_parameters`. `retain` keeps autograd's graph."""
+        """Return the gradient of a scalar computed inside `using_parameters`. `retain` keeps autograd's graph."""
         if not value.requires_grad:
             return self.zeros()
         if not self._has_reentrant_checkpoint(value):

@@ -21,7 +21,7 @@ _MEASURING = contextvars.ContextVar("is_measuring", default=False)
 
 
 def is_in_library_call() -> bool:
-    """Whether the present call of PyTorch is one of ours, inside `preserving_random_state`, and no part of a training."""
+    """Whether this call of PyTorch is one of ours, inside `preserving_random_state`, and no part of a training."""
     return _MEASURING.get()
 
 

@@ -185,7 +185,7 @@ def _convert(shape: Shape, x: Array, dtype: Any = None, **_: object) -> Array:
 def _convolution(
     shape: Shape, x: Array, kernel: Array, bias: Array | None, stride: Sizes, padding: Sizes, *other_arguments: Any
 ) -> Array:
-    """Translate a convolution. `other_arguments` are its dilation, whether it is transposed, its output padding and groups."""
+    """Translate a convolution. `other_arguments` are its dilation, transposed flag, output padding and groups."""
     dilation, is_transposed, _, groups = other_arguments
     if is_transposed:
         raise NotImplementedError("a transposed convolution")
@@ -210,7 +210,7 @@ def _broadcast_over_channels(numbers: Any, x: Array) -> Any:
 def _batch_norm(
     shape: Shape, x: Array, scale: Any, shift: Any, mean: Any, variance: Any, *other_arguments: Any
 ) -> Array:
-    """Translate a batch normalization by running statistics. `other_arguments` begin with `training`, and end with epsilon."""
+    """Translate a batch normalization by running statistics. `other_arguments` run from `training` to epsilon."""
     if mean is None or other_arguments[0] is True:
         raise NotImplementedError("statistics of the input")
     factor = (1 if scale is None else scale) / np.sqrt(variance + other_arguments[-1])

@@ -49,7 +49,7 @@ def row_count(data: PyTree) -> int:
 
 
 def choose_block_size(data: PyTree, x: PyTree, batch_size: int, *, num_parallel_blocks: int = 1) -> int:
-    """Choose the number of rows in a block: a multiple of `batch_size` of which `num_parallel_blocks` blocks fit in memory."""
+    """Choose the rows per block: a multiple of `batch_size` of which `num_parallel_blocks` blocks fit in memory."""
     row_entries = sum(math.prod(np.shape(a)[1:]) for a in jax.tree.leaves(data))
     rows = min(_BLOCK_ENTRIES // max(row_entries, 1), _BLOCK_WORK // max(trees.flat_size(x), 1))
     return batch_size * max(1, rows // (num_parallel_blocks * batch_size))
@@ -73,7 +73,7 @@ def _golden_ratio_stride(num_rows: int) -> int:
 
 
 def _stride_multiples(stride: int, num_rows: int, block_rows: int) -> Int[Array, "blocks block"]:
-    """Return 0, 1, 2, … times `stride` modulo `num_rows`, in whole blocks. The last is filled up with the first numbers."""
+    """Return 0, 1, 2, … times `stride` modulo `num_rows`, in whole blocks. The last is padded with the first ones."""
     # The products need 64 bits, so they are taken on the host.
     block_starts = np.int32(np.arange(0, num_rows, block_rows) * stride % num_rows)
     offsets = np.int32(np.arange(block_rows) * stride % num_rows)
@@ -86,7 +86,7 @@ def _take_rows(data: PyTree, indices: Int[Array, " block"]) -> PyTree:
 
 
 def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, " rows"]:
-    """Compute `compute_losses(data)`, the loss of each row, in blocks of `block_rows` rows, so that the memory is bounded.
+    """Compute `compute_losses(data)`, the loss of each row, in blocks of `block_rows` rows, to bound memory.
 
     In reverse-mode differentiation, each block is recomputed instead of stored.
     """
@@ -111,7 +111,7 @@ def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, bl
 def gradient_in_blocks(
     compute_losses: Callable[[PyTree, PyTree], Array], x: PyTree, data: PyTree, block_rows: int
 ) -> tuple[Float[Array, ""], PyTree]:
-    """Compute the mean of `compute_losses(x, data)` over all rows and its gradient, in blocks of `block_rows` rows to bound memory.
+    """Compute the mean of `compute_losses(x, data)` over all rows and its gradient, in blocks of `block_rows` rows.
 
     For complex leaves the gradient is the conjugate of JAX's, which makes it the direction of steepest ascent.
     """

@@ -72,7 +72,7 @@ class BatchReader:
         return [batch for batch, _ in self._ready if batch is not _END_OF_BATCHES][:count]
 
     def seek(self, position: Any) -> bool:
-        """Move the loader to a position from a checkpoint, and return whether that was possible. Call it before `next_batch`.
+        """Move the loader to a stored position, and return whether that was possible. Call it before `next_batch`.
 
         A position is a dictionary with one key, which says how it is restored: "index" into a sequence, the state of
         the "loader", or the state of its "iterator". It is None for a loader that cannot tell its position.

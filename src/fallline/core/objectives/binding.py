@@ -276,7 +276,7 @@ def _bind_finite_sum(
         )
         inputs.check_no_nan("loss", consts[rows])
 
-        outputs = programs[rows].results
+        outputs = programs[rows].output_types
         if not _is_one_real_array(outputs, shape=(rows,)):
             got = ", ".join(map(trees.describe_array, outputs))
             raise InputError(
@@ -394,7 +394,7 @@ def _is_installed(module: str | None) -> bool:
 def check_against_plain_call(
     user_problem: Problem, traced_problem: Problem, x: PyTree, rebuild: Callable[..., Any]
 ) -> None:
-    """Refuse an objective whose traced program (`traced_problem`) computes something else than the user's (`user_problem`).
+    """Refuse an objective whose `traced_problem` computes something else than `user_problem`.
 
     JAX compiles each operation of a plain call on its own, so only a function that tracing can change is compared.
     """

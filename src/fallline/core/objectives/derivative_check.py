@@ -106,7 +106,8 @@ def _raise_wrong_derivative(
     objective: HostObjective, name: str, index: int, derivative: Vector, estimate: float
 ) -> NoReturn:
     """Report that the entry `index` of the user's "gradient" or "hvp" differs from its finite-difference estimate."""
-    got = f"{derivative[index]:.6g} for {objective.flattener.coordinate_name(index)} near x0, from {objective.functions.label(name)}"
+    coordinate = objective.flattener.coordinate_name(index)
+    got = f"{derivative[index]:.6g} for {coordinate} near x0, from {objective.functions.label(name)}"
     differenced = "value" if name == "gradient" else "gradient"
     raise InputError(name, got, expected=f"{estimate:.6g}, as differences of the {differenced} show")
 

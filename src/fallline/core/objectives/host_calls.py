@@ -24,7 +24,7 @@ __all__ = ["call_on_host", "pure_host_callback", "recording_callback_error", "re
 def call_on_host(
     function: Callable[..., Any], output_length: int, *vectors: Float[Array, " n"], user_functions: tuple[Any, ...]
 ) -> Float[Array, " length"]:
-    """Call a Python function from compiled code. It gets the vectors as NumPy's float64, and returns `output_length` numbers.
+    """Call a Python function from compiled code. It gets float64 NumPy vectors and returns `output_length` numbers.
 
     The result has the vectors' dtype. `user_functions` are the user's functions inside `function`, which a checkpoint's
     fingerprint of the run must cover.
@@ -107,7 +107,7 @@ _host_errors: deque[BaseException] = deque(maxlen=16)
 
 @contextmanager
 def recording_callback_error() -> Generator[None]:
-    """Remember an error that a callback raises in this block, so that `reraising_callback_errors` can raise it again."""
+    """Remember an error that a callback raises in this block, so that `reraising_callback_errors` can reraise it."""
     try:
         yield
     except BaseException as error:

@@ -62,7 +62,7 @@ class Calls(eqx.Module):
 
     @property
     def oracles(self) -> tuple[str, ...]:
-        """The names of the counted oracles: those of `DEFAULT_ORACLE_COSTS`, then others. (JAX sorts the keys of a dictionary.)"""
+        """The counted oracles: those of `DEFAULT_ORACLE_COSTS`, then others. (JAX sorts dictionary keys.)"""
         return (*DEFAULT_ORACLE_COSTS, *(name for name in self.counts if name not in DEFAULT_ORACLE_COSTS))
 
     @accepts_weights
@@ -122,7 +122,7 @@ def true_counts_as_floats(calls: Calls, overflows: Int[Array, " oracles"], dtype
 
 
 def saturate_overflowed_counts(calls: Calls, solver_calls: Calls, overflows: Int[Array, " oracles"]) -> Calls:
-    """Replace each count that has overflowed by the largest int32. `overflows` counts the overflows of the calls `solver_calls`."""
+    """Replace each overflowed count by the largest int32. `overflows` counts the overflows of `solver_calls`."""
     has_overflowed = {name: overflows[i] > 0 for i, name in enumerate(sorted(solver_calls.counts))}
     capped = {}
     for name, count in calls.counts.items():
@@ -142,7 +142,7 @@ def true_counts_as_integers(calls: Calls, laps: Int[ArrayLike, "*runs oracles"])
 def complete_oracle_costs(
     weights: Mapping[str, float], default_costs: Mapping[str, float] = DEFAULT_ORACLE_COSTS
 ) -> dict[str, float]:
-    """Check the user's `weights`, the costs of one call by oracle, and complete them with the defaults in `default_costs`.
+    """Check the user's `weights`, the costs of one call by oracle, and complete them with `default_costs`.
 
     **Raises:** `InputError` for a name that is no oracle, or a weight that is not a number of at least 0.
     """

@@ -20,7 +20,7 @@ class History:
     """
 
     def __init__(self, first_records: np.ndarray, best_column: int | None = None, max_records: int = MAX_RECORDS):
-        """Start a history with the records `first_records`, of shape (records, quantities) or (records, runs, quantities).
+        """Start a history with `first_records`, of shape (records, quantities) or (records, runs, quantities).
 
         At most `max_records` evenly spaced records are kept. `best_column` is the index of a quantity whose lowest
         record is kept in any case, for each run, or None.

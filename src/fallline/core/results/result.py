@@ -84,7 +84,7 @@ class Result:
 
 
 def warn_if_diverged(status: Status) -> None:
-    """Warn if a run, or any run of a batch, has diverged. Runs inside a block `suppress_divergence_warnings()` give no warning."""
+    """Warn if a run, or any run of a batch, has diverged. It is silent inside `suppress_divergence_warnings()`."""
     if _is_trial.get() or is_traced(status):
         return
 

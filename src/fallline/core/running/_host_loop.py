@@ -181,7 +181,7 @@ class HostLoop:
             self._call_back(self._get_view())
 
     def _synchronize(self, *, is_last: bool) -> bool:
-        """Agree with the other processes whether to stop, setting `stop_reason`, and return whether a checkpoint is due."""
+        """Agree with the other processes on `stop_reason`, and return whether a checkpoint is due."""
         is_due = self._checkpoint_manager is not None and self._checkpoint_manager.is_due()
         reason, is_due = self._hosts.max_over_processes(int(self.job.reason_to_stop() or 0), is_due)
         if reason and not is_last:

@@ -247,7 +247,7 @@ class _StopFlags(TypedDict):
 
 
 def stop_flags() -> _StopFlags:
-    """`current_stop_reason` as fields of a result: whether the call was stopped, and whether its time limit did that."""
+    """`current_stop_reason` as fields of a result: whether the call was stopped, and whether by its time limit."""
     return {"interrupted": current_stop_reason() is not None, "out_of_time": current_stop_reason() is Ending.BUDGET}
 
 

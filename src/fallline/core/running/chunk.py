@@ -463,7 +463,7 @@ def evaluate_final_point(problem: Problem, state: State) -> tuple[dict[str, Arra
 
 
 class RunOutcome(NamedTuple):
-    """The result of a run without the host. `rule_index` is the index of the stopping rule, and `overflows` as in `Carry`."""
+    """The result of a run without the host. `rule_index` indexes the stopping rules; `overflows` is `Carry.laps`."""
 
     state: PyTree
     metrics: dict[str, Array]

@@ -141,11 +141,11 @@ class RunExecutor:
         # maximum.
         return Solution(
             self._export_model(outcome.state),
-            outcome.measures,
-            Status(outcome.ending, final_step, outcome.test, self.rule_names, self.solver.name),
+            outcome.metrics,
+            Status(outcome.ending, final_step, outcome.rule_index, self.rule_names, self.solver.name),
             final_step,
             history,
-            saturate_overflowed_counts(outcome.calls, outcome.state.calls, outcome.laps),
+            saturate_overflowed_counts(outcome.calls, outcome.state.calls, outcome.overflows),
             state=outcome.state,
             aux=outcome.aux,
         )
@@ -218,7 +218,7 @@ class RunExecutor:
         return state_has_metrics(self.problem, host_state.carry.state) or host_state.step % self._record_interval == 0
 
     def _run_chunks(self, host_state: _HostState, loop: HostLoop, hosts: ProcessTeam, pace: pacing.ChunkPace) -> None:
-        """Run compiled chunks of steps until the run ends or is stopped, and update the run's state `host_state` in place.
+        """Run compiled chunks of steps until the run ends or is stopped, and update `host_state` in place.
 
         `pace.chunk_steps` is the length of the next chunk. In a run over several processes, `hosts.max_over_processes`
         takes the maximum of each number over all of them, so that they agree on the time, on that length, and on taking
@@ -421,7 +421,7 @@ class RunExecutor:
             return resumed.restore_loop_state()
         carry, first_record = self._init_carry(self.x)
         carry = self._confirm_convergence(carry, 0.0)
-        return carry, History(np.asarray(first_record)[None], self.plan.best(self.problem)), 0.0
+        return carry, History(np.asarray(first_record)[None], self.plan.best_metric_column(self.problem)), 0.0
 
     def _init_carry(self, x: PyTree) -> tuple[Carry, Array]:
         leaves, static = self.leaves_and_static

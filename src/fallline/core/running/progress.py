@@ -132,7 +132,7 @@ class ProgressBar:
             self._is_enabled = bool(show) and _has_stderr()
 
     def update(self, step: int, text: str) -> None:
-        """Show the step, and the text `text` beside it."""
+        """Show the step, and `text` beside it."""
         if not self._is_enabled:
             return
         if self._bar is None and time.perf_counter() - self._start < _BAR_DELAY_SECONDS:
@@ -158,11 +158,11 @@ class ProgressBar:
             BarColumn(bar_width=None, table_column=Column(ratio=1)),
             MofNCompleteColumn(),
             TimeRemainingColumn(),
-            TextColumn("{task.fields[words]}", markup=False, table_column=Column(ratio=4, no_wrap=True)),
+            TextColumn("{task.fields[text]}", markup=False, table_column=Column(ratio=4, no_wrap=True)),
         )
         bar = RichProgress(*columns, console=Console(stderr=True), transient=True, expand=True)
         bar.start()
-        return bar, bar.add_task(self._label, total=self._steps, words="")
+        return bar, bar.add_task(self._label, total=self._steps, text="")
 
     def _show_in_cell(self, step: int, words: str) -> None:
         """Show the bar as HTML in a notebook's cell. Rich would need widgets for this, which many notebooks lack."""

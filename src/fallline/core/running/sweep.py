@@ -398,7 +398,7 @@ def _finalize_all_runs(leaves: list[PyTree], carry: Carry, *, static: StaticPart
 
 
 class _RunBatch:
-    """The `num_runs` runs of a sweep, with their solvers, settings and initial points `initial_points` stacked on a leading axis."""
+    """The `num_runs` runs of a sweep, with their solvers, settings and `initial_points` stacked on a leading axis."""
 
     def __init__(self, setup: RunSetup, solver: Solver, settings: Settings, xs: PyTree, count: int):
         self.setup = setup
@@ -466,7 +466,7 @@ class _RunBatch:
         max_records = max(pacing.MAX_RECORDS_PER_CHUNK, min(MAX_RECORDS, _HISTORY_ENTRIES // self.record_size))
         # Each run may need one more record, that of its lowest value.
         can_keep_best = self.num_runs * self.record_size <= _HISTORY_ENTRIES
-        best_column = self.plan.best(self.setup.problem) if can_keep_best else None
+        best_column = self.plan.best_metric_column(self.setup.problem) if can_keep_best else None
         return History(first_record[None], best_column, max_records)
 
     def _collect_results(
@@ -490,7 +490,9 @@ class _RunBatch:
             endings[is_unfinished] = stop_reason
 
         steps = reshape(np.asarray(carry.step))
-        status = Status(reshape(endings), steps, reshape(np.asarray(outcome.test)), setup.names, setup.solver.name)
+        status = Status(
+            reshape(endings), steps, reshape(np.asarray(outcome.rule_index)), setup.names, setup.solver.name
+        )
 
         record_numbers, table = history.numbers_and_rows()  # of shape (records, runs, quantities)
         columns = {name: reshape(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
@@ -499,7 +501,7 @@ class _RunBatch:
         total_calls, cost = self._count_calls(outcome)
         return Sweep(
             setup.rebuild(reshape(outcome.state.x)),
-            reshape(outcome.measures),
+            reshape(outcome.metrics),
             status,
             steps,
             columns,

@@ -40,7 +40,7 @@ class _OuterProduct(NamedTuple):
 
 
 class FactoredGradient:
-    """`gradient(x, row)`, traced at these arguments. A call returns its leaves, each an array or `OuterProductFactors`."""
+    """`gradient(x, row)`, traced at these arguments. A call returns its leaves: arrays or `OuterProductFactors`."""
 
     def __init__(self, gradient: Callable[[PyTree, PyTree], PyTree], x: PyTree, row: PyTree):
         closed = jax.make_jaxpr(gradient)(x, row)

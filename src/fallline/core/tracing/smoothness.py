@@ -127,7 +127,7 @@ class KinkMap(Interpreter[bool]):
         return False
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[bool]) -> list[bool]:
-        """Record the kinks of an equation in `sites` and `kink_names`, and return which of its results vary with the point.
+        """Record the kinks of an equation in `sites` and `kink_names`, and return which results vary with the point.
 
         This interpreter runs on flags instead of arrays: `operands` says for each operand whether it varies.
         """
@@ -246,7 +246,7 @@ def call_name(eqn: jex.JaxprEqn) -> str:
 
 
 def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
-    """List the programs inside an equation, each with flags for the inputs that vary, given `operand_varies` for the operands.
+    """List the programs inside an equation, each with flags for the inputs that vary, given `operand_varies`.
 
     The list is empty for a function that is known to be smooth although its program has operations with kinks.
     """

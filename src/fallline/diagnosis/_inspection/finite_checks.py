@@ -42,8 +42,9 @@ def make_nonfinite_data_sign(name: str, values: np.ndarray, location: str = "") 
 
 
 def make_nonfinite_weights_sign(nonfinite_kinds: Mapping[str, str], *, can_watch: bool = True) -> FaultSign:
-    """Return the sign for parameters that are not finite. `nonfinite_kinds` has "NaN" or "inf" for each of their names."""
-    sentence = f"the weights {format_name_list(list(nonfinite_kinds))} are {' or '.join(sorted(set(nonfinite_kinds.values())))}"
+    """Return the sign for parameters that are not finite. `nonfinite_kinds` has "NaN" or "inf" for each name."""
+    kinds_text = " or ".join(sorted(set(nonfinite_kinds.values())))
+    sentence = f"the weights {format_name_list(list(nonfinite_kinds))} are {kinds_text}"
     tool = "watch" if can_watch else "jax.debug_nans"
     advice = (
         f"go back to finite weights and diagnose those, or train under `{tool}` to see the first such step; "

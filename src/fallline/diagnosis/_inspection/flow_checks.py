@@ -122,14 +122,14 @@ def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affe
 
 
 def _blame_stop_gradient(trace: Trace, stop_gradient_nodes: list[Node], names: list[str]) -> FaultSign:
-    """Return an uncertain sign for the parameters `names`, which the `stop_gradient` nodes `stop_gradient_nodes` cut off.
+    """Return an uncertain sign for the parameters `names`, which the `stop_gradient_nodes` cut off.
 
     The sign becomes a fault if a trial without the stops does better. That trial removes only stops that feed a
     trainable layer. The others produce targets, and training through those would lower the loss to no purpose.
     """
 
     def is_layer(node: Node) -> bool:
-        """Return whether a node applies weights to data (it has `batch_input_paths` in the batch) and passes a gradient."""
+        """Return whether a node applies weights to data (it has `batch_input_paths`) and passes a gradient."""
         has_frozen_weights = any(
             find_producer(operand) in stop_gradient_nodes and not operand.batch_input_paths for operand in node.inputs
         )

@@ -90,7 +90,7 @@ def check_weights_finite(model: PyTree) -> list[FaultSign]:
 
 
 class Inspection:
-    """`signs` grows as the checks run, and `report` gets each at once. `completed_checks` names the checks that were made."""
+    """`signs` grows as the checks run, and `report` gets each at once. `completed_checks` names those made."""
 
     def __init__(self, training: Training, report: Callable[[FaultSign], None]):
         self.training = training
@@ -145,7 +145,7 @@ class Inspection:
                 self._run_check(name, check)
 
     def check_hidden_causes(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
-        """Check the properties whose failure would pass for a wrong hyperparameter. `loss_magnitude` is that of the loss."""
+        """Check the properties whose failure would pass for a wrong hyperparameter."""
         is_torch = isinstance(self.training.model, TorchModel)
         self._run_check(
             properties.UPDATE_CHECK,
@@ -227,7 +227,7 @@ class Inspection:
                 self.completed_checks.append(name)
 
     def explain_nonfinite_batch(self, batch_index: int) -> list[FaultSign]:
-        """Return the cause of a loss or gradient that is not finite on batch `batch_index`: its data, or else an operation.
+        """Return the cause of a non-finite loss or gradient on batch `batch_index`: its data, or else an operation.
 
         The list has one sign. This also clears `is_finite`, which ends the inspection.
         """
@@ -256,7 +256,7 @@ class Inspection:
         return [make_fault_sign("gradient not finite", f"the gradient is not finite on {batch_name}", advice)]
 
     def _has_finite_gradient(self, batch_index: int) -> bool:
-        """Return whether the loss and the gradient of batch `batch_index` are finite. The gradient of batch 0 is kept."""
+        """Return whether the loss and the gradient of batch `batch_index` are finite. Keep batch 0's gradient."""
         loss, gradient = self.training.gradient(self.training.x, batch_index)
         if batch_index == 0:
             self._first_batch_gradient = self.training.own(gradient)

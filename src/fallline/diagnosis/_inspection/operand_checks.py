@@ -1,4 +1,4 @@
-"""Check that a loss function (a `LossFunctionCall`) gets the kind and range of predictions and targets that it expects."""
+"""Check that a loss function (a `LossFunctionCall`) gets predictions and targets of the expected kind and range."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ def _find_text_mask(batch: PyTree) -> np.ndarray | None:
 
 
 def _infer_text_mask(tokens: np.ndarray) -> np.ndarray | None:
-    """Return the mask of `_find_text_mask` from runs of one token that end at least half of the rows; None without those."""
+    """Return the mask of `_find_text_mask` from runs of one token that end at least half of the rows, or None."""
     last_token = np.bincount(tokens[:, -1]).argmax()
     is_trailing = np.cumprod(tokens[:, ::-1] == last_token, axis=1)[:, ::-1].astype(bool)
     lengths = is_trailing.sum(axis=1)
@@ -138,14 +138,14 @@ def _infer_text_mask(tokens: np.ndarray) -> np.ndarray | None:
 def _make_single_example_batch(
     batch: PyTree, shape: tuple[int, ...], row: int, positions: np.ndarray, text_mask: np.ndarray
 ) -> PyTree:
-    """Return a batch of `_NUM_EXAMPLE_COPIES` copies of the example `row`, with only the token `positions`, in that order.
+    """Batch `_NUM_EXAMPLE_COPIES` copies of the example `row`, with only the token `positions`, in that order.
 
     `shape` is (examples, tokens). Arrays of that shape are cut to `positions`, except those of a decoder; other arrays
     with a row per example are only repeated. `text_mask` has the row's positions that are not padding.
     """
 
     def select(path: str, array: PyTree) -> PyTree:
-        """Return the new version of one array. `batch_array_to_numpy` converts it to NumPy, and `convert_to_match` back to its original type."""
+        """Return the new version of one array, computed in NumPy and converted back to its original type."""
         if not array.ndim or len(array) != shape[0]:
             return array
         values = batch_array_to_numpy(array)[[row] * _NUM_EXAMPLE_COPIES]

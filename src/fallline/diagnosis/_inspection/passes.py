@@ -147,7 +147,7 @@ def _make_loss_with_flag(
 
     def loss_with_flag(module: nn.Module, batch: PyTree) -> Tensor:
         assert isinstance(layer, import_torch().nn.Module)
-        setattr(layer, flag, value)  # `TorchModel.at` restores it
+        setattr(layer, flag, value)  # `TorchModel.using_parameters` restores it
         return loss(module, batch)
 
     return loss_with_flag

@@ -94,7 +94,7 @@ def correlate_with_targets(loss_call: LossFunctionCall) -> float:
 
 
 def is_harmful_mode_gap(rise: float, training_loss: float, loss_magnitude: float) -> bool:
-    """Return whether it does harm that evaluation mode raises the loss by `rise`. `loss_magnitude` is the loss of guessing."""
+    """Return whether a `rise` of the loss in evaluation mode does harm. `loss_magnitude` is the loss of guessing."""
     is_large = rise > _LARGE_LOSS_RISE * max(loss_magnitude, training_loss) > 0
     multiplies_loss = training_loss > 0 and rise > max(
         _RISE_FACTOR * training_loss, _MODERATE_LOSS_RISE * loss_magnitude

@@ -256,7 +256,8 @@ def _find_ignored_first_word(texts: Sequence[_LabeledSequence], tokenizer: Token
         return
 
     sentence = (
-        f"in {len(prompts)} examples the token {describe_token(second_last_tokens.pop(), tokenizer)} ends the template, "
+        f"in {len(prompts)} examples the token {describe_token(second_last_tokens.pop(), tokenizer)} "
+        "ends the template, "
         "but the varying token after it is ignored too, so the first word of an answer is never a label"
     )
     advice = "mask one token less: tokenize the prompt without the end token or the space that follows it"
@@ -282,7 +283,8 @@ def _find_equal_output_rows(labels: np.ndarray, model: nn.Module, tokenizer: Tok
     for label, twins in _find_duplicate_frozen_rows(labels, layer):
         name = _name_layer(model, layer)
         sentence = (
-            f"the token {describe_token(label, tokenizer)} is a label, but its row of {name} is frozen and equals those of "
+            f"the token {describe_token(label, tokenizer)} is a label, but its row of {name} is frozen "
+            "and equals those of "
             f"{len(twins)} other tokens, so it can never become the most likely one"
         )
         yield make_fault_sign("token cannot be learned", sentence, _make_unfreeze_advice(name), f"layer {name}")
@@ -309,7 +311,8 @@ def _find_equal_embeddings(tokens: np.ndarray, model: nn.Module, tokenizer: Toke
         if used_twins.size:
             name = _name_layer(model, layer)
             sentence = (
-                f"the input tokens {describe_token(token, tokenizer)} and {describe_token(used_twins[0], tokenizer)} have "
+                f"the input tokens {describe_token(token, tokenizer)} "
+                f"and {describe_token(used_twins[0], tokenizer)} have "
                 f"equal rows in {name}, which is frozen, so the model cannot tell them apart"
             )
             yield make_fault_sign("token cannot be learned", sentence, _make_unfreeze_advice(name), f"layer {name}")

@@ -29,7 +29,7 @@ _MIN_PROBABILITY = 1e-7  # the smallest one in float32 that differs from 1 when 
 
 
 class ConstantPredictionLoss(NamedTuple):
-    """An `estimate` of the loss of the best constant prediction, between `lower_bound` and `upper_bound`. By default it is unknown."""
+    """An `estimate` of the loss of the best constant prediction, with bounds. By default it is unknown."""
 
     estimate: float = math.nan
     lower_bound: float = -math.inf

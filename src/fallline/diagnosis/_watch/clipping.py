@@ -59,7 +59,7 @@ class ManualClippingDetector:
         self._norms_after_backward = None
 
     def detect_clipping(self, models: Iterable[nn.Module]) -> bool:
-        """Return whether the user's own code seems to have clipped the gradients since `record_gradient_norms` measured them.
+        """Return whether the user's own code seems to have clipped the gradients since `record_gradient_norms`.
 
         Clipping brings gradients of different norms down to the same norm, so this shrinkage is compared with the
         previous one, in both the Euclidean and the maximum norm. The call consumes the measurement, and stores the new
@@ -88,7 +88,10 @@ class ManualClippingDetector:
 
 
 class ClipOrderCheck:
-    """Checks that a clip comes once, between the last backward pass and the step. `clip_source_line` is the user's that clips."""
+    """Checks that a clip comes once, between the last backward pass and the step.
+
+    `clip_source_line` is the line of the user's code that clips.
+    """
 
     def __init__(self) -> None:
         self.clip_source_line = ""

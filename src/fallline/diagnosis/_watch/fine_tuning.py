@@ -38,7 +38,7 @@ _MIN_STEPS_WITHOUT_GRADIENT = (
 
 
 class FineTuningChecks:
-    """Follows the model that a loop trains. `example_text` is its first example as text, where a tokenizer is at hand."""
+    """Follows the model that a loop trains. `example_text` is its first example as text, if there is a tokenizer."""
 
     def __init__(self, tokenizer: Tokenizer | None):
         self.tokenizer = tokenizer

@@ -81,7 +81,7 @@ class TorchLoopHooks:
         self._wrap_functions()
 
     def _register_global_hooks(self) -> None:
-        """Hook into the forward pass of every module and the step of every optimizer. `_cleanup_stack` collects the clean-up."""
+        """Hook into the forward pass of every module and the step of every optimizer. `_cleanup_stack` undoes it."""
         # Silence PyTorch's warning about these global hooks. The new filter is the first in the list.
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
         self._cleanup_stack.callback(_remove_warning_filter, warnings.filters[0], warnings.filters)

@@ -330,7 +330,7 @@ class LoopWatcher:
             self._report_sign(self._withheld_signs.pop(0))
 
     def _begin_training(self, *, check_previous_training: bool) -> None:
-        """Reset the checks for another model. With `check_previous_training`, the training so far is checked for a stall."""
+        """Reset the checks for another model. With `check_previous_training`, first check for a stall."""
         self.loss_history.begin_training(check_previous_training)
         self._replay_probes.reset()
         self._update_checks = UpdateChecks()

@@ -94,7 +94,7 @@ class LossHistory:
         self._may_have_constant_targets = True
 
     def begin_training(self, check_previous_training: bool) -> None:
-        """Begin the losses of another model. With `check_previous_training`, remember whether the last training has stalled."""
+        """Begin the losses of another model. With `check_previous_training`, remember whether the last one stalled."""
         if check_previous_training:
             self._earlier_stalls = list(self.find_stalled_trainings())
         self._training_start_index = len(self.values)

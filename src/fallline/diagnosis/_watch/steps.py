@@ -70,7 +70,7 @@ class OptimizerTracker:
     """Follows one optimizer without keeping it alive. `num_steps` is the number of its steps."""
 
     def __init__(self, optimizer: Optimizer, *, search_for_schedulers: bool):
-        """Start to follow `optimizer`, by weak references. `search_for_schedulers` asks for a search for its schedulers."""
+        """Start to follow `optimizer`, by weak references. `search_for_schedulers` also looks for its schedulers."""
         self._optimizer = weakref.ref(optimizer)
         self.num_steps = 0
         self._fault_streaks: collections.Counter[str] = collections.Counter()  # the steps in a row with each fault
@@ -303,7 +303,8 @@ class OptimizerTracker:
         peak = max((schedule.peak_rate for schedule in self._scheduler_states), default=0.0)
         is_far_below_peak = self.learning_rates.last < _WARM_UP_FRACTION * peak
         if self.num_steps >= _MIN_ZERO_GRADIENT_STEPS and self._has_rate_only_risen and is_far_below_peak:
-            sentence = f"the rate has risen in all {self.num_steps} steps, and only to {self.learning_rates.last / peak:.0%} of its peak"
+            peak_fraction = self.learning_rates.last / peak
+            sentence = f"the rate has risen in all {self.num_steps} steps, and only to {peak_fraction:.0%} of its peak"
             advice = "shorten the warm-up to a tenth of the steps"
             # Only the beginning of a longer run may have been watched.
             yield make_fault_sign(UNFINISHED_WARM_UP, sentence, advice, is_certain=False)

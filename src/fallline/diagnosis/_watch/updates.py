@@ -103,7 +103,7 @@ class UpdateChecks:
             self._parameter_samples.append(_ParameterSample(name, p, weights, gradient))
 
     def record_weight_changes(self) -> None:
-        """Compare the parameters with the samples that `sample_weights_and_gradients` has stored, and discard those samples.
+        """Compare the parameters with the samples of `sample_weights_and_gradients`, and discard those samples.
 
         For each parameter that has changed, record the cosine between its change and its gradient, and for a weight
         matrix also ‖change‖ / ‖weights‖.

@@ -14,8 +14,8 @@ from ...core.tracing.layer_inputs import Layer
 from .loss import ModuleLoss, Weights
 
 
-def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, context: Callable[[Layer, LayerCall], object]) -> None:
-    """Evaluate the loss on a batch, and call `context(layer, product)` each time that it multiplies by a layer's weights.
+def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, visit: Callable[[Layer, LayerCall], object]) -> None:
+    """Evaluate the loss on a batch, and call `visit(layer, product)` each time that it multiplies by a layer's weights.
 
     `layer` gives the positions of the weights and the bias among the trainable parameters, and `product` describes that
     multiplication and its inputs.
@@ -28,7 +28,7 @@ def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, context: Callable[
         for product in find_layer_calls(function, args, kwargs, names):
             layer = product.layer
             if layer.groups == 1:  # a convolution in groups is no single matrix
-                context(Layer(numbers[layer.weight], layer.input_axes, numbers.get(layer.bias or "")), product)
+                visit(Layer(numbers[layer.weight], layer.input_axes, numbers.get(layer.bias or "")), product)
         return function(*args, **kwargs)
 
     batch = loss.to_device(batch)

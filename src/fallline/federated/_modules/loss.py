@@ -147,8 +147,7 @@ class ModuleLoss:
         return map_arrays(convert, batch)
 
     def losses(self, x: Weights, batch: PyTree, mode: str, seed: int | None = None) -> Tensor:
-        """Call the user's loss at the weights x on a batch from `to_device`. Return a vector: the rows' losses, or their
-        mean.
+        """Call the user's loss at x on a batch from `to_device`. Return a vector: the rows' losses, or their mean.
 
         The module's parameters are bound to x, and stay so afterward. `mode` is `"training"`; `"records"`, without
         dropout but normalizing by the batch's statistics; or `"testing"`. The same `seed` gives the same dropout. Any

@@ -74,7 +74,7 @@ def prepare_method(method: Federation, problem: ModuleClients, rounds: int) -> F
 
 
 def init_client_memory(method: Federation, problem: ModuleClients, x: Weights, number: int, key: Array) -> PyTree:
-    """Create a client's initial memory, with the key that `Federation.first_memory` would give it."""
+    """Create a client's initial memory, with the key that `Federation.init_memory_of_client` would give it."""
     client_key = fold_into_key(split_keys(key, 2)[1], number)
     return method.init_client_memory(cast(Client, IdleClient(problem)), x, client_key)
 

@@ -131,7 +131,9 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
     training_loss = simulation.estimate_training_loss(weights_of)
     constant_loss = None if use_mean_inputs is None else simulation.estimate_training_loss(weights_of, use_mean_inputs)
     shortfalls = explain_loss_failure(training_loss, run.initial_carry.measure, constant_loss)
-    evaluation = Evaluation.unknown(len(clients))._replace(before=before, after=after, shortfalls=shortfalls)
+    evaluation = Evaluation.unknown(len(clients))._replace(
+        initial_losses=before, final_losses=after, failure_reasons=shortfalls
+    )
     if use_mean_inputs is None:
         return evaluation
 

@@ -34,7 +34,7 @@ _CHEAP_BATCHES = 200  # of a small model, whose losses take a fraction of a seco
 class Simulation:
     """The `method`, its `problem`, and the data for `training_data` and `test_data`; the latter may be empty.
 
-    The `monitored_clients` has the clients whose data are measured: with loaders only those of the first round.
+    `monitored_clients` lists the clients whose data are measured: with loaders only those of the first round.
     """
 
     def __init__(

@@ -51,7 +51,7 @@ class ResidualEvaluator:
     """
 
     def __init__(self, problem: Residuals, trial_points: np.ndarray):
-        """Call the model at some `trial_points`, rows of parameters, to find its cost and the quickest way to evaluate it.
+        """Call the model at `trial_points`, rows of parameters, to find its cost and the quickest way to evaluate it.
 
         `work_tally` tallies the work that the search spends, and `monitor` lets a time limit or Ctrl-C stop it.
         """
@@ -114,7 +114,7 @@ class ResidualEvaluator:
         self.work_tally.overhead += _INNER_CALL_COST * min(call_counts)
 
     def _detect_fast_evaluation(self, trial_points: np.ndarray) -> None:
-        """Test at the rows of parameters `trial_points` which quicker ways to evaluate the model give the same residuals.
+        """Test at the `trial_points` which quicker ways to evaluate the model give the same residuals.
 
         This sets three flags: `_is_pointwise` if the model can be evaluated on a subset of the data points,
         `is_vectorized` if it also takes many rows of parameters in one call, and `work_tally.can_broadcast` if it takes

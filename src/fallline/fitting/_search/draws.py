@@ -70,7 +70,7 @@ class ParameterSampler:
         return float(self._data_values[0][0]), float(self._data_values[0][-1])
 
     def draw(self, parameter_indices: Sequence[int], count: int, any_magnitude_fraction: float = 0.0) -> np.ndarray:
-        """Draw `count` rows of values for the parameters with these indices. `any_magnitude_fraction` may have any magnitude."""
+        """Draw `count` rows of the parameters with these indices. `any_magnitude_fraction` of them have any size."""
         columns = [
             self._draw_in_units(self._draw_units(parameter, count), any_magnitude_fraction)
             for parameter in parameter_indices
@@ -116,7 +116,7 @@ class ParameterSampler:
     def draw_at_features(
         self, parameter_indices: Sequence[int], count: int, features: ResidualFeatures
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Draw `count` rows of values for the `parameter_indices` of one term, which put it at a feature of the residuals.
+        """Draw `count` rows of values for the parameters of one term, which put it at a feature of the residuals.
 
         The features are peaks, with positions and widths, followed by waves, with angular frequencies; `strengths` has
         an entry for each. In each row, one parameter takes the position or the frequency of a random feature, and the

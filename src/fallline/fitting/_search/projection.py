@@ -52,7 +52,7 @@ class VariableProjection:
         return dataclasses.replace(self, linear_indices=linear_indices)
 
     def subsample(self, importance: np.ndarray, random: np.random.Generator) -> tuple[VariableProjection, np.ndarray]:
-        """Restrict a long data set to a sample, and return the indices of its residuals too. See `ResidualEvaluator.subsample`."""
+        """Sample a long data set as `ResidualEvaluator.subsample` does, and return the residuals' indices too."""
         curves, indices = self.evaluator.subsample(importance, random)
         return dataclasses.replace(self, evaluator=curves, root_weights=self.root_weights[indices]), indices
 
@@ -172,7 +172,7 @@ class VariableProjection:
     def refine(
         self, points: np.ndarray, parameter_indices: list[int], steps: int, tolerance: float
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Minimize over the nonlinear `parameter_indices` from each row of `points`, by Gauss–Newton with variable projection.
+        """Minimize over the nonlinear parameters from each row of `points`, by Gauss–Newton with variable projection.
 
         All runs advance together, for at most `steps` iterations or until the relative gain is below `tolerance`.
         Return the final points, with their best linear parameters, and their objective values.

@@ -14,7 +14,7 @@ import numpy as np
 
 
 class TradeoffCurve(NamedTuple):
-    """For each level of one dimension, from the dense model on: the `output_error`, and the fraction of the time `time_saved`."""
+    """For each level of one dimension, from the dense model on: the `output_error` and the fraction `time_saved`."""
 
     output_error: np.ndarray
     time_saved: np.ndarray

@@ -60,7 +60,7 @@ def delete_blocks(module: Model, paths: Collection[str]) -> None:
 
 
 def path_after_deletion(name: str, module: Model, removed_blocks: Collection[str]) -> str | None:
-    """Return the new path of a parameter or submodule of the dense `module` once the `removed_blocks` blocks are deleted.
+    """Return the new path of a parameter or submodule of the dense `module` once `removed_blocks` are deleted.
 
     For example, `layers.3.weight` becomes `layers.2.weight` without `layers.1`. A part of a deleted block gets None.
     """

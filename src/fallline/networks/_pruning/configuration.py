@@ -29,7 +29,7 @@ ParameterAxis: TypeAlias = tuple[str, int, int]  # the name of a parameter, one 
 
 
 class ConfigChange(NamedTuple):
-    """New `entries` for the configuration of the submodule with the prefix `submodule_prefix`, and the groups that they size."""
+    """New `entries` for the configuration of the submodule at `submodule_prefix`, and the groups that they size."""
 
     submodule_prefix: str
     entries: ConfigEntries

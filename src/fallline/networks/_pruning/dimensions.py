@@ -79,7 +79,7 @@ class BlockStack:
     derived_entries: tuple[ConfigPath, ...] = ()
 
     def make_config_changes(self, removed_blocks: Collection[str]) -> list[ConfigChange]:
-        """Return the changes of the configuration that describe this stack without its blocks among the `removed_blocks`."""
+        """Return the changes of the configuration that describe this stack without the `removed_blocks`."""
         positions = [position for position, block in enumerate(self.blocks) if block.name in removed_blocks]
         if not (self.depth_entry and positions):
             return []

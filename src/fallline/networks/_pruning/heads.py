@@ -52,7 +52,7 @@ def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -
 
 
 def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterator[tuple[UnitGroup, int]]:
-    """If the layer `output_layer` is the output projection of an attention, yield its heads once; otherwise yield nothing.
+    """If `output_layer` is the output projection of an attention, yield its heads once; otherwise yield nothing.
 
     The item is a pair: a `UnitGroup` with a unit for each head of keys and values, and the number of query heads.
     """

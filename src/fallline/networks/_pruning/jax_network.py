@@ -160,7 +160,7 @@ class JaxNetwork:
     def _run_and_record_graph(
         self, changed_arrays: ArraysByName, batch: int, observe: _LayerObserver | None = None
     ) -> tuple[Graph, list[Array]]:
-        """Run the model with the `changed_arrays` arrays on the batch with this number. Return its graph and its results."""
+        """Run the model with `changed_arrays` on the batch with this number. Return its graph and its results."""
         recorder = _GraphRecorder(self.arrays, observe)
         leaves = [jnp.asarray(changed_arrays.get(name, leaf)) for name, leaf in self._leaves.items()]
         data = [jnp.asarray(a) for a in jax.tree.leaves(self._batches[batch]) if eqx.is_array(a)]

@@ -283,7 +283,7 @@ def _is_embedding(model: Model, name: str) -> bool:
 def _count_weights(
     arrays: Mapping[str, PrunableArray], masks: Sequence[Array], multiplications_per_weight: PyTree | None
 ) -> tuple[PrunedLayer, ...]:
-    """Count the weights that each array keeps, and their multiplications if `multiplications_per_weight` has those of each parameter."""
+    """Count the weights that each array keeps, and their multiplications if `multiplications_per_weight` is given."""
     layers = []
     for (name, array), mask in zip(arrays.items(), masks, strict=True):
         is_kept = np.asarray(mask)  # JAX would copy it as integers to count it

@@ -28,7 +28,7 @@ _MAX_HELD_OUT_BATCHES = 4  # batches, which suffice to tell a refit that helps f
 
 
 class ResidualStreamPruner(Pruner):
-    """Prunes `shallow_network`, a network without some blocks. `teachers` maps its layers to those of the `dense` one."""
+    """Prunes `shallow_network`, a network without some blocks. `teachers` maps its layers to the `dense` ones."""
 
     def __init__(
         self,

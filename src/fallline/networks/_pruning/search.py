@@ -58,7 +58,7 @@ class _Attempt(NamedTuple):
 def find_architecture(
     trials: ArchitectureTrials, target_speedup: float, checkpoint_identity: Mapping[str, object]
 ) -> tuple[Architecture | None, int]:
-    """Search for the least harmful architecture with the `target_speedup` speed-up, one measurement in each step of a loop.
+    """Search for the least harmful architecture with `target_speedup`, one measurement in each step of a loop.
 
     Return the architecture, or None if the loop was stopped, and the number of steps. The loop's state is only the
     array of the results so far, from which the search can be replayed. A checkpoint is resumed only if the entries of
@@ -112,7 +112,7 @@ class _SearchDriver:
 
 
 class _BlockDeletionPlan:
-    """The `deletion_order` in which the blocks of a stack are deleted, which is found greedily and as far as it is needed.
+    """The `deletion_order` of the blocks of a stack, which is found greedily and as far as it is needed.
 
     `output_errors` has the harm after each deletion, from none on. `block_time_fraction` is the fraction of the time
     that a block takes.

@@ -56,7 +56,7 @@ class LayerFit(NamedTuple):
 
 @dataclasses.dataclass
 class Pruner:
-    """Does `tasks` on a network. It fits on the batches with the numbers `calibration_batches`, and tests on `held_out_batches`."""
+    """Does `tasks` on a network. It fits on `calibration_batches` and tests on `held_out_batches`."""
 
     network: Network
     calibration_batches: Sequence[int]
@@ -247,7 +247,7 @@ class Pruner:
         first_changeable_layer: Layer,
         weights: Tensor,
     ) -> Iterator[CalibrationSample]:
-        """Yield the samples of a layer that have rows, in the type of `weights`. Layers before `first_changeable_layer` are final."""
+        """Yield a layer's non-empty samples, typed as `weights`. Layers before `first_changeable_layer` are final."""
         xp = self.network.xp
         for batch in batches:
             for sample in self.read_samples(

@@ -20,7 +20,7 @@ _TRIAL_FRACTIONS = (0.75, 0.5, 0.25, 0.0)  # of a width; 0 stands for its smalle
 
 
 class TrialRefits(NamedTuple):
-    """For each width and trial count, the refitted `refitted_arrays` at their dense size and the `kept_units` that are kept.
+    """For each width and trial count, the `refitted_arrays` at their dense size and the `kept_units`.
 
     `head_rankings` orders the heads of each attention, the most needed first.
     """

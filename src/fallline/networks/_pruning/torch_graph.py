@@ -79,7 +79,7 @@ class TorchGraph(Graph):
         self._skippable_calls = self._select_skippable()
 
     def plan_skips(self, first_changeable_node: int) -> dict[str, bool]:
-        """Find the outermost submodules that end before the node `first_changeable_node`, so that a forward pass can skip them.
+        """Find the outermost submodules that end before `first_changeable_node`, so that a pass can skip them.
 
         Return a map from each one's name to whether the rest of the pass reads its result.
         """

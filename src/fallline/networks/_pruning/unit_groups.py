@@ -107,7 +107,7 @@ def find_unit_groups(network: Network) -> list[UnitGroup]:
 def remove_units(
     network: Network, changed_arrays: ArraysByName, kept_units: Mapping[UnitGroup, np.ndarray]
 ) -> dict[str, Tensor]:
-    """Return the `changed_arrays` arrays, together with the arrays of the groups in `kept_units` cut down to the kept units.
+    """Return `changed_arrays`, together with the arrays of the groups in `kept_units` cut down to the kept units.
 
     `kept_units` has the numbers of the units for each group; for stacked experts, a row of them for each expert. Arrays
     that are not in `changed_arrays` are taken from the network. Groups that share an array must keep the same units.

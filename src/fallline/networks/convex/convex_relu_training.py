@@ -364,7 +364,7 @@ def _make_program(task: _TrainingSetup, penalty: float) -> tuple[Program, Array]
 def _plan_output_fit(
     task: _TrainingSetup, penalty: float, num_new_units: int, rng: np.random.Generator
 ) -> tuple[_AdmmRunner, int]:
-    """Add `num_new_units` random units to the initial network, and set up the program for the output weights of all units.
+    """Add `num_new_units` random units to the initial network, and set up the program for all output weights.
 
     Also return the number of units, which measures the work per example.
     """
@@ -423,7 +423,7 @@ def _plan_pattern_fit(
 
 
 def _add_zero_units(network: TwoLayerNetwork, num_new_units: int) -> Units:
-    """Convert a network to the program's variables v_j = |a_j| u_j, and append `num_new_units` zero units of each sign."""
+    """Convert a network to the program's variables v_j = |a_j| u_j; append `num_new_units` zero units of each sign."""
     vectors = np.abs(network.output_weights)[:, None] * network.units
     signs = np.concatenate(
         [np.where(network.output_weights < 0, -1.0, 1.0), np.ones(num_new_units), -np.ones(num_new_units)]

@@ -58,7 +58,7 @@ class Units(NamedTuple):
 
 
 def compute_stationary_multipliers(loss_gradient: Array, penalty: Scalar) -> Array:
-    """Return the multipliers that balance the loss's gradient `loss_gradient` by each unit, clipped to the norm `penalty`.
+    """Return the multipliers that balance `loss_gradient` by each unit, clipped to the norm `penalty`.
 
     At a stationary point they are those of the constraint that ties each unit to its copy.
     """

@@ -61,7 +61,7 @@ class CosineNetwork(eqx.Module):
 
 
 def keep_largest_modes(c: Grid, num_modes: int) -> Grid:
-    """Keep the `num_modes` largest of the coefficients c, except for those at the level of rounding, and zero the rest."""
+    """Keep the `num_modes` largest of the coefficients c, except those at rounding level, and zero the rest."""
     order = np.argsort(-np.abs(c), axis=None, kind="stable")
     tail_norms = np.sqrt(np.cumsum(c.flat[order[::-1]] ** 2))[::-1]  # of each coefficient with all smaller ones
     is_significant = tail_norms[:num_modes] > _ROUNDING_LEVEL * tail_norms[0]
@@ -105,7 +105,7 @@ def sine_series_to_network(c: Grid) -> CosineNetwork:
 def distill_cosine_network(
     initial_network: CosineNetwork, target_network: CosineNetwork, rng: np.random.Generator, use_natural_gradients: bool
 ) -> tuple[CosineNetwork, float]:
-    """Train all weights of the cosine network `initial_network` to match the network `target_network` in values and gradients (H¹).
+    """Train all weights of `initial_network` to match `target_network` in values and gradients (H¹).
 
     The training uses random points in the unit cube, and natural gradients if `use_natural_gradients` is set, or else
     Adam.

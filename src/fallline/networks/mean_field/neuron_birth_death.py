@@ -263,7 +263,7 @@ def _fold_rearrangement_into_steps(
     prior: Callable[[Array], PyTree] | None,
     key: Array,
 ) -> PyTree:
-    """Change the optimizer's `steps` so that, after adding them to `params`, slot i holds the updated unit `source_units[i]`.
+    """Change the optimizer's `steps` so that, once added to `params`, slot i holds the updated unit `source_units[i]`.
 
     The slots marked by `is_new` get a fresh unit instead: from `prior(key)`, or with normal weights if `prior` is None.
     `unit_axes_by_leaf` has for each array the axis of its units, or −1, and marks the next layer's weights as

@@ -102,7 +102,7 @@ def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Arra
 
     @jax.custom_vjp
     def call(handle: Array, x: Array) -> Array:
-        """Evaluate the PyTorch function. `call_on_host` passes flat arrays of one dtype, and needs the result's size."""
+        """Evaluate the PyTorch function. `call_on_host` passes flat arrays of one dtype and needs the result's size."""
         output_size = len(x) * math.prod(row_shape)
         flat_output = call_on_host(_forward, output_size, x.ravel(), handle.astype(x.dtype), user_functions=())
         return flat_output.reshape(len(x), *row_shape)

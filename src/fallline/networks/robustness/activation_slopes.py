@@ -30,7 +30,7 @@ def _smooth_activations() -> list[tuple[Callable[[np.ndarray], np.ndarray], floa
 
 
 def find_activation_lipschitz(values: np.ndarray) -> float | None:
-    """Recognize an activation function by its `values` at the points `ACTIVATION_TEST_POINTS`, and return its Lipschitz constant.
+    """Recognize an activation by its `values` at `ACTIVATION_TEST_POINTS`, and return its Lipschitz constant.
 
     Return None if it is not a leaky ReLU, an ELU or one of the known smooth activations.
     """

@@ -128,7 +128,7 @@ class _UnsupportedOperation(NamedTuple):
 
 @dataclasses.dataclass(eq=False)
 class _LipschitzInfo:
-    """What is known of an array that depends on the input: its Lipschitz `lipschitz_constant`, or else the `failure` before it.
+    """What is known of an array that depends on the input: its `lipschitz_constant`, or else the `failure` before it.
 
     `elementwise_sources` has the earlier values of which this one is an elementwise function. For each, a callable
     gives that function's results at `ACTIVATION_TEST_POINTS`, by which an activation of several operations is
@@ -169,7 +169,7 @@ def _bound_network(network: _Network, x: Array) -> Array:
         return jnp.zeros(())
     if output.failure is not None:
         _raise_at_operation(network, x, output.failure)
-    return jnp.asarray(output.constant)
+    return jnp.asarray(output.lipschitz_constant)
 
 
 def _raise_at_operation(network: _Network, x: Array, failure: _UnsupportedOperation) -> None:
@@ -187,7 +187,7 @@ def _raise_at_operation(network: _Network, x: Array, failure: _UnsupportedOperat
 def _propagate_lipschitz_bound(
     position: int, operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
 ) -> _LipschitzInfo:
-    """Return the Lipschitz constant of one operation's result as a `_LipschitzInfo`, or the failure that prevents a bound.
+    """Return the Lipschitz constant of one operation's result as a `_LipschitzInfo`, or the failure to bound it.
 
     `position` is the operation's number in the program. `operand_infos` describes the operands, with None for those
     that do not depend on the input. A failure is not raised yet, since the operation may be one step of an activation

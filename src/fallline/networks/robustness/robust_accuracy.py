@@ -306,7 +306,7 @@ _ATTACK_LOSSES: dict[str, Callable[[Array, Array], Array]] = {
 def _attack_objective(
     loss: str, scores: _ScoreFunction, source_scores: _ScoreFunction | None, y: Array, x: Array
 ) -> Float[Array, " rows"]:
-    """Return what an attack maximizes: the loss of `source_scores` or of the model, and infinity once the model is wrong."""
+    """Return what an attack maximizes: the loss of `source_scores` or the model; infinity once the model is wrong."""
     model_scores = scores(x)
     guiding_scores = model_scores if source_scores is None else source_scores(x)
 

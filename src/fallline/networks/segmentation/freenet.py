@@ -223,7 +223,7 @@ class FreeNetTraining(Solver):
             x=x,
             calls=counts_as_int32(Calls(value=1)),
             network=self.network,
-            inner=self.update.begin(self.network),
+            inner=self.update.init_optax_state(self.network),
             taken=jnp.int32(0),
             value=problem.value(x),
             done=jnp.bool_(False),
@@ -243,7 +243,7 @@ class FreeNetTraining(Solver):
             return masked_loss(scores, scene.labels, self.masks[state.taken]), scores
 
         (value, scores), gradient = jax.value_and_grad(loss, has_aux=True)(state.network)
-        network, optimizer_state, _ = self.update.move(loss, state.network, value, gradient, state.inner)
+        network, optimizer_state, _ = self.update.apply_update(loss, state.network, value, gradient, state.inner)
 
         # Polynomial-decay averaging: with the weight 4 / (t + 3), the scores of step t count about as t³.
         t = state.taken + 1

@@ -186,7 +186,7 @@ def _compute_channel_attention(layers: tuple[Layer, Layer], x: FeatureMaps) -> F
 
 
 def _reshape_to_channel_axis(values: Float[Array, " channels"], template: Array) -> Array:
-    """Reshape one number for each channel, so that it broadcasts against `template`, whose first axis is the channels."""
+    """Reshape one number for each channel, to broadcast against `template`, whose first axis is the channels."""
     return values.reshape(-1, *[1] * (template.ndim - 1))
 
 

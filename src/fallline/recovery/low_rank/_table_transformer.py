@@ -61,7 +61,8 @@ class TableTransformer(OneToOneFeatureMixin, TransformerMixin, BaseEstimator):
         if is_empty.any():
             names = np.array(column_names(X, table.shape[1]))[is_empty].tolist()
             warn_user(
-                f"X: the data do not determine {join_first_names(names, MAX_NAMED)}, without a known entry; filled with 0"
+                f"X: the data do not determine {join_first_names(names, MAX_NAMED)}, "
+                "without a known entry; filled with 0"
             )
         return is_empty
 

@@ -102,7 +102,8 @@ def as_scores(
     j = np.asarray(as_indices("second", second, _MAX_ITEMS))
     differences = as_plain("differences", differences)
     if i.shape != j.shape or differences.shape[:1] != i.shape:
-        got = f"{trees.describe_array(differences)} with first {trees.describe_array(i)} and second {trees.describe_array(j)}"
+        got = f"{trees.describe_array(differences)} with first {trees.describe_array(i)}"
+        got += f" and second {trees.describe_array(j)}"
         raise InputError("differences", got, "one for each pair")
     if np.any(i == j):
         item = i[i == j][0]
