@@ -87,9 +87,12 @@ class BatchedFunction:
     ):
         """Store how to evaluate `function` at many points, and check that the options fit together.
 
-        `unflatten` converts a flat point to what the function takes, and `argument_name` is the function's name among
-        the caller's parameters, for error messages. `workers` evaluate points in parallel, while a `vectorized`
-        function takes all in one call. Once `stop()` is true, calls point by point are skipped.
+        **Arguments:**
+        - `argument_name`: the function's name among the caller's parameters, for error messages.
+        - `unflatten`: converts a flat point to the argument of the function.
+        - `workers`: evaluate the points in parallel.
+        - `vectorized`: whether the function takes all points in one call.
+        - `stop`: once this returns True, an evaluation of one point at a time skips the remaining points.
         """
         check_flag("vectorized", vectorized)
         self._map = make_parallel_map(workers)

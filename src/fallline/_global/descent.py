@@ -104,8 +104,9 @@ class _DescentObjective:
         recent_decrease = self._history[-1 - _PROGRESS_WINDOW] - self.best_value
         total_decrease = self._history[0] - self.best_value
 
-        # A large constant in the objective inflates the first estimate of the noise, so the second one caps it.
-        noise = min(1000 * self._objective.machine_epsilon * abs(self.best_value), 1e-6 * total_decrease)
+        # A large constant in the objective inflates the rounding error, so a fraction of the total decrease caps it.
+        rounding_error = 1000 * self._objective.machine_epsilon * abs(self.best_value)
+        noise = min(rounding_error, 1e-6 * total_decrease)
         required_decrease = _MIN_PROGRESS * (self.best_value - self._value_to_beat)
         if recent_decrease <= max(required_decrease, noise):
             raise _StopDescent

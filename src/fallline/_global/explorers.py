@@ -98,10 +98,11 @@ def _scan_axis(objective: CubeObjective, random: np.random.Generator, axis: int,
     positions = positions[lowest_minima]
     values = values[lowest_minima]
 
-    # Move each minimum to the best of itself and its two neighbors, at half the distance each time.
+    # Move each minimum to the best of itself and its two neighbors. The neighbors get twice as close each time.
     for step in 0.5 ** np.arange(1, 1 + _NUM_REFINEMENTS) / count:
         candidates = np.stack([positions, positions - step, positions + step])
-        candidate_values = np.vstack([values, evaluate_at(candidates[1:])])
+        neighbor_values = evaluate_at(candidates[1:])
+        candidate_values = np.vstack([values, neighbor_values])
         positions = np.choose(candidate_values.argmin(axis=0), candidates)
         values = candidate_values.min(axis=0)
 
@@ -208,16 +209,14 @@ class _CMAProgress:
     def record_generation(self, values: Values) -> bool:
         """Record the lowest of a CMA-ES generation's `values`, and return whether the run should end.
 
-        It should if its recent values are all equal, if they vary too little to reach the search's best value from
-        before the run (`_value_to_beat`), if it has set no record for several windows of generations, or if it has
-        converged.
+        The run ends if its recent values are all equal, if they vary too little to beat the search's earlier best
+        value, if it has stopped improving, or if it has converged.
         """
         window = self._window
         minima = self._generation_minima
         minima.append(float(values.min()))
 
-        # The range covers half a window of minima and this generation's median. Its first usable value is the
-        # reference.
+        # Measure the range of the recent minima and this generation's median. The first usable range is the reference.
         recent_range = np.ptp([*minima[-window // 2 :], np.median(values)])
         if not 0 < self._initial_range < np.inf:
             self._initial_range = recent_range
@@ -229,7 +228,8 @@ class _CMAProgress:
         is_hopeless = recent_range < 0.01 * excess  # it would need a hundred times its recent progress
         is_stagnant = len(minima) > 4 * window and min(minima[-3 * window :]) >= min(minima[: -3 * window])
 
-        # A run that has set a new record converges to nine digits, any other to four. The final one has no such limit.
+        # A run that beats the earlier best value converges to nine digits, and any other run to four digits. The final
+        # run has no such limit.
         has_nine_digits = recent_range <= 1e-9 * self._initial_range
         has_four_digits = recent_range < 1e-4 * self._initial_range
         has_converged = has_nine_digits or (has_four_digits and excess >= 0)

@@ -23,14 +23,15 @@ class CountedFunction:
     """
 
     def __init__(self, function: Callable[..., PyTree], *, vectorized: bool = False):
+        """Wrap `function`, at first without any limit on its calls. A `vectorized` function takes many points."""
         self.function = function
         self._is_vectorized = vectorized
         self.calls = 0
         self.max_calls = math.inf
         self.should_stop: Callable[[], bool] = lambda: False
 
-        # Take the name and the module of the user's function, so that messages speak of that.
-        unwrapped = getattr(function, "func", function)  # a partial
+        # Copy the name and the module of the user's function, so that error messages name that function.
+        unwrapped = getattr(function, "func", function)  # A `functools.partial` holds its function in `func`.
         self.__name__ = getattr(function, "__name__", type(function).__name__)
         self.__module__ = getattr(unwrapped, "__module__", __name__)
 

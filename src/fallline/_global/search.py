@@ -113,9 +113,9 @@ def _explore_and_finish(objective: CubeObjective, random: np.random.Generator) -
 
 def _select_distinct_minima(minima: list[tuple[float, Point]]) -> tuple[Points, Values]:
     """Select the lowest of the pairs (value, point), leaving out each point that is close to a lower one."""
-    lowest, *others = sorted(minima, key=lambda minimum: minimum[0])
-    values = [lowest[0]]
-    points = [lowest[1]]
+    (lowest_value, lowest_point), *others = sorted(minima, key=lambda minimum: minimum[0])
+    values = [lowest_value]
+    points = [lowest_point]
     for value, point in others:
         if len(points) == _MAX_RETURNED_MINIMA or value == np.inf:
             break

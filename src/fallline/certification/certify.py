@@ -139,17 +139,15 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
     `spec` holds the arguments that state the problem, and the time limit counts from `start_time`. Raise an
     `InputError` if the value is clearly below the declared lower bound.
     """
+    # Integers do not say in which precision to examine the point. `split_parameters` raises the error for them.
     if all(type(leaf) is int for leaf in jax.tree.leaves(spec.x0)):
-        inputs.split_parameters(
-            spec.x0
-        )  # raises the error: integers do not say in which precision to examine the point
+        inputs.split_parameters(spec.x0)
 
     gradient_certificate = _certify_large_point_by_gradient(spec, limits, start_time)
     if gradient_certificate:
         return gradient_certificate
 
-    # `open_host_problem` converts the problem to functions of one NumPy vector, and `certify_point` runs all tests on
-    # it.
+    # Convert the problem to functions of one NumPy vector, and run all tests on that vector.
     with open_host_problem(spec) as problem, reraising_callback_errors():
         x = problem.form.flatten(problem.like).astype(np.float64)
         setup_calls = Calls(hvp=problem.objective.calls["hvp"])  # spent on estimating the sparsity of the Hessian
@@ -227,7 +225,7 @@ def _certify_module_in_place(
     """
     model = problem.model
     is_too_large_for_spectrum = model.size > min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
-    is_half_precision = model.machine_epsilon > np.finfo(np.float32).eps  # `machine_epsilon` is the machine epsilon
+    is_half_precision = model.machine_epsilon > np.finfo(np.float32).eps
     if is_too_large_for_spectrum or is_half_precision:
         tolerance = limits.tolerance_for_dtype(model.dtype)
         certificate = certify_by_gradient_step(

@@ -29,12 +29,15 @@ LAYER_LANCZOS_STEPS = 12  # of Lanczos' method, for each layer
 
 
 def _choose_start_vector(training: Training, batch: int, sqrt_rates: Vector | None) -> Vector:
-    """Return a random vector plus a gradient of half its length, which lies near the top eigenspace and saves steps.
+    """Return a start vector for Lanczos' method: a random vector plus a multiple of the gradient.
 
-    With `sqrt_rates`, the vector is for the matrix diag(root) H diag(root), and is 0 where `sqrt_rates` is.
+    The gradient lies near the top eigenspace of the Hessian H, so including it saves steps. It is scaled to half the
+    length of the random vector. With `sqrt_rates`, the start is meant for the matrix S H S with S = diag(sqrt_rates),
+    and is 0 wherever the rate is 0.
     """
-    start = training.random(0)
-    gradient = training.own(training.gradient(training.x, batch)[1])
+    start = training.random(seed=0)
+    _, gradient = training.gradient(training.x, batch)
+    gradient = training.own(gradient)  # converts to the model's array type
     if sqrt_rates is not None:
         gradient = gradient * sqrt_rates
         start *= sqrt_rates > 0
@@ -42,7 +45,8 @@ def _choose_start_vector(training: Training, batch: int, sqrt_rates: Vector | No
     with np.errstate(over="ignore"):
         gradient_norm = float(gradient @ gradient) ** 0.5
         if 0 < gradient_norm < np.inf:
-            add_multiple(start, float(start @ start) ** 0.5 / (2 * gradient_norm), gradient)
+            start_norm = float(start @ start) ** 0.5
+            add_multiple(start, start_norm / (2 * gradient_norm), gradient)
     return start
 
 
@@ -175,52 +179,58 @@ def estimate_hessian_traces(
 def estimate_preconditioned_sharpness(
     training: Training, sqrt_rates: Vector, batches: Sequence[int], held_out_batches: Sequence[int]
 ) -> Estimate:
-    """Return the top eigenvalue of R^½ H R^½ on some batches, where R = diag(root²) has the optimizer's rates.
+    """Estimate the largest eigenvalue of the preconditioned Hessian S H S on `batches`, with S = diag(sqrt_rates).
 
-    For a small model, its error comes from how the curvature along its eigenvector differs between held-out batches.
-    For a large one it is the bound of Lanczos' method.
+    For a large model, the error of the estimate is the error bound of Lanczos' method. For a small model, the
+    eigenvector is computed too. The error then comes from how the curvature along it varies between `held_out_batches`.
     """
     if not sqrt_rates.any():
-        return Estimate(0.0, 0.0)
-    has_directions = training.budget.computes_eigenvectors
-    max_products = 40 if has_directions else 20
+        return Estimate(value=0.0, error=0.0)
+    wants_eigenvectors = training.budget.computes_eigenvectors
+    max_products = 40 if wants_eigenvectors else 20
     spectrum = compute_hessian_extremes(
-        training, batches, sqrt_rates, tolerance=0.05, max_steps=max_products, with_vectors=has_directions
+        training, batches, sqrt_rates, tolerance=0.05, max_steps=max_products, with_vectors=wants_eigenvectors
     )
     eigenvalue = float(spectrum.largest[0])
     if spectrum.vectors is None:
-        return Estimate(eigenvalue, float(spectrum.largest_errors[0]))
+        return Estimate(eigenvalue, error=float(spectrum.largest_errors[0]))
 
-    held_out_error = _measure_curvature_along(
-        training, sqrt_rates * training.own(spectrum.vectors[0]), held_out_batches
-    ).error
-    return Estimate(
-        eigenvalue, held_out_error * (len(held_out_batches) / len(batches)) ** 0.5
-    )  # for a mean over `batches`
+    top_eigenvector, _ = spectrum.vectors
+    held_out_curvature = _measure_curvature_along(
+        training, sqrt_rates * training.own(top_eigenvector), held_out_batches
+    )
+
+    # Convert the standard error of a mean over `held_out_batches` to that of a mean over `batches`.
+    error = held_out_curvature.error * (len(held_out_batches) / len(batches)) ** 0.5
+    return Estimate(eigenvalue, error)
 
 
 def estimate_curvature_decrease(
     training: Training, direction: Vector, batches: Sequence[int], held_out_batches: Sequence[int]
 ) -> Estimate:
-    """Estimate how far the loss falls along a unit direction because of its curvature.
+    """Estimate how far the loss L falls along a unit direction d because of negative curvature.
 
-    The losses on both sides are averaged, so that the gradient's part cancels. The length of the step is chosen on
-    `batches`, and the decrease is measured on the held-out ones.
+    Averaging the losses on both sides of the current point x cancels the gradient's contribution:
+
+        decrease = L(x) − (L(x + t d) + L(x − t d)) / 2.
+
+    The step length t is chosen on `batches`, and the decrease is measured on `held_out_batches`.
     """
 
-    def average_both_sides(length: float, batches: Sequence[int]) -> np.ndarray:
+    def average_both_sides(length: float, indices: Sequence[int]) -> np.ndarray:
+        """Return (L(x + t d) + L(x − t d)) / 2 for each of the indexed batches, with t = `length`."""
         points = (training.moved(training.x, step * training.own(direction)) for step in (length, -length))
         with np.errstate(invalid="ignore"):
-            mean_losses = np.mean([compute_batch_losses(training, x, batches) for x in points], axis=0)
+            mean_losses = np.mean([compute_batch_losses(training, x, indices) for x in points], axis=0)
             return np.nan_to_num(mean_losses, nan=np.inf, posinf=np.inf)
 
-    # The longest step changes each parameter by about 1, and each further one by a quarter of that.
+    # The longest step changes each parameter by about 1. Each further length is a quarter of the previous length.
     lengths = [training.size**0.5 * 2.0**-k for k in range(0, 16, 2)]
     best_length = min(lengths, key=lambda length: average_both_sides(length, batches).mean())
-    decrease = estimate_mean(
-        compute_batch_losses(training, training.x, held_out_batches) - average_both_sides(best_length, held_out_batches)
-    )
-    return decrease if np.isfinite(decrease.value) else Estimate(0.0, 0.0)
+
+    current_losses = compute_batch_losses(training, training.x, held_out_batches)
+    decrease = estimate_mean(current_losses - average_both_sides(best_length, held_out_batches))
+    return decrease if np.isfinite(decrease.value) else Estimate(value=0.0, error=0.0)
 
 
 def count_units_on_kinks(training: Training, batches: Sequence[int]) -> int | None:

@@ -88,40 +88,42 @@ def has_trial_helped(diagnosis: Diagnosis, trial_name: str, min_fraction: float 
 
 
 def has_learned(diagnosis: Diagnosis, loss: Estimate, input_dependence: Estimate | None) -> bool:
-    """Return whether a model with this loss beats a network of zeros, and does so by using its inputs.
+    """Return whether a model with this loss beats an all-zero network, and does so by using its inputs.
 
-    `input_dependence` is how much shuffled labels raise its loss, and None where there are no labels to shuffle.
+    `input_dependence` is how much shuffled labels raise the loss. It is None if there are no labels to shuffle.
     """
+    zero_network_loss = diagnosis.uninformed
     margin = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
     if input_dependence is None:
-        return loss.value < diagnosis.uninformed - margin
+        return loss.value < zero_network_loss - margin
 
-    # With its frozen part, as under adapters, the network of zeros may be a good model itself.
-    max_loss = diagnosis.uninformed + margin if diagnosis.frozen else diagnosis.uninformed - margin
-    return (
-        is_significant_change(diagnosis, input_dependence, MIN_RELEVANT_GAIN, num_standard_errors=3)
-        and loss.value < max_loss
-    )
+    # Frozen weights are not set to 0. So with frozen weights, the "all-zero" network may be a good model already.
+    max_loss = zero_network_loss + margin if diagnosis.frozen else zero_network_loss - margin
+    uses_inputs = is_significant_change(diagnosis, input_dependence, MIN_RELEVANT_GAIN, num_standard_errors=3)
+    return uses_inputs and loss.value < max_loss
 
 
 def has_learned_in_trial(diagnosis: Diagnosis, trial: Trial) -> bool:
-    """Return whether after a trial the model has learned, or has begun to lower its loss by using its inputs."""
-    if has_learned(diagnosis, trial.loss, trial.dependence):
+    """Return whether the model has learned by the end of a trial, or has at least begun to learn from its inputs."""
+    # The input dependence is how much shuffled labels raise the loss. It is None if there are no labels.
+    input_dependence = trial.dependence
+    if has_learned(diagnosis, trial.loss, input_dependence):
         return True
+
     decrease = diagnosis.trials["now"].loss.value - trial.loss.value
     if decrease < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
         return False
-    if trial.dependence is None or is_significant_change(
-        diagnosis, trial.dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3
-    ):
+    if input_dependence is None:
+        return True
+    if is_significant_change(diagnosis, input_dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3):
         return True
 
-    # On few batches the dependence is uncertain. A clear fall below guessing, all lost by shuffling, shows it too.
-    below_guessing = Estimate(min(decrease, diagnosis.uninformed - trial.loss.value), trial.loss.error)
-    return (
-        is_significant_change(diagnosis, below_guessing, MIN_CLEAR_GAIN, num_standard_errors=3)
-        and trial.dependence.value >= decrease
-    )
+    # On few batches the input dependence may not be significant. Then the loss must fall clearly below both its start
+    # and the loss of an all-zero network, and shuffling the labels must undo the whole decrease.
+    lead_over_zero_network = diagnosis.uninformed - trial.loss.value
+    smaller_lead = Estimate(value=min(decrease, lead_over_zero_network), error=trial.loss.error)
+    has_fallen_clearly = is_significant_change(diagnosis, smaller_lead, MIN_CLEAR_GAIN, num_standard_errors=3)
+    return has_fallen_clearly and input_dependence.value >= decrease
 
 
 def is_learning(diagnosis: Diagnosis) -> bool:

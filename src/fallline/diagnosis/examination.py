@@ -40,9 +40,9 @@ class Examination:
     """
 
     def __init__(self, training: Training, steps: int):
-        """Measure the loss and the gradient statistics on all batches, and start the diagnosis `diagnosis` with them.
+        """Start a diagnosis by measuring the loss and the gradient statistics on all batches.
 
-        `steps` is the length of each trial.
+        `steps` is the length of each later trial.
         """
         self.training = training
         self.trial_steps = steps
@@ -50,16 +50,15 @@ class Examination:
 
         gradients = measurements.compute_gradient_statistics(training)
         self._gradient_statistics: measurements.GradientStatistics | None = gradients
-        self._data_dependent_mask = (
-            gradients.data_dependent_mask
-        )  # marks the coordinates whose gradient depends on the batch
-        self._packed_dead_mask = np.zeros(0, bool)  # packed mask of those that could depend on it but do not
+        self._data_dependent_mask = gradients.data_dependent_mask
+
+        # These two arrays are filled later.
+        self._packed_dead_mask = np.zeros(0, bool)  # marks the parameters of dead units, with one bit for each
         self._unchanged_trial_losses = np.zeros(0)  # the held-out losses after the trial without any change
 
-        # `uninformed`, the loss of a model that knows nothing, is a placeholder until `_measure_layers` measures it.
         self.diagnosis = Diagnosis.unmeasured(
             loss=gradients.loss,
-            uninformed=gradients.loss.value,
+            uninformed=gradients.loss.value,  # a placeholder for the loss of an all-zero network
             signal=gradients.signal,
             noise=gradients.noise,
             batch_size=training.batch_size,
@@ -73,38 +72,16 @@ class Examination:
         self.diagnosis = dataclasses.replace(self.diagnosis, **fields)
 
     def run(self, eigenvalues: int, layer_curvature: bool) -> None:
-        """Make all measurements and trials, and record them in the diagnosis `diagnosis`.
+        """Make all measurements and trials, and record the results in `self.diagnosis`.
 
         A trial continues the training for `trial_steps` steps with one thing changed. `eigenvalues` is the number of
         the Hessian's largest eigenvalues to compute, and `layer_curvature` asks for the curvature of each layer too.
         """
-        training = self.training
         self._measure_layers()
+        if self.training.optimizer is not None:
+            self._examine_optimizer()
 
-        if training.optimizer is not None:
-            # An optimizer that has made no step has no averages yet, so fill them first.
-            if training.is_fresh:
-                trials.warm_up_optimizer(training, self.training_batches[: training.budget.trial_steps // 2])
-
-            # The response describes the step as a linear function of the gradients, where it is one. It is as large as
-            # the model; popping it from a list leaves no reference here, so that it can be freed.
-            response_holder = [training.optimizer.compute_response()]
-            is_linear = bool(response_holder[0].is_linear)
-            self._update_diagnosis(
-                penalty=trials.estimate_decay_penalty(training, response_holder.pop()) if is_linear else None
-            )
-
-            if self.trial_steps:
-                self._unchanged_trial_losses = self._try_lower_rate_or_larger_batch(training.run, "trials")
-                self._evaluate_and_add_trial(HIGHER_RATE_TRIAL, self._run_trial(training.run, rate_factor=10.0))
-                self._try_suspected_remedies()
-                self._try_remedies_for_stall()
-            if is_linear:
-                # Compare the learning rate with the edge of stability. `InputError` means second derivatives that are
-                # not finite.
-                with contextlib.suppress(InputError):
-                    self._measure_stability_ratio()
-
+        # An `InputError` here means that the second derivatives are not finite.
         with contextlib.suppress(InputError):
             self._measure_curvature(eigenvalues)
             if layer_curvature:
@@ -113,41 +90,65 @@ class Examination:
             self._try_last_remedies()
         self._update_diagnosis(complete=True)
 
-    def _measure_layers(self) -> None:
-        """Measure whether the model uses its inputs, and which units of each layer are dead, copies, or cut off.
+    def _examine_optimizer(self) -> None:
+        """Measure the optimizer's weight decay and stability, and run trials with other hyperparameters."""
+        training = self.training
+        assert training.optimizer is not None
 
-        The results go into the diagnosis. This consumes `_gradient_statistics`, and sets the masks
-        `_data_dependent_mask` and `_packed_dead_mask`.
+        # An optimizer that has made no step has no running averages yet, so fill them first.
+        if training.is_fresh:
+            trials.warm_up_optimizer(training, self.training_batches[: training.budget.trial_steps // 2])
+
+        # The response models the optimizer's step as a linear function of the gradients. The response is as large as
+        # the model, so it is popped from a list, which leaves no reference here and lets the callee free it.
+        response_holder = [training.optimizer.compute_response()]
+        is_linear = bool(response_holder[0].is_linear)
+        penalty = trials.estimate_decay_penalty(training, response_holder.pop()) if is_linear else None
+        self._update_diagnosis(penalty=penalty)
+
+        if self.trial_steps:
+            self._unchanged_trial_losses = self._try_lower_rate_or_larger_batch(training.run, field="trials")
+            self._evaluate_and_add_trial(HIGHER_RATE_TRIAL, self._run_trial(training.run, rate_factor=10.0))
+            self._try_suspected_remedies()
+            self._try_remedies_for_stall()
+        if is_linear:
+            with contextlib.suppress(InputError):  # the second derivatives are not finite
+                self._measure_stability_ratio()
+
+    def _measure_layers(self) -> None:
+        """Measure whether the model uses its inputs, and which units of each layer are dead, copied or blocked.
+
+        The results are recorded in the diagnosis, in `_data_dependent_mask` and in `_packed_dead_mask`.
         """
         training = self.training
         gradients = self._gradient_statistics
-        self._gradient_statistics = None  # so that their memory is freed
+        self._gradient_statistics = None  # no later step needs them, so their memory is freed on return
         assert gradients is not None
 
-        # Two references: the loss of a model that knows nothing, and how much shuffled labels raise the present loss.
+        # Measure the loss of an all-zero network, and how much shuffled labels raise the current loss.
         self._update_diagnosis(uninformed=measurements.compute_uninformed_loss(training, self.held_out_batches))
         if measurements.is_loss_label_dependent(training):
             losses = gradients.batch_losses[:_MAX_LABEL_SHUFFLE_BATCHES]
-            self._update_diagnosis(
-                dependence=measurements.estimate_input_dependence(training, training.x, range(len(losses)), losses)
-            )
+            dependence = measurements.estimate_input_dependence(training, training.x, range(len(losses)), losses)
+            self._update_diagnosis(dependence=dependence)
 
-        # A coordinate reacts if its gradient differs between batches. It is dead if it would with other weights, but
-        # does not now.
+        # A parameter is dead if its gradient does not depend on the data now, but would with other weights.
         self._data_dependent_mask = layers.mark_data_dependent_parameters(training, gradients)
-        can_react = layers.mark_revivable_parameters(training, self._data_dependent_mask)
-        if not can_react.any():
+        revivable_mask = layers.mark_revivable_parameters(training, self._data_dependent_mask)
+        if not revivable_mask.any():
             expected = (
                 "a loss of the model on the batch that can be differentiated (no accuracy), and different batches"
             )
             raise InputError("loss", got="one whose gradient is the same for all batches", expected=expected)
-        self._packed_dead_mask = np.packbits(can_react & ~self._data_dependent_mask)
-        self._update_diagnosis(
-            layers=tuple(
-                layers.build_layer_reports(training, gradients.mean_gradient, can_react, self._data_dependent_mask)
-            )
+        self._packed_dead_mask = np.packbits(revivable_mask & ~self._data_dependent_mask)
+
+        # Record the reports before the test for blocked layers, since the user may interrupt that test.
+        reports = layers.build_layer_reports(
+            training, gradients.mean_gradient, revivable_mask, self._data_dependent_mask
         )
-        self._update_diagnosis(layers=tuple(layers.flag_blocked_layers(training, self.diagnosis.layers, can_react)))
+        self._update_diagnosis(layers=tuple(reports))
+        flagged_reports = layers.flag_blocked_layers(training, self.diagnosis.layers, revivable_mask)
+        self._update_diagnosis(layers=tuple(flagged_reports))
 
     # ---- trials ------------------------------------------------------------------------------------
 
@@ -179,44 +180,52 @@ class Examination:
     def _try_lower_rate_or_larger_batch(
         self, start: Run, field: _TrialField, *, tries_larger_batch: bool = True
     ) -> np.ndarray:
-        """Run trials from `start`: unchanged, at a tenth of the rate, and, if that helps, with eight times the batch.
+        """Run a baseline trial from `start`, and compare it with a lower learning rate and with a larger batch.
 
-        They are stored in the diagnosis's `field`, "trials" for the present weights or "revived" for new ones, along
-        with the entry "now" for the start itself. Return the held-out losses after the unchanged trial, which all gains
-        refer to.
+        The trials are stored in the diagnosis under `field`, which is "trials" for the current weights and "revived"
+        for new weights. The larger batch is tried only if `tries_larger_batch` is true and the lower rate has helped.
+
+        Return the held-out losses after the baseline trial.
         """
-        x = self._run_trial(start)
-        unchanged_trial, usual_losses = self._evaluate_trial(x, None, self.trial_steps)
-        if field == "trials":
-            self._update_diagnosis(
-                layers=tuple(
-                    layers.add_movement_to_reports(self.training, self.diagnosis.layers, x, self._data_dependent_mask)
-                )
-            )
-        del x  # a large model has no room for two end points
-        without_steps, _ = self._evaluate_trial(start.x, usual_losses, steps=0)
-        self._update_diagnosis(**{field: {"now": without_steps, UNCHANGED_TRIAL: unchanged_trial}})
+        baseline_losses = self._run_baseline_trial(start, field)
 
-        def try_change(name: str, scale: float = 1, group: int = 1) -> Trial:
-            """Run and store a trial with `scale` times the learning rate and `group` times the batch size."""
-            trial, _ = self._evaluate_trial(
-                self._run_trial(start, rate_factor=scale, batch_factor=group), usual_losses, self.trial_steps
-            )
+        def try_change(name: str, *, rate_factor: float = 1, batch_factor: int = 1) -> Trial:
+            """Run and store a trial with a multiple of the learning rate and of the batch size."""
+            x = self._run_trial(start, rate_factor=rate_factor, batch_factor=batch_factor)
+            trial, _ = self._evaluate_trial(x, baseline_losses, self.trial_steps)
             self._add_trial(name, trial, field)
             return trial
 
-        lower_rate_trial = try_change(LOWER_RATE_TRIAL, scale=0.1)
-
-        # If even a tenth of the rate diverges, look for any rate that does not.
+        # If even a tenth of the rate diverges, look for any rate that keeps the loss finite.
+        lower_rate_trial = try_change(LOWER_RATE_TRIAL, rate_factor=0.1)
         if not np.isfinite(lower_rate_trial.loss.value):
-            for scale in _FAR_SMALLER_RATE_FACTORS:
-                if np.isfinite(try_change(evidence.LOWEST_RATE_TRIAL, scale=scale).loss.value):
+            for rate_factor in _FAR_SMALLER_RATE_FACTORS:
+                lowest_rate_trial = try_change(evidence.LOWEST_RATE_TRIAL, rate_factor=rate_factor)
+                if np.isfinite(lowest_rate_trial.loss.value):
                     break
+
         if tries_larger_batch and evidence.is_significant_change(
             self.diagnosis, lower_rate_trial.gain, MIN_RELEVANT_GAIN / 2, num_standard_errors=1
         ):
-            try_change(LARGER_BATCH_TRIAL, group=8)
-        return usual_losses
+            try_change(LARGER_BATCH_TRIAL, batch_factor=8)
+        return baseline_losses
+
+    def _run_baseline_trial(self, start: Run, field: _TrialField) -> np.ndarray:
+        """Train from `start` with the user's own settings, and return the held-out losses at the end.
+
+        The diagnosis gets two entries under `field`: this trial, and "now" for the loss at `start`. For the field
+        "trials", which starts from the current weights, the diagnosis also records how far each layer has moved.
+        """
+        x = self._run_trial(start)
+        unchanged_trial, baseline_losses = self._evaluate_trial(x, baseline_losses=None, steps=self.trial_steps)
+        if field == "trials":
+            reports = layers.add_movement_to_reports(self.training, self.diagnosis.layers, x, self._data_dependent_mask)
+            self._update_diagnosis(layers=tuple(reports))
+        del x  # it is as large as the model
+
+        without_steps, _ = self._evaluate_trial(start.x, baseline_losses, steps=0)
+        self._update_diagnosis(**{field: {"now": without_steps, UNCHANGED_TRIAL: unchanged_trial}})
+        return baseline_losses
 
     def _try_suspected_remedies(self) -> None:
         """Try the remedies for idle layers, heavy decay, odd sizes of weights and uneven inputs, where these appear."""
@@ -235,35 +244,43 @@ class Examination:
             self._try_standardizing()
 
     def _try_remedies_for_stall(self) -> None:
-        """If no cause of a stall is confirmed yet, or units are dead, try stronger remedies and record their trials.
+        """Run trials of stronger remedies if the training stalls for no confirmed cause, or if units are dead.
 
-        They are a hundred times the learning rate, new weights, and training on a single batch. `find_confirmed_causes`
-        returns the findings that the trials so far confirm.
+        The remedies are a hundred times the learning rate, new weights, and training on a single batch.
         """
         training = self.training
         lacks_cause = not find_confirmed_causes(self.diagnosis, training)
 
-        # On a plateau, ten times the rate may have shown nothing.
+        # On a plateau, the earlier trial with ten times the rate may have been too weak.
         if lacks_cause and not evidence.is_learning(self.diagnosis):
             self._evaluate_and_add_trial(evidence.HIGHEST_RATE_TRIAL, self._run_trial(training.run, rate_factor=100.0))
             lacks_cause = not find_confirmed_causes(self.diagnosis, training)
 
-        # Reinitialize only the dead coordinates if they are the likely problem, and all of them if the model is stuck.
         is_stuck = lacks_cause and evidence.is_stuck(self.diagnosis)
-        most_dead_layer = evidence.find_deadest_layer(self.diagnosis.layers)
-        has_many_dead_units = most_dead_layer.dead >= evidence.KILLED_UNIT_FRACTION * max(most_dead_layer.units, 1)
-        if find_blocking_dead_layer(self.diagnosis) or (lacks_cause and not is_stuck and has_many_dead_units):
+        deadest_layer = evidence.find_deadest_layer(self.diagnosis.layers)
+        has_many_dead_units = deadest_layer.dead >= evidence.KILLED_UNIT_FRACTION * max(deadest_layer.units, 1)
+        suspects_dead_units = lacks_cause and not is_stuck and has_many_dead_units
+
+        # Reinitialize only the dead units if they are the likely cause. Reinitialize everything if the model is stuck.
+        if find_blocking_dead_layer(self.diagnosis) or suspects_dead_units:
             is_dead = np.unpackbits(self._packed_dead_mask)[: training.size].view(bool)
             self._try_new_weights(layers.reinitialize_parameters(training, is_dead))
         elif is_stuck:
             self._try_new_weights(layers.reinitialize_parameters(training))
 
-        # Test whether the model can at least memorize batch 0.
         if is_stuck and not evidence.is_learning(self.diagnosis):
-            x = trials.run_trial(training, training.run, self.trial_steps, [0])
-            present_loss = measurements.compute_batch_losses(training, training.x, [0])
-            trial, _ = trials.evaluate_trial(training, x, self.trial_steps, [0], present_loss, measure_dependence=True)
-            self._add_trial(evidence.SINGLE_BATCH_TRIAL, trial)
+            self._try_memorizing_one_batch()
+
+    def _try_memorizing_one_batch(self) -> None:
+        """Record a trial that trains on the first batch alone, and is evaluated on that same batch."""
+        training = self.training
+        batches = [0]
+        x = trials.run_trial(training, training.run, self.trial_steps, batches)
+        current_losses = measurements.compute_batch_losses(training, training.x, batches)
+        trial, _ = trials.evaluate_trial(
+            training, x, self.trial_steps, batches, current_losses, measure_dependence=True
+        )
+        self._add_trial(evidence.SINGLE_BATCH_TRIAL, trial)
 
     def _try_new_weights(self, x: PyTree) -> None:
         """Train from the new weights x. If they do not learn either, try without decay, which may shrink them first."""
@@ -278,64 +295,77 @@ class Examination:
             self._add_trial(evidence.NO_DECAY_TRIAL, trial, "revived")
 
     def _try_last_remedies(self) -> None:
-        """If no cause is confirmed yet, run the last trials, and record them in the diagnosis.
-
-        They are noise on the weights, against a saddle; new weights with calmer steps, against lasting damage from
-        large steps; and an unchanged training from new weights (`anew`), which a trained model should beat.
-        """
+        """Run the last trials if no cause is confirmed yet, and record them in the diagnosis."""
         training = self.training
-        found = self.diagnosis
-        if find_confirmed_causes(found, training):
+        diagnosis = self.diagnosis
+        if find_confirmed_causes(diagnosis, training):
             return
-        if find_saddle_signs(found, training):
-            perturbed_run = training.run._replace(x=layers.perturb_weights(training, found.layers))
+
+        # Noise on the weights may move the model off a saddle point.
+        if find_saddle_signs(diagnosis, training):
+            perturbed_run = training.run._replace(x=layers.perturb_weights(training, diagnosis.layers))
             self._evaluate_and_add_trial(evidence.PERTURBED_WEIGHTS_TRIAL, self._run_trial(perturbed_run))
             del perturbed_run
 
-        # A layer's `size` is that of its weights relative to usual initial ones.
-        has_grown = any((layer.size or 0) > evidence.MAX_USUAL_WEIGHT_SIZE for layer in found.layers)
-        may_be_damaged = has_grown or evidence.has_trial_helped(found, LOWER_RATE_TRIAL) or find_unstable_rate(found)
-        if may_be_damaged and not found.revived:
+        # Large steps may have done lasting damage. Then a lower rate helps only together with new weights.
+        have_weights_grown = any((layer.size or 0) > evidence.MAX_USUAL_WEIGHT_SIZE for layer in diagnosis.layers)
+        may_be_damaged = (
+            have_weights_grown
+            or evidence.has_trial_helped(diagnosis, LOWER_RATE_TRIAL)
+            or find_unstable_rate(diagnosis)
+        )
+        has_tried_new_weights = bool(diagnosis.revived)
+        if may_be_damaged and not has_tried_new_weights:
             self._try_lower_rate_or_larger_batch(
-                training.begun(layers.reinitialize_parameters(training)), "revived", tries_larger_batch=False
+                training.begun(layers.reinitialize_parameters(training)), field="revived", tries_larger_batch=False
             )
 
-        # A loss near 0 cannot be clearly beaten, so it needs no comparison with new weights.
-        if abs(found.loss.value) > MIN_RELEVANT_GAIN * evidence.compute_loss_magnitude(found):
-            present_losses = measurements.compute_batch_losses(training, training.x, self.held_out_batches)
-            x = self._run_trial(training.begun(layers.reinitialize_parameters(training)))
-            trial, _ = trials.evaluate_trial(
-                training, x, self.trial_steps, self.held_out_batches, present_losses, measure_dependence=False
-            )
-            self._update_diagnosis(anew=trial)
+        # A trained model should beat a short training from scratch. A loss near 0 needs no such comparison.
+        if abs(diagnosis.loss.value) > MIN_RELEVANT_GAIN * evidence.compute_loss_magnitude(diagnosis):
+            self._try_training_from_scratch()
+
+    def _try_training_from_scratch(self) -> None:
+        """Train from new weights with the user's settings, and record the gain over the current model as `anew`."""
+        training = self.training
+        current_losses = measurements.compute_batch_losses(training, training.x, self.held_out_batches)
+        x = self._run_trial(training.begun(layers.reinitialize_parameters(training)))
+        trial, _ = trials.evaluate_trial(
+            training, x, self.trial_steps, self.held_out_batches, current_losses, measure_dependence=False
+        )
+        self._update_diagnosis(anew=trial)
 
     def _try_updating_idle_layers(self) -> None:
         """Run a trial in which Adam trains the idle layers, which have a gradient but get no update.
 
-        Adam's rate is first matched to the progress of the other layers. If that does not help, a tenth of it is tried.
+        If the first learning rate does not help, the trial is repeated with a tenth of that rate.
         """
         training = self.training
         is_idle = np.zeros(training.size, bool)
         for layer, report in zip(training.layers, self.diagnosis.layers, strict=True):
             is_idle[layer.place] = report.idle
 
-        # `moved` is a layer's root mean square displacement in the unchanged trial. Adam moves each weight by about its
-        # rate per step; as steps partly cancel, take three times the net progress per step.
-        distances = [report.moved for report in self.diagnosis.layers if report.moved and not report.idle]
-        if distances:
-            base_rate = 3 * float(np.median(distances)) / self.trial_steps
-        else:
-            # No layer moves, so derive the rate from the median size of a sample of the weights.
-            stride = (training.size // _NUM_SAMPLED_WEIGHTS) | 1
-            base_rate = _FALLBACK_RATE * float(np.median(np.abs(training.model.flat(training.x)[::stride])))
-
-        for rate in (base_rate, base_rate / 10):
+        first_rate = self._choose_rate_for_idle_layers()
+        for rate in (first_rate, first_rate / 10):
             self._evaluate_and_add_trial(
                 evidence.UPDATE_ALL_WEIGHTS_TRIAL,
                 trials.run_trial_updating_idle(training, self.trial_steps, self.training_batches, is_idle, rate),
             )
             if evidence.has_trial_helped(self.diagnosis, evidence.UPDATE_ALL_WEIGHTS_TRIAL):
                 break
+
+    def _choose_rate_for_idle_layers(self) -> float:
+        """Return a learning rate at which Adam moves the idle layers about as fast as the other layers move."""
+        # `moved` is a layer's root mean square displacement in the unchanged trial.
+        distances = [report.moved for report in self.diagnosis.layers if report.moved and not report.idle]
+        if distances:
+            # Adam moves each weight by about the rate in each step. The factor 3 allows for steps that partly cancel.
+            return 3 * float(np.median(distances)) / self.trial_steps
+
+        # No layer moves, so derive the rate from the median size of a sample of the weights.
+        training = self.training
+        odd_stride = (training.size // _NUM_SAMPLED_WEIGHTS) | 1
+        sampled_weights = training.model.flat(training.x)[::odd_stride]
+        return _FALLBACK_RATE * float(np.median(np.abs(sampled_weights)))
 
     def _try_standardizing(self) -> None:
         """Compare training on raw and on standardized inputs, and record the latter as a trial.
@@ -365,51 +395,57 @@ class Examination:
     # ---- curvature ---------------------------------------------------------------------------------
 
     def _measure_stability_ratio(self) -> None:
-        """Measure the largest eigenvalue a of the preconditioned Hessian, and the rate over the largest stable one.
+        """Measure the ratio of the learning rate to the largest stable rate, and record it as `edge`.
 
-        The steps are stable where a · C ≤ 2, with the factor C that the optimizer's momentum gives.
+        The sharpness is the largest eigenvalue of the Hessian, preconditioned by the optimizer's per-coordinate rates.
+        The steps are stable as long as
+
+            edge = sharpness · momentum_factor / 2 ≤ 1.
         """
         training = self.training
         assert training.optimizer is not None
         rates, momentum_factor, *_ = training.optimizer.compute_response()
-        root_rates = training.own(rates) ** 0.5 * training.own(self._data_dependent_mask)
+
+        # Only parameters whose gradient depends on the data count. `own` converts to the model's array type.
+        sqrt_rates = training.own(rates) ** 0.5 * training.own(self._data_dependent_mask)
         del rates
 
         batches = self.training_batches[: training.budget.num_curvature_batches]
-        sharpness = curvature.estimate_preconditioned_sharpness(
-            training, root_rates, batches, self.held_out_batches[:_MAX_CURVATURE_BATCHES]
+        held_out_batches = self.held_out_batches[:_MAX_CURVATURE_BATCHES]
+        sharpness = curvature.estimate_preconditioned_sharpness(training, sqrt_rates, batches, held_out_batches)
+        edge = Estimate(
+            value=sharpness.value * float(momentum_factor) / 2, error=sharpness.error * float(momentum_factor) / 2
         )
-        edge = Estimate(sharpness.value * float(momentum_factor) / 2, sharpness.error * float(momentum_factor) / 2)
         self._update_diagnosis(preconditioned=sharpness, edge=edge)
 
     def _measure_curvature(self, eigenvalue_count: int) -> None:
-        """Measure the Hessian at the present point, and record the results in the diagnosis.
-
-        They are its extreme eigenvalues, how far the loss falls along the direction of lowest curvature, the number of
-        units on a kink (such as a ReLU at 0), and the trace of the whole Hessian and of each layer's block.
-        """
+        """Measure the Hessian at the current point, and record the results in the diagnosis."""
         training = self.training
         batches = self.training_batches[: training.budget.num_curvature_batches]
-        held_out = self.held_out_batches[:_MAX_CURVATURE_BATCHES]
+        held_out_batches = self.held_out_batches[:_MAX_CURVATURE_BATCHES]
 
+        # Find both ends of the spectrum.
         spectrum, largest, smallest = curvature.measure_extreme_curvatures(
-            training, batches, held_out, eigenvalue_count
+            training, batches, held_out_batches, eigenvalue_count
         )
         self._update_diagnosis(largest=largest, smallest=smallest, eigenvalues=tuple(map(float, spectrum.largest)))
+
+        # Measure how far the loss falls along the direction of the lowest curvature.
         if spectrum.vectors is not None:
             _, lowest_direction = spectrum.vectors
-            self._update_diagnosis(
-                descent=curvature.estimate_curvature_decrease(
-                    training, lowest_direction, batches, self.held_out_batches
-                )
-            )
+            descent = curvature.estimate_curvature_decrease(training, lowest_direction, batches, self.held_out_batches)
+            self._update_diagnosis(descent=descent)
+
+        # Count the units on a kink, such as a ReLU at 0, since the Hessian does not describe them.
         self._update_diagnosis(kinks=curvature.count_units_on_kinks(training, batches))
 
+        # Estimate the trace of the whole Hessian and of each layer's diagonal block.
         trace, layer_traces = curvature.estimate_hessian_traces(training, batches[:1], training.budget.num_trace_probes)
-        pairs = zip(self.diagnosis.layers, layer_traces, strict=True)
-        self._update_diagnosis(
-            trace=trace, layers=tuple(dataclasses.replace(report, trace=layer_trace) for report, layer_trace in pairs)
+        reports = tuple(
+            dataclasses.replace(report, trace=layer_trace)
+            for report, layer_trace in zip(self.diagnosis.layers, layer_traces, strict=True)
         )
+        self._update_diagnosis(trace=trace, layers=reports)
 
     def _measure_layer_curvature(self) -> None:
         """Measure the largest and the smallest curvature of each array of weights, on few batches to save time."""

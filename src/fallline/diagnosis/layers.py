@@ -84,21 +84,21 @@ def _draw_initial_values(layer: Layer, rng: np.random.Generator, gain: float) ->
 def reinitialize_parameters(training: Training, coordinate_mask: np.ndarray | None = None) -> PyTree:
     """Return the parameters with new initial values: 0 for biases, 1 for scales, and random weights.
 
-    By default all are new, with the weights of `torch.nn.Linear`. With the mask `coordinate_mask`, only those
-    coordinates are, and get He's larger weights, as ReLU units need.
+    By default, all parameters are replaced, and the weights have the default size of `torch.nn.Linear`. If the flat
+    `coordinate_mask` is given, only the marked entries are replaced. Their weights then have the larger size of He
+    initialization, which ReLU units need.
 
     Source: K. He et al., *Delving Deep into Rectifiers*, ICCV 2015.
     """
-    flat = training.model.flat(training.x).copy()
-    random = np.random.default_rng(0)
+    parameters = training.model.flat(training.x).copy()
+    generator = np.random.default_rng(0)
     for layer in training.layers:
+        values = parameters[layer.place]  # a view
         if coordinate_mask is None:
-            np.copyto(flat[layer.place], _draw_initial_values(layer, random, _DEFAULT_GAIN))
+            np.copyto(values, _draw_initial_values(layer, generator, _DEFAULT_GAIN))
         else:
-            np.copyto(
-                flat[layer.place], _draw_initial_values(layer, random, _HE_GAIN), where=coordinate_mask[layer.place]
-            )
-    return training.model.point(flat)
+            np.copyto(values, _draw_initial_values(layer, generator, _HE_GAIN), where=coordinate_mask[layer.place])
+    return training.model.point(parameters)
 
 
 def _rescale_to_flat_vector(training: Training) -> np.ndarray:
@@ -147,58 +147,58 @@ def perturb_weights(training: Training, reports: Sequence[LayerReport]) -> PyTre
 
 
 def mark_data_dependent_parameters(training: Training, gradients: GradientStatistics) -> np.ndarray:
-    """Return a mask of the parameters that react to the data: their gradient differs between batches.
+    """Return a flat mask of the parameters whose gradient differs between batches.
 
-    `gradients.data_dependent_mask` is that mask at the present point. If some array has no such entry, a random nearby
-    point is tested too, because a zero-initialized layer lets no gradient through to the layers before it.
+    `gradients` already has this mask for the current point. But a layer that is initialized to 0 passes no gradient to
+    the layers before it. So if a whole layer is unmarked, the gradients at a random nearby point are tested too.
     """
-    if all(gradients.data_dependent_mask[layer.place].any() for layer in training.layers):
-        return gradients.data_dependent_mask
+    current_mask = gradients.data_dependent_mask
+    if all(current_mask[layer.place].any() for layer in training.layers):
+        return current_mask
 
-    # Take the typical size of a weight from a sample. The median ignores the few huge ones that diverging steps leave.
-    stride = (training.size // _NUM_SAMPLED_WEIGHTS) | 1
-    sizes = np.abs(training.model.flat(training.x)[::stride])
+    # Take the typical size of a weight from a sample. The median ignores the few huge weights of a diverging run.
+    odd_stride = (training.size // _NUM_SAMPLED_WEIGHTS) | 1
+    sizes = np.abs(training.model.flat(training.x)[::odd_stride])
     typical_size = float(np.median(sizes[sizes > 0])) if sizes.any() else 0.0
 
     offset = training.random(seed=2)
     offset *= _NEARBY_DISTANCE * typical_size
     batches = range(min(_NUM_NEARBY_POINT_BATCHES, len(training.batches)))
-    return gradients.data_dependent_mask | mark_varying_gradient_entries(
-        training, training.moved(training.x, offset), batches
-    )
+    nearby_mask = mark_varying_gradient_entries(training, training.moved(training.x, offset), batches)
+    return current_mask | nearby_mask
 
 
 def mark_revivable_parameters(training: Training, data_dependent_mask: np.ndarray) -> np.ndarray:
-    """Mark the parameters whose gradient can depend on the data, now (`data_dependent_mask`) or with other weights.
+    """Return a flat mask of the parameters whose gradient depends on the data, now or with other weights.
 
-    The other weights have the usual size and random signs, and then the opposite signs, which revives a dead ReLU. The
-    unmarked parameters belong to inputs that are always 0, to tokens that no batch has, or to unused parts.
+    `data_dependent_mask` is the mask for the current weights. Two more points are tested: weights of the usual size
+    with random signs, and their negatives. Changing the signs revives a dead ReLU. Parameters that stay unmarked belong
+    to inputs that are always 0, to tokens that no batch has, or to unused parts of the model.
     """
-    # If all units react already, there is nothing to find. An embedding needs only some, since batches lack most
-    # tokens.
+    # Nothing needs reviving if all units are alive. In an embedding one unit suffices, since batches lack most tokens.
     living_units = zip(training.layers, _mark_units(training.layers, data_dependent_mask), strict=True)
     if all(alive.any() if layer.role == "embedding" else alive.all() for layer, alive in living_units):
         return data_dependent_mask
 
     test_parameters = _rescale_to_flat_vector(training)
-    is_flipped = np.random.default_rng(0).integers(0, 2, training.size, bool)
+    is_flipped = np.random.default_rng(0).integers(0, 2, size=training.size, dtype=bool)
     np.negative(test_parameters, out=test_parameters, where=is_flipped)
-    can_react = data_dependent_mask.copy()
+
+    revivable_mask = data_dependent_mask.copy()
     for _ in range(2):
         test_parameters = -test_parameters
-        can_react |= mark_varying_gradient_entries(training, training.model.point(test_parameters), _TEST_BATCHES)
-    return can_react
+        revivable_mask |= mark_varying_gradient_entries(training, training.model.point(test_parameters), _TEST_BATCHES)
+    return revivable_mask
 
 
 def build_layer_reports(
     training: Training, mean_gradient: np.ndarray, revivable_mask: np.ndarray, data_dependent_mask: np.ndarray
 ) -> list[LayerReport]:
-    """Return a report on each array of parameters: its size, and how many units are usable, dead or copies.
+    """Return a report for each layer, with the size of its weights and its numbers of usable, dead and copied units.
 
-    A unit is a neuron or a channel, that is, one row of `_reshape_to_unit_rows`. The masks are flat, like
-    `mean_gradient`: `data_dependent_mask` marks the parameters whose gradient depends on the batch, and
-    `revivable_mask` those for which it could with other weights. A unit is dead if it could react but does not. The
-    curvature is filled in later.
+    A unit is a neuron or a channel. A unit is alive if its gradient depends on the batch, which `data_dependent_mask`
+    marks. A unit is usable if other weights could make it alive, which `revivable_mask` marks. A dead unit is usable
+    but not alive. Both masks and `mean_gradient` have one entry for each parameter.
     """
     x = training.model.flat(training.x)
     usable_units = _mark_units(training.layers, revivable_mask)
@@ -211,7 +211,7 @@ def build_layer_reports(
         report = LayerReport(
             name=layer.name,
             shape=layer.shape,
-            trace=None,
+            trace=None,  # the curvature is measured later
             learns=bool(np.any(data_dependent_mask[layer.place])),
             units=int(np.sum(is_usable)),
             dead=int(np.sum(is_usable & ~is_alive)),
@@ -225,40 +225,41 @@ def build_layer_reports(
 def flag_blocked_layers(
     training: Training, reports: Sequence[LayerReport], revivable_mask: np.ndarray
 ) -> list[LayerReport]:
-    """Return the reports with `blocked` set for arrays that affect the loss, although they can never get a gradient.
+    """Return the reports with `blocked` set for each layer that affects the loss but can never get a gradient.
 
-    `revivable_mask` is the flat mask of the parameters whose gradient can depend on the data. Whether the other arrays
-    affect the loss is tested by adding noise to them.
+    `revivable_mask` marks the parameters whose gradient can depend on the data. A layer without such parameters is
+    blocked if adding noise to the layer changes the loss.
     """
     without_gradient = [layer for layer in training.layers if not revivable_mask[layer.place].any()]
     if not without_gradient:
         return list(reports)
-    present_losses = compute_batch_losses(training, training.x, _TEST_BATCHES)
+    current_losses = compute_batch_losses(training, training.x, _TEST_BATCHES)
 
-    def changes_loss(layers: Sequence[Layer]) -> bool:
-        """Return whether noise on these arrays changes the losses of some batches by different amounts."""
-        noisy_parameters = training.model.flat(training.x).copy()
-        generator = np.random.default_rng(0)
-        for layer in layers:
-            values = noisy_parameters[layer.place]  # a view
-            values += max(_rms(values), _MIN_TEST_NOISE) * generator.standard_normal(values.size, np.float32)
-        changes = compute_batch_losses(training, training.model.point(noisy_parameters), _TEST_BATCHES) - present_losses
-        if not np.isfinite(changes).all():
-            return True
-
-        # A penalty on the weights changes the loss of every batch alike, so only the spread of the changes counts.
-        return np.ptp(changes) > _MIN_LOSS_CHANGE * np.max(np.abs(present_losses + changes))
-
-    # Test all arrays together first, and only if that has an effect, module by module.
-    blocked: set[str] = set()
-    if changes_loss(without_gradient):
+    # Test all these layers together first. Only if the loss changes is each module tested separately.
+    blocked_names: set[str] = set()
+    if _does_noise_change_losses(training, without_gradient, current_losses):
         layers_by_module: dict[str, list[Layer]] = {}
         for layer in without_gradient:
             layers_by_module.setdefault(_module_name(layer), []).append(layer)
         for layers in layers_by_module.values():
-            if len(layers_by_module) == 1 or changes_loss(layers):
-                blocked.update(layer.name for layer in layers)
-    return [dataclasses.replace(report, blocked=report.name in blocked) for report in reports]
+            if len(layers_by_module) == 1 or _does_noise_change_losses(training, layers, current_losses):
+                blocked_names.update(layer.name for layer in layers)
+    return [dataclasses.replace(report, blocked=report.name in blocked_names) for report in reports]
+
+
+def _does_noise_change_losses(training: Training, layers: Sequence[Layer], current_losses: np.ndarray) -> bool:
+    """Return whether noise on the given layers changes the losses of the test batches by different amounts."""
+    noisy_parameters = training.model.flat(training.x).copy()
+    generator = np.random.default_rng(0)
+    for layer in layers:
+        values = noisy_parameters[layer.place]  # a view
+        values += max(_rms(values), _MIN_TEST_NOISE) * generator.standard_normal(values.size, np.float32)
+    changes = compute_batch_losses(training, training.model.point(noisy_parameters), _TEST_BATCHES) - current_losses
+    if not np.isfinite(changes).all():
+        return True
+
+    # A penalty on the weights changes the loss of every batch alike, so only the spread of the changes counts.
+    return np.ptp(changes) > _MIN_LOSS_CHANGE * np.max(np.abs(current_losses + changes))
 
 
 def add_movement_to_reports(

@@ -137,23 +137,24 @@ class Monitor:
                 "batch", got=None, expected="the batch of the step: monitor(model, optimizer_state, batch)"
             )
 
-        # The noise is measured between this batch and the one before it.
+        # The gradient noise is measured between this batch and the previous batch.
         self._step_count += 1
-        batches = [self._previous_batch, batch]
+        previous_batch = self._previous_batch
         self._previous_batch = batch
-        if batches[0] is None or not self._is_measurement_due():
+        if previous_batch is None or not self._is_measurement_due():
             return
 
         # Skip the short last batch of an epoch, whose gradient has more noise.
+        batches = [previous_batch, batch]
         sizes = [count_batch_examples(each) for each in batches]
         if 2 * min(sizes) < max(sizes):
             return
 
-        # JAX runs asynchronously. Wait for the training step, so that its time is not counted as ours.
+        # JAX runs asynchronously. Wait for the training step, so that its time does not count as measuring time.
         if not is_torch_module(model):
             jax.block_until_ready(model)
         self._record_measurement(
-            self._step_count, lambda undo: self._make_training_from_loop(model, optimizer_state, batches, undo)
+            self._step_count, lambda cleanup: self._make_training_from_loop(model, optimizer_state, batches, cleanup)
         )
 
     def _measure_elapsed_seconds(self) -> float:
@@ -164,15 +165,15 @@ class Monitor:
         return self._measuring_seconds + self._last_seconds <= self._share * self._measure_elapsed_seconds()
 
     def _record_measurement(self, step: int, make_training: Callable[[contextlib.ExitStack], Training | None]) -> None:
-        """Take a measurement at `step`, append it to `rows`, log it, and account for the time that this took.
+        """Take a measurement at `step`, store it, and add its duration to the monitor's total time.
 
-        `make_training(undo)` builds the `Training` to measure, and registers its clean-up on the exit stack `undo`. It
-        returns None if the training has diverged.
+        `make_training(cleanup)` builds the `Training` to measure, or returns None if the training has diverged. It
+        registers its cleanup on the exit stack `cleanup`.
         """
         start_time = time.perf_counter()
         row: dict[str, float] = {}
-        with self._warning_on_failure("a measurement"), without_collectives(), contextlib.ExitStack() as undo:
-            training = make_training(undo)
+        with self._warning_on_failure("a measurement"), without_collectives(), contextlib.ExitStack() as cleanup:
+            training = make_training(cleanup)
             if training is None:
                 row["loss"] = math.inf
             else:
@@ -190,8 +191,9 @@ class Monitor:
                 with self._warning_on_failure("`log`"):
                     self._log(self.rows[-1])
 
-        # Charge the time to the monitor's share; for the first measurement, only that of logging.
-        self._last_seconds = time.perf_counter() - (end_time if is_first else start_time)
+        # Compilation does not count as measuring time, so the first measurement is charged only for its logging.
+        charged_since = end_time if is_first else start_time
+        self._last_seconds = time.perf_counter() - charged_since
         self._measuring_seconds += self._last_seconds
 
     @contextlib.contextmanager
@@ -222,7 +224,11 @@ class Monitor:
             raise
 
     def _make_training_from_run(self, run: Progress) -> Training:
-        """Return the present training of `minimize`. Its two batches are seeds from which the problem draws its own."""
+        """Wrap the current state of a `minimize` run in a `Training` with two batches.
+
+        A problem draws its own minibatches, so each "batch" here is only a random seed. If the monitor has no
+        optimizer yet, it adopts the run's solver, provided that the solver's steps need only gradients.
+        """
         state = run.state()
         if self._optimizer is None and isinstance(run.solver, Optimizer):
             transformation = run.solver.transformation()
@@ -232,13 +238,13 @@ class Monitor:
 
         seeds = [np.array([2 * run.step + i], np.uint32) for i in (0, 1)]
         loss = jax.tree_util.Partial(_compute_minibatch_loss, run.problem)
-        return Training(loss, state.x, seeds, self._optimizer, optimizer_state, key=0)
+        return Training(loss, state.x, batches=seeds, optimizer=self._optimizer, optimizer_state=optimizer_state, key=0)
 
     def _measure_into_row(self, training: Training, row: dict[str, float]) -> None:
-        """Fill `row` in place with "loss", "noise", "curvature" and "edge", from the two batches of `training`.
+        """Measure the loss, the gradient noise and the curvature on two batches, and write the results into `row`.
 
-        The cheapest come first, so that they survive if a later one fails. "edge" is the learning rate divided by the
-        largest stable one.
+        The keys are "loss", "noise", "curvature" and "edge", which is the learning rate over the largest stable rate.
+        The cheap results are written first, so that they survive if a later measurement fails.
         """
         _, first_gradient = training.gradient(training.x, 0)
         loss, second_gradient = training.gradient(training.x, 1)
@@ -248,36 +254,36 @@ class Monitor:
         row["loss"] = float(loss)
 
         # Two gradients estimate the squared mean gradient (signal) and its variance (noise). Pool recent estimates.
-        signal, noise = _jit_if_jax_vector(_estimate_signal_and_noise, first_gradient)(first_gradient, second_gradient)
+        estimate_signal_and_noise = _jit_if_jax_vector(_estimate_signal_and_noise, first_gradient)
+        signal, noise = estimate_signal_and_noise(first_gradient, second_gradient)
         self._noise_samples.append((float(signal), float(noise)))
         del first_gradient, second_gradient
         total_signal, total_noise = map(sum, zip(*self._noise_samples, strict=True))
         row["noise"] = total_noise / total_signal / self._accumulation if total_signal > 0 else math.inf
 
-        with self._warning_on_failure("the curvature"), training.hessian([1]) as product:
+        with self._warning_on_failure("the curvature"), training.hessian(batches=[1]) as product:
             row["curvature"] = self._track_eigenvalue("curvature", training, product, scale=1.0)
             response = training.response()
             if response is not None and bool(response.is_linear):
-                # `response.rates` has the optimizer's step per unit of gradient, and `alternating` the factor C of its
-                # momentum. The steps are stable if C times the top eigenvalue of the preconditioned Hessian is at most
-                # 2.
+                # The sharpness is the top eigenvalue of the Hessian, preconditioned by the optimizer's rates.
+                # The steps are stable if sharpness · momentum_factor ≤ 2.
                 sharpness = self._track_eigenvalue("edge", training, product, scale=response.rates**0.5)
-                row["edge"] = max(sharpness, 0.0) * float(response.alternating) / 2
+                momentum_factor = float(response.alternating)
+                row["edge"] = max(sharpness, 0.0) * momentum_factor / 2
 
     def _track_eigenvalue(
         self, name: str, training: Training, product: Callable[[Vector], Vector], scale: Vector
     ) -> float:
-        """Estimate the top eigenvalue of S H S, where `product` applies H and S = diag(scale), by the power method.
+        """Estimate the largest eigenvalue of S H S by a warm-started power method.
 
-        The iteration's vector and shift persist between measurements under `name`, so one step each time is enough; the
-        first time, it makes several from a random vector. If the estimate is negative, the spectrum is shifted upward
-        by that much, so that the iteration turns toward the algebraically largest eigenvalue.
+        `product` applies the Hessian H, and S = diag(scale). The first call makes several steps from a random vector.
+        The state of the iteration is stored under `name`, so each later call needs only one step.
         """
         v = self._directions.get(name)
         step_count = 1
         shift = self._shifts.get(name, 0.0)
         if v is None or len(v) != training.size:  # the size changes if layers are unfrozen
-            v = training.random(0)
+            v = training.random(seed=0)
             v /= float(v @ v) ** 0.5
             step_count = _INITIAL_POWER_STEPS
             shift = 0.0
@@ -285,16 +291,19 @@ class Monitor:
 
         eigenvalue = 0.0
         for _ in range(step_count):
-            step_function = _jit_if_jax_vector(_scaled_power_step, v)
-            next_v, length, rayleigh_quotient = step_function(v, scale, product(scale * v), shift)
+            power_step = _jit_if_jax_vector(_scaled_power_step, v)
+            next_v, length, rayleigh_quotient = power_step(v, scale, product(scale * v), shift)
             if 0 < float(length) < math.inf:
                 v = next_v
             eigenvalue = float(rayleigh_quotient)
+
+            # Shift the spectrum upward, so that a negative eigenvalue does not dominate the iteration.
             shift = max(shift, -eigenvalue)
 
         # If the eigenvalue has fallen far below its peak, as after Adam's first steps, the old shift would slow the
         # iteration down. Restart from a random vector.
-        if step_count == 1 and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_magnitudes[name]:
+        is_warm_start = step_count == 1
+        if is_warm_start and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_magnitudes[name]:
             del self._directions[name], v
             return self._track_eigenvalue(name, training, product, scale)
 

@@ -42,22 +42,22 @@ class Response(NamedTuple):
 
 
 def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: PyTree) -> Response:
-    """Measure how an Optax optimizer's updates depend on present and past gradients, as a linear filter.
+    """Model an Optax optimizer as a linear filter of its current and past gradients.
 
-    Starting from `state` at the parameters `x`, it runs three steps with gradients near 0, and differentiates their
-    updates with respect to an impulse in the gradient of one step. `_fit_linear_filter` turns these responses into a
-    rate for each coordinate and the coefficients of the momentum.
+    The optimizer `update` makes three steps from `state` at the parameters `x`, with gradients near 0. An impulse
+    response is the derivative of these three updates with respect to the gradient of one step. The responses determine
+    a learning rate for each coordinate, and the coefficients of the momentum.
     """
 
-    def respond(impulse_step: int, impulse: Array) -> list[Array]:
-        """Return the derivatives of three consecutive updates along an impulse in the gradient of one of them."""
-        present_state = state
+    def compute_impulse_response(impulse: Array, *, at_step: int) -> list[Array]:
+        """Return the derivatives of the three updates along `impulse` in the gradient of the step `at_step`."""
+        current_state = state
         state_tangent = jax.tree.map(jnp.zeros_like, eqx.filter(state, eqx.is_inexact_array))
         derivatives: list[Array] = []
         for step in range(3):
-            gradient_tangent = impulse if step == impulse_step else jnp.zeros_like(impulse)
-            derivative, present_state, state_tangent = _differentiate_update(
-                update, present_state, state_tangent, x, gradient_tangent
+            gradient_tangent = impulse if step == at_step else jnp.zeros_like(impulse)
+            derivative, current_state, state_tangent = _differentiate_update(
+                update, current_state, state_tangent, x, gradient_tangent
             )
             derivatives.append(derivative)
         return derivatives
@@ -66,7 +66,12 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
 
     # An impulse of alternating signs tests whether the coordinates are updated independently.
     alternating_signs = ones.at[::2].set(-1)
-    return _fit_linear_filter(respond(0, ones), respond(1, ones), respond(2, ones), respond(0, alternating_signs)[0])
+    return _fit_linear_filter(
+        compute_impulse_response(ones, at_step=0),
+        compute_impulse_response(ones, at_step=1),
+        compute_impulse_response(ones, at_step=2),
+        response_to_signs=compute_impulse_response(alternating_signs, at_step=0)[0],
+    )
 
 
 @jax.jit
@@ -76,26 +81,34 @@ def _fit_linear_filter(
     response_to_impulse_2: list[Array],
     response_to_signs: Array,
 ) -> Response:
-    """Fit the filter update(t) = −R Σₖ cₖ gradient(t − k), with c₀ = 1 and cₖ = c₁ ρᵏ⁻¹, to impulse responses.
+    """Fit a linear filter with geometric momentum to an optimizer's impulse responses.
 
-    `response_to_impulse_0`, `response_to_impulse_1` and `response_to_impulse_2` each have the updates of steps 0, 1 and
-    2, in response to an impulse of ones at step
-    0, 1 or 2. `response_to_signs` is the update of step 0 in response to an impulse of alternating signs. The result
-    has the rates R, Σ (−1)ᵏ cₖ as `alternating`, and Σ cₖ as `total`.
+    With a rate R for each coordinate, the filter is
+
+        update(t) = −R Σₖ cₖ gradient(t − k),  where c₀ = 1 and cₖ = c₁ ρᵏ⁻¹ for k ≥ 1.
+
+    `response_to_impulse_j[t]` is the update of step t after a gradient of ones at step j. `response_to_signs` is the
+    update of step 0 after a gradient of alternating signs at step 0.
+
+    The result has R as `rates`, Σ (−1)ᵏ cₖ as `alternating`, and Σ cₖ as `total`.
     """
-    # R drifts between steps, since averages of squares decay without gradients. Dividing a delayed response by the
-    # immediate response at the same step cancels R.
-    c1 = _finite_median(response_to_impulse_0[1] / response_to_impulse_1[1])
-    c2 = _finite_median(response_to_impulse_0[2] / response_to_impulse_2[2])
-    c1 = jnp.where(jnp.abs(c1) < _MIN_MOMENTUM, 0, c1)
+    # The response in the step of the impulse is −R. R drifts between steps, since averages of squares decay.
+    immediate_0 = response_to_impulse_0[0]
+    immediate_1 = response_to_impulse_1[1]
+    immediate_2 = response_to_impulse_2[2]
+
+    # Dividing a delayed response by the immediate response of the same step cancels R.
+    measured_c1 = _finite_median(response_to_impulse_0[1] / immediate_1)
+    c2 = _finite_median(response_to_impulse_0[2] / immediate_2)
+    c1 = jnp.where(jnp.abs(measured_c1) < _MIN_MOMENTUM, 0, measured_c1)
     rho = jnp.where(c1 == 0, 0, c2 / jnp.where(c1 == 0, 1, c1))
 
-    # The immediate responses at steps 0 and 1 are −R at these steps. Extrapolate geometrically back to the present.
-    rates = -(response_to_impulse_0[0] ** 2) / response_to_impulse_1[1]
+    # Extrapolate R geometrically from the steps 1 and 0 back to the current state.
+    rates = -(immediate_0**2) / immediate_1
     is_valid = jnp.isfinite(rates) & (rates > 0)
 
-    # If no coordinate acts on another, the signs of an impulse do not change the size of the response.
-    size_ratio = _finite_median(jnp.abs(response_to_signs / response_to_impulse_0[0]))
+    # If the coordinates are independent, the signs of an impulse do not change the size of the response.
+    size_ratio = _finite_median(jnp.abs(response_to_signs / immediate_0))
     is_diagonal = jnp.abs(size_ratio - 1) < _COUPLING_TOLERANCE
     return Response(
         rates=jnp.where(is_valid, rates, 0),

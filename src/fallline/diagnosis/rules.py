@@ -67,23 +67,22 @@ __all__ = [
 
 
 def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return what is wrong with a training, causes before their effects.
+    """Return the findings on what is wrong with a training, with causes before their effects.
 
-    These are the `find_confirmed_causes` that a trial has confirmed. Without any, and if trials were made, the model's
-    progress is
-    explained by elimination. A trial is a short continuation of the training with one change, or none
-    (`UNCHANGED_TRIAL`).
+    A trial is a short continuation of the training with one thing changed. Causes that a trial has confirmed take
+    precedence. If the trials confirm no cause, the remaining explanations are tested in turn.
     """
     confirmed = find_confirmed_causes(diagnosis, training)
-    if confirmed or UNCHANGED_TRIAL not in diagnosis.trials:
+    were_trials_made = UNCHANGED_TRIAL in diagnosis.trials
+    if confirmed or not were_trials_made:
         return confirmed
 
-    # The model does not learn: blame its initialization or its labels, or else just say so.
+    # If the model does not learn, blame its initialization or its labels, or else report only the symptom.
     if not is_learning(diagnosis):
         explanation = _find_bad_initialization(diagnosis, MIN_RELEVANT_GAIN) or _find_unrelated_labels(diagnosis)
         return explanation or [_describe_not_learning(diagnosis)]
 
-    # The model learns, but may lag far behind new weights, or its schedule may have reached 0 too early.
+    # The model learns. But it may lag far behind new weights, or its schedule may have reached 0 too early.
     explanation = _find_bad_initialization(diagnosis, SMALL_PROGRESS_FRACTION)
     if not explanation and _is_untrained(diagnosis):
         explanation = _find_lag_behind_new_weights(diagnosis, training)
@@ -93,76 +92,80 @@ def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
 
 
 def derive_suspicions(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return the unconfirmed signs of a fault, apart from those that are already among the diagnosis's findings.
+    """Return the suspected faults that no trial has confirmed.
 
-    Copied or dead units are always listed. Signs that a trial would have tested are listed only if no trials were made.
+    Copied or dead units are always listed. Faults that a trial would have tested are listed only if no trials were
+    made. A fault that is already among the diagnosis's findings is left out.
     """
-    signs = _find_duplicate_units(diagnosis, training)
+    suspicions = _find_duplicate_units(diagnosis, training)
     dead_layer = find_blocking_dead_layer(diagnosis)
     if dead_layer is not None:
-        signs.append(describe_dead_layer(dead_layer))
+        suspicions.append(describe_dead_layer(dead_layer))
 
     if not diagnosis.trials:
-        signs += [*_find_uneven_inputs(training), *find_unstable_rate(diagnosis), *_find_negative_curvature(diagnosis)]
+        suspicions += _find_uneven_inputs(training)
+        suspicions += find_unstable_rate(diagnosis)
+        suspicions += _find_negative_curvature(diagnosis)
     elif not diagnosis.findings and not np.isfinite(diagnosis.trials[UNCHANGED_TRIAL].loss.value):
-        # The training diverges when it is simply continued, and no remedy has explained that.
-        sentence = "the unchanged trial ends with a loss that is not finite"
-        advice = "look for logarithms and quotients at 0"
-        signs.append(Finding("divergence", sentence, advice, np.inf, np.inf, "no smaller rate kept the loss finite"))
+        # The training diverges when it is simply continued, and no remedy has explained the divergence.
+        divergence = Finding(
+            name="divergence",
+            sentence="the unchanged trial ends with a loss that is not finite",
+            advice="look for logarithms and quotients at 0",
+            value=np.inf,
+            threshold=np.inf,
+            source="no smaller rate kept the loss finite",
+        )
+        suspicions.append(divergence)
     if not diagnosis.findings:
-        signs += _find_lag_behind_new_weights(diagnosis, training)
+        suspicions += _find_lag_behind_new_weights(diagnosis, training)
 
     confirmed_names = {finding.name for finding in diagnosis.findings}
-    return [sign for sign in signs if sign.name not in confirmed_names]
+    return [suspicion for suspicion in suspicions if suspicion.name not in confirmed_names]
 
 
 def find_confirmed_causes(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return the findings that a trial or a control experiment has confirmed, each cause before its effects.
+    """Return the findings that a trial or a control experiment has confirmed, with causes before their effects.
 
-    Each rule returns a list of findings, which may be empty. `confirm_dead_layer` blames a dead layer,
-    `find_harmful_decay` the weight decay,
-    `find_excessive_step_noise` too large steps (a high rate or a small batch), and `find_rate_too_low` too low a rate.
-    `diagnosis.uninformed` is the loss of an all-zero network.
+    Each rule that is called here returns a list of findings, which is empty if the rule does not apply.
     """
     setup_faults = [*_find_blocked_gradients(diagnosis, training), *_confirm_uneven_inputs(diagnosis, training)]
-    initialization = _find_bad_weight_size(diagnosis, training)
-    blocking_report = find_blocking_dead_layer(diagnosis)
-    dead_layer_findings = [] if blocking_report is None else confirm_dead_layer(diagnosis, blocking_report)
-    if dead_layer_findings:  # nothing is learned past a dead layer, so the other trials are meaningless
-        return [*setup_faults, *initialization, *dead_layer_findings]
+    bad_weight_size = _find_bad_weight_size(diagnosis, training)
 
-    # Each of these two can cause the other's symptom: decay shrinks the weights, so that steps look large, and damaging
-    # steps inflate the weights and their penalty. Put the steps first if the model shows damage.
+    # A dead layer prevents all learning, which makes the other trials meaningless.
+    dead_layer = find_blocking_dead_layer(diagnosis)
+    dead_layer_findings = [] if dead_layer is None else confirm_dead_layer(diagnosis, dead_layer)
+    if dead_layer_findings:
+        return [*setup_faults, *bad_weight_size, *dead_layer_findings]
+
+    # Decay shrinks the weights, so that steps look large. Conversely, large steps inflate the weights and their decay.
+    # So list the steps as the cause only if the model shows damage.
     strong_decay = find_harmful_decay(diagnosis)
     large_steps = find_excessive_step_noise(diagnosis)
-    most_dead_layer = find_deadest_layer(diagnosis.layers)
-    is_damaged = (
-        most_dead_layer.dead >= KILLED_UNIT_FRACTION / 2 * most_dead_layer.units
-        or diagnosis.loss.value >= diagnosis.uninformed
-    )
-    harmful_steps = large_steps + strong_decay if is_damaged else strong_decay + large_steps
+    harmful_steps = large_steps + strong_decay if _shows_damage(diagnosis) else strong_decay + large_steps
 
-    # A model damaged by large steps may improve faster with even larger ones, but that would be bad advice.
+    # A model that large steps have damaged may improve faster with even larger steps, but that would be bad advice.
     small_steps = [] if large_steps else find_rate_too_low(diagnosis)
 
-    # In front of a normalization, shrinking the weights acts like a higher rate. If raising the rate does as well,
+    # In front of a normalization, shrinking the weights acts like a higher rate. If raising the rate helps as much,
     # prefer that remedy, which keeps pretrained weights.
-    if initialization and (small_steps or is_learning(diagnosis)) and _is_higher_rate_as_good(diagnosis):
-        initialization = []
+    if bad_weight_size and (small_steps or is_learning(diagnosis)) and _is_higher_rate_as_good(diagnosis):
+        bad_weight_size = []
 
-    # Any rate looks too low for a model whose training has not begun, so check for that first.
+    # Any rate looks too low for a model whose training has not begun, so that explanation takes precedence.
     if small_steps:
         small_steps = _find_unstarted_training(diagnosis, training) or small_steps
 
-    no_update = _find_missing_updates(diagnosis, training)
-    return [
-        *setup_faults,
-        *no_update,
-        *initialization,
-        *harmful_steps,
-        *small_steps,
-        *_confirm_saddle(diagnosis, training),
-    ]
+    missing_updates = _find_missing_updates(diagnosis, training)
+    saddle = _confirm_saddle(diagnosis, training)
+    return [*setup_faults, *missing_updates, *bad_weight_size, *harmful_steps, *small_steps, *saddle]
+
+
+def _shows_damage(diagnosis: Diagnosis) -> bool:
+    """Return whether a layer has many dead units, or the loss is at least that of an all-zero network."""
+    deadest_layer = find_deadest_layer(diagnosis.layers)
+    has_many_dead_units = deadest_layer.dead >= KILLED_UNIT_FRACTION / 2 * deadest_layer.units
+    return has_many_dead_units or diagnosis.loss.value >= diagnosis.uninformed
 
 
 def _is_higher_rate_as_good(diagnosis: Diagnosis) -> bool:
@@ -188,7 +191,7 @@ def _find_blocked_gradients(diagnosis: Diagnosis, training: Training) -> list[Fi
 
 
 def _find_missing_updates(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Find parameters that get a gradient but do not move, if a trial that trains them too lowers the loss."""
+    """Return a finding if some layers get a gradient but no update, and a trial that trains them lowers the loss."""
     if diagnosis.stands_still or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL):
         return []
     names = [layer.name for layer in diagnosis.layers if layer.idle]
@@ -200,16 +203,8 @@ def _find_missing_updates(diagnosis: Diagnosis, training: Training) -> list[Find
         advice = "add them to the optimizer; freeze them if this is intended"
     else:
         advice = "check their learning rate and mask, and keep them in float32: in 16 bits small steps are rounded away"
-    return [
-        Finding(
-            "no update",
-            sentence,
-            advice,
-            gain.value,
-            MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis),
-            EMPIRICAL_THRESHOLD_SOURCE,
-        )
-    ]
+    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    return [Finding("no update", sentence, advice, gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
 
 def _find_uneven_inputs(training: Training) -> list[Finding]:
@@ -235,47 +230,40 @@ def _confirm_uneven_inputs(diagnosis: Diagnosis, training: Training) -> list[Fin
 
 
 def _find_bad_weight_size(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return a finding if weights were initialized far too large or too small, and a trial with rescaled ones helps.
+    """Return a finding if weights were initialized far too large or too small, and a trial with rescaling helps.
 
-    A layer's `size` is the root mean square of its weights times √fan-in, about 1 for usual initial ones. `moved` is
-    the root mean square change of its weights in the unchanged trial.
+    A layer's `size` is the root mean square of its weights times √fan-in. A usual initialization has a size near 1.
     """
-    unusual = find_unusually_sized_weights(diagnosis.layers)
-    if not unusual or RESCALED_WEIGHTS_TRIAL not in diagnosis.trials:
+    unusual_layers = find_unusually_sized_weights(diagnosis.layers)
+    if not unusual_layers or RESCALED_WEIGHTS_TRIAL not in diagnosis.trials:
         return []
     trial = diagnosis.trials[RESCALED_WEIGHTS_TRIAL]
-    min_gain = MIN_CLEAR_GAIN if is_learning(diagnosis) else MIN_RELEVANT_GAIN  # as a fraction of the loss's scale
+    min_gain = MIN_CLEAR_GAIN if is_learning(diagnosis) else MIN_RELEVANT_GAIN  # as a fraction of the loss's magnitude
     if not has_trial_helped(diagnosis, RESCALED_WEIGHTS_TRIAL, min_gain) or not has_learned_in_trial(diagnosis, trial):
         return []
 
-    # The initialization is not to blame if the steps have made the weights large, which shows in a large drift relative
-    # to their size, or if weight decay has made them small.
-    size = unusual[0].size or 0.0
+    # The initialization is not to blame if the steps have made the weights large, or weight decay has made them small.
+    size = unusual_layers[0].size or 0.0
     if size > 1:
+        # A drift is how far a layer has moved in the unchanged trial, relative to the size of its weights.
         fan_ins = {layer.name: layer.fan_in for layer in training.layers}
-        drifts = [(layer.moved or 0) * fan_ins[layer.name] ** 0.5 / layer.size for layer in unusual if layer.size]
+        drifts = [
+            (layer.moved or 0) * fan_ins[layer.name] ** 0.5 / layer.size for layer in unusual_layers if layer.size
+        ]
         if np.median(drifts) > MAX_RELATIVE_WEIGHT_DRIFT:
             return []
     elif find_harmful_decay(diagnosis):
         return []
 
     sentence = (
-        f"the weights of {format_name_list([layer.name for layer in unusual])} "
+        f"the weights of {format_name_list([layer.name for layer in unusual_layers])} "
         f"have up to {size:.2g} times the usual size; "
         f"rescaled, the loss is {trial.loss} after {diagnosis.steps} steps, "
         f"and not {diagnosis.trials[UNCHANGED_TRIAL].loss}"
     )
     advice = "initialize them with a standard deviation of about 1/√(inputs of a unit), or with the library's default"
-    return [
-        Finding(
-            "bad initialization",
-            sentence,
-            advice,
-            trial.gain.value,
-            min_gain * compute_loss_magnitude(diagnosis),
-            EMPIRICAL_THRESHOLD_SOURCE,
-        )
-    ]
+    threshold = min_gain * compute_loss_magnitude(diagnosis)
+    return [Finding("bad initialization", sentence, advice, trial.gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
 
 def _find_bad_initialization(diagnosis: Diagnosis, fraction: float) -> list[Finding]:
@@ -329,14 +317,13 @@ def _find_unstarted_training(diagnosis: Diagnosis, training: Training) -> list[F
 
 
 def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text: str, gain: float) -> Finding:
-    """Return the finding for a model that a short trial beats by `gain`, with advice on the likely reason.
+    """Return the finding for a model that seems untrained, with advice on the likely reason.
 
-    `outcome_text` says in words what that trial reached; the trial "now" is the present loss.
-    `training.has_schedule_ended` means that the schedule's rate is 0, and `is_fresh` that the optimizer has never made
-    a step.
+    A short trial has beaten the model's loss by `gain`. `outcome_text` describes the result of that trial.
     """
     name = "not trained"
-    sentence = f"the loss is {diagnosis.trials['now'].loss}, but {outcome_text} in {diagnosis.steps} steps"
+    current_loss = diagnosis.trials["now"].loss
+    sentence = f"the loss is {current_loss}, but {outcome_text} in {diagnosis.steps} steps"
     is_torch = isinstance(training.model, TorchModel)
 
     if training.has_schedule_ended:
@@ -351,35 +338,28 @@ def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text
     else:
         remedy = "run it under `watch`" if is_torch else "see that it keeps the new parameters and optimizer state"
         advice = f"if it has trained for longer, your loop does something else than these steps: {remedy}"
-    return Finding(
-        name, sentence, advice, gain, MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis), EMPIRICAL_THRESHOLD_SOURCE
-    )
+    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    return Finding(name, sentence, advice, gain, threshold, EMPIRICAL_THRESHOLD_SOURCE)
 
 
 def _has_shown_input_dependence(diagnosis: Diagnosis, current_dependence: Estimate) -> bool:
-    """Return whether the model has shown that its inputs predict its labels, now or in a trial on all training batches.
+    """Return whether the model predicts its labels from its inputs, either now or after some trial.
 
-    The evidence is its dependence: how much shuffled labels raise the loss. `current_dependence` is that at the present
-    weights. `is_significant_change` tests that a change is significant and above a fraction of the loss's scale.
+    The evidence is the dependence, which is how much shuffled labels raise the loss. `current_dependence` is its value
+    at the current weights. The trial on a single batch does not count.
     """
-    present_trial = diagnosis.trials["now"]
-
-    # The gain of "now" is how much the unchanged trial raises the loss. If further training thus undoes a small
-    # dependence, that came from memorized labels.
-    is_memorized = is_significant_change(
-        diagnosis, present_trial.gain, MIN_INPUT_DEPENDENCE
-    ) and not is_significant_change(diagnosis, current_dependence, MIN_CLEAR_GAIN)
-    if (
-        is_significant_change(diagnosis, current_dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3)
-        and not is_memorized
-    ):
+    # If further training raises the loss and the dependence is small, the model has only memorized some labels.
+    rise_in_unchanged_trial = diagnosis.trials["now"].gain
+    does_loss_rise = is_significant_change(diagnosis, rise_in_unchanged_trial, MIN_INPUT_DEPENDENCE)
+    is_memorized = does_loss_rise and not is_significant_change(diagnosis, current_dependence, MIN_CLEAR_GAIN)
+    depends_now = is_significant_change(diagnosis, current_dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3)
+    if depends_now and not is_memorized:
         return True
 
+    current_loss = diagnosis.trials["now"].loss.value
     for name, trial in (*diagnosis.trials.items(), *diagnosis.revived.items()):
-        # On the few held-out batches a dependence may appear by chance. A true one comes with a lower loss.
-        has_lower_loss = trial.loss.value < present_trial.loss.value - MIN_INPUT_DEPENDENCE * compute_loss_magnitude(
-            diagnosis
-        )
+        # On the few held-out batches a dependence may appear by chance. A true dependence comes with a lower loss.
+        has_lower_loss = trial.loss.value < current_loss - MIN_INPUT_DEPENDENCE * compute_loss_magnitude(diagnosis)
         if name == SINGLE_BATCH_TRIAL or trial.dependence is None or not has_lower_loss:
             continue
 
@@ -391,54 +371,46 @@ def _has_shown_input_dependence(diagnosis: Diagnosis, current_dependence: Estima
 
 
 def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if no trial can predict the labels from the inputs, although the model can memorize one batch.
+    """Return a finding if the model can memorize one batch, but cannot predict the labels from the inputs.
 
-    A `dependence` is how much shuffled labels raise the loss, and is None without labels. `SINGLE_BATCH_TRIAL` names
-    the trial that trains on a single batch: there the loss must fall clearly, and by using the inputs.
+    A `dependence` is how much shuffled labels raise the loss. It is None if there are no labels.
     """
     if diagnosis.dependence is None or not has_trial_helped(diagnosis, SINGLE_BATCH_TRIAL, MIN_CLEAR_GAIN):
         return []
     if _has_shown_input_dependence(diagnosis, diagnosis.dependence):
         return []
-    one_batch = diagnosis.trials[SINGLE_BATCH_TRIAL]
-    if one_batch.dependence is None or not is_significant_change(diagnosis, one_batch.dependence, MIN_CLEAR_GAIN):
+
+    # On the single batch, the model must have lowered the loss by using the inputs.
+    trial = diagnosis.trials[SINGLE_BATCH_TRIAL]
+    if trial.dependence is None or not is_significant_change(diagnosis, trial.dependence, MIN_CLEAR_GAIN):
         return []
 
-    gain = one_batch.gain.value
+    gain = trial.gain.value
     sentence = (
         f"the loss is about the same with shuffled labels, now and after trials, while on one batch alone it falls by "
         f"{gain:.2g}: the training works, but finds nothing in the inputs that predicts the labels"
     )
     advice = "print some examples with their labels, and check that both are shuffled, filtered and shifted together"
-    return [
-        Finding(
-            "labels unrelated to inputs",
-            sentence,
-            advice,
-            gain,
-            MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis),
-            EMPIRICAL_THRESHOLD_SOURCE,
-        )
-    ]
+    threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    return [Finding("labels unrelated to inputs", sentence, advice, gain, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
 
 def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
-    """Return the finding for a model that fails to learn for no known cause, with the remedies that were tried.
-
-    The finding's value is how much has been learned: the rise of the loss with shuffled labels (`dependence`), or
-    without labels the lead over an all-zero network (`uninformed`).
-    """
+    """Return the finding for a model that fails to learn for no known cause, with the remedies that were tried."""
+    # Progress is measured by how much shuffled labels raise the loss, or else by the lead over an all-zero network.
     sentence = f"the loss is {diagnosis.loss}, against {diagnosis.uninformed:.3g} for a network of zeros"
     if diagnosis.dependence is None:
-        learned = diagnosis.uninformed - diagnosis.loss.value
+        progress = diagnosis.uninformed - diagnosis.loss.value
     else:
-        learned = diagnosis.dependence.value
+        progress = diagnosis.dependence.value
         sentence += f", and {diagnosis.dependence} higher with shuffled labels"
     sentence += f"; {diagnosis.steps} more steps do not change that"
 
-    # Trials are named after their remedy, except for these three controls. `revived` has the trials from new weights.
-    remedies = [name for name in diagnosis.trials if name not in ("now", UNCHANGED_TRIAL, SINGLE_BATCH_TRIAL)]
-    if LOWER_RATE_TRIAL in diagnosis.revived:
+    # Each trial is named after its remedy, except for the control trials.
+    controls = ("now", UNCHANGED_TRIAL, SINGLE_BATCH_TRIAL)
+    remedies = [name for name in diagnosis.trials if name not in controls]
+    has_tried_new_weights = LOWER_RATE_TRIAL in diagnosis.revived
+    if has_tried_new_weights:
         remedies.append("new weights")
     if remedies:
         sentence += f". Tried without finding a cause: {'; '.join(remedies)}"
@@ -446,14 +418,8 @@ def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
     advice = "check that the inputs reach the output and that the loss is the right one; or pass more `steps`"
     if diagnosis.frozen:
         advice = f"check whether {format_name_list(diagnosis.frozen)} should be frozen; {advice}"
-    return Finding(
-        "not learning",
-        sentence,
-        advice,
-        learned,
-        MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis),
-        EMPIRICAL_THRESHOLD_SOURCE,
-    )
+    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    return Finding("not learning", sentence, advice, progress, threshold, EMPIRICAL_THRESHOLD_SOURCE)
 
 
 def find_saddle_signs(diagnosis: Diagnosis, training: Training) -> list[Finding]:

@@ -65,15 +65,17 @@ def compact(model: PyTree, x: Batch) -> PyTree:
 
 
 def _remove_idle_units(layers: DenseNetwork, *, move_constants: bool) -> tuple[DenseNetwork, list[np.ndarray]]:
-    """Return the layers without idle units, and the indices of the units that are left in each hidden layer.
+    """Remove the hidden units that contribute nothing to the output of a dense network.
 
-    A unit is idle if its outgoing weights are all 0, or if it has no incoming weights and its constant output is 0.
-    With `move_constants`, other constant outputs are folded into the next layer's biases, which makes those units idle
-    too. Each matrix of weights has the shape (outputs, inputs), and a missing bias becomes zeros.
+    A unit is idle if its outgoing weights are all 0, or if its output is always 0. With `move_constants`, units with a
+    constant output are first folded into the biases of the next layer, which makes them idle too.
+
+    Return the smaller network, and the indices of the remaining units of each hidden layer. Missing biases become 0.
     """
+    # Each weight matrix has the shape (outputs, inputs).
     weights = [np.array(matrix) for matrix in layers.weights]
     biases = [np.zeros(len(w)) if b is None else np.array(b) for w, b in zip(weights, layers.biases, strict=True)]
-    kept = [np.arange(len(matrix)) for matrix in weights[:-1]]
+    kept_units = [np.arange(len(matrix)) for matrix in weights[:-1]]
 
     # Removing a unit can make units of the neighboring layers idle, so the sweeps repeat.
     has_changed = True
@@ -81,19 +83,21 @@ def _remove_idle_units(layers: DenseNetwork, *, move_constants: bool) -> tuple[D
         has_changed = False
         for i, activation in enumerate(layers.activations[:-1]):
             # A unit without incoming weights returns the activation of its bias. The other units get the entry 0.
-            has_inputs = weights[i].any(1)
-            constant_outputs = np.where(has_inputs, 0, np.asarray(ACTIVATIONS[activation](jnp.asarray(biases[i]))))
+            has_inputs = weights[i].any(axis=1)
+            activated_biases = np.asarray(ACTIVATIONS[activation](jnp.asarray(biases[i])))
+            constant_outputs = np.where(has_inputs, 0, activated_biases)
+            is_nonzero_constant = constant_outputs != 0
             if move_constants:
                 biases[i + 1] += weights[i + 1] @ constant_outputs
-                weights[i + 1][:, constant_outputs != 0] = 0
+                weights[i + 1][:, is_nonzero_constant] = 0
 
-            # A unit is needed if the next layer reads it and its output is not always 0.
-            is_needed = weights[i + 1].any(0) & (has_inputs | (constant_outputs != 0))
-            if not is_needed.any():  # a layer keeps one unit
+            is_read = weights[i + 1].any(axis=0)
+            is_needed = is_read & (has_inputs | is_nonzero_constant)
+            if not is_needed.any():  # Each layer keeps at least one unit.
                 is_needed[0] = True
             if not is_needed.all():
                 has_changed = True
-                kept[i] = kept[i][is_needed]
+                kept_units[i] = kept_units[i][is_needed]
                 weights[i] = weights[i][is_needed]
                 biases[i] = biases[i][is_needed]
                 weights[i + 1] = weights[i + 1][:, is_needed]
@@ -101,4 +105,4 @@ def _remove_idle_units(layers: DenseNetwork, *, move_constants: bool) -> tuple[D
     dtype = layers.weights[0].dtype
     new_weights = tuple(jnp.asarray(matrix, dtype) for matrix in weights)
     new_biases = tuple(jnp.asarray(bias, dtype) for bias in biases)
-    return DenseNetwork(new_weights, new_biases, layers.activations), kept
+    return DenseNetwork(new_weights, new_biases, layers.activations), kept_units

@@ -46,31 +46,43 @@ def best_unit(
 ) -> Float[Array, " d"]:
     """Search for the weights u of a ReLU unit, with ‖u‖ = 1, that maximize `merits`.
 
-    `merits` maps a matrix of m units, one in each row, to a nonnegative number for each. If the `inputs` are small, far
-    from 0 or correlated, nearly all units are active on the same examples, and a gradient ascent steps over the others.
-    So each of the `starts` begins two ascents of so many `steps`: one as it is, and one in coordinates that whiten the
-    inputs.
-    """
-    # A unit w in whitened coordinates is the unit `w @ whitening`. Pair each start with an evenly spaced example.
-    whitening = _compute_whitening(inputs)
-    example_indices = np.linspace(0, len(inputs) - 1, len(starts)).astype(int)
-    whitened_examples = _normalize_rows(inputs[example_indices] @ whitening.T)
+    If the `inputs` are small, far from 0 or correlated, then nearly all units are active on the same examples, and a
+    plain gradient ascent misses the other units. So each start begins two ascents: one in the original coordinates, and
+    one in coordinates that whiten the inputs.
 
-    # Make each whitened start orthogonal to its example, so that its kink passes through that example. Directions in
-    # which the inputs hardly vary have a zero row in `whitening`, and are left out.
-    is_resolved_axis = jnp.any(whitening != 0, axis=1)
-    whitened_starts = starts[:, : len(whitening)] * is_resolved_axis
-    whitened_starts -= jnp.sum(whitened_starts * whitened_examples, 1, keepdims=True) * whitened_examples
+    **Arguments:**
+    - `merits`: maps a matrix with one unit in each row to a nonnegative number for each unit.
+    - `starts`: the initial units, one in each row.
+    - `steps`: the number of steps of each ascent.
+    """
+    # A unit w in whitened coordinates is the unit `w @ whitening` in the original coordinates.
+    whitening = _compute_whitening(inputs)
+    whitened_starts = _make_whitened_starts(starts, inputs, whitening)
 
     def plain_merits(units: Array) -> Array:
         return merits(_normalize_rows(units))
 
-    plain_unit = _ascend_on_sphere(plain_merits, starts, 1.0, steps)
-    whitened_unit = _ascend_on_sphere(
-        lambda units: plain_merits(units @ whitening), whitened_starts, _WHITENED_STEP_LENGTH, steps
-    )
+    def whitened_merits(units: Array) -> Array:
+        return plain_merits(units @ whitening)
+
+    plain_unit = _ascend_on_sphere(plain_merits, starts, first_step_length=1.0, steps=steps)
+    whitened_unit = _ascend_on_sphere(whitened_merits, whitened_starts, _WHITENED_STEP_LENGTH, steps)
     finalists = _normalize_rows(jnp.stack([plain_unit, whitened_unit @ whitening]))
     return finalists[jnp.argmax(merits(finalists))]
+
+
+def _make_whitened_starts(starts: Array, inputs: Array, whitening: Array) -> Array:
+    """Turn `starts` into ReLU units in whitened coordinates, each with its kink at one of the examples in `inputs`."""
+    # Pair the starts with evenly spaced examples.
+    example_indices = np.linspace(0, len(inputs) - 1, len(starts)).astype(int)
+    examples = _normalize_rows(inputs[example_indices] @ whitening.T)
+
+    # Directions in which the inputs hardly vary have a zero row in `whitening`, and are left out.
+    is_resolved_axis = jnp.any(whitening != 0, axis=1)
+    units = starts[:, : len(whitening)] * is_resolved_axis
+
+    # A unit has its kink at an example if it is orthogonal to that example.
+    return units - jnp.sum(units * examples, axis=1, keepdims=True) * examples
 
 
 def _ascend_on_sphere(

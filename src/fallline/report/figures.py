@@ -265,7 +265,7 @@ def draw_images(pictures: Mapping[str, ArrayLike] | Sequence[tuple[str, ArrayLik
 def draw_views(pictures: Mapping[str, FanChart | ClassMap | ArrayLike]) -> str:
     """Draw what a problem shows of a point, by title: either fan charts of forecasts, or photographs."""
     if not isinstance(next(iter(pictures.values())), FanChart):
-        return draw_photographs(cast("Mapping[str, Classes | ArrayLike]", pictures))
+        return draw_photographs(cast("Mapping[str, ClassMap | ArrayLike]", pictures))
     figure = new_figure(7.2, 3.2 * len(pictures))
     panels = figure.subplots(len(pictures), squeeze=False)[:, 0]
     for axes, (title, fan) in zip(panels, pictures.items(), strict=True):

@@ -145,45 +145,51 @@ class AdjacentPieces:
         return step.astype(self.flat_point.dtype)
 
     def find_hidden_kinks(self, gap_indices: np.ndarray) -> np.ndarray | None:
-        """Find further kinks at the point: those whose gap is 0 here, but varies on some adjacent piece.
+        """Find further kinks at the point, whose gaps are 0 here but vary on some adjacent piece.
 
-        `gap_indices` holds the indices of the gaps that are known to be kinks at the point. A search by random steps
-        misses a kink whose gap varies only on a narrow piece, so this method evaluates the gaps on chosen pieces.
-        Return the indices of the new kinks, or None if one of them cannot be split into two sides.
+        A search by random steps misses a kink whose gap varies only on a narrow piece. So this method evaluates the
+        gaps on chosen pieces. `gap_indices` holds the indices of the kinks that are already known.
+
+        Return the indices of the new kinks, or None if a new kink cannot be split into two sides.
         """
         zero_gaps = np.setdiff1d(np.flatnonzero(self.gaps == 0), gap_indices)
         if not len(zero_gaps):
             return zero_gaps
 
-        # Try all combinations of sides if they are few, and else random ones, from mostly negative to mostly positive.
         switched_gaps = np.concatenate([gap_indices, zero_gaps])
-        num_samples = 2**_MAX_FULLY_SAMPLED_GAPS
-        choices = self.random.random((num_samples, len(switched_gaps))) < np.linspace(0, 1, num_samples)[:, None]
-        if len(switched_gaps) <= _MAX_FULLY_SAMPLED_GAPS:
-            choices = itertools.product([False, True], repeat=len(switched_gaps))
-
         varies = np.zeros(len(zero_gaps), bool)
-        for choice in choices:
+        for choice in self._choose_sign_patterns(len(switched_gaps)):
             # `sides` selects a piece: it is True for each gap that is taken as positive.
             sides = self.gaps > 0
             sides[switched_gaps] = choice
             step = self.draw_random_step(_PROBE_DISTANCES[0] * (np.abs(self.flat_point) + 1))
-            varies |= np.asarray(_evaluate_gaps(self.problem, self.point, sides, step))[zero_gaps] != 0
+            gaps_after_step = np.asarray(_evaluate_gaps(self.problem, self.point, sides, step))
+            varies |= gaps_after_step[zero_gaps] != 0
             self.calls += Calls(value=1)
 
-        hidden = zero_gaps[varies]
+        hidden_kinks = zero_gaps[varies]
         layout = describe_gaps(self.problem, self.point)
         has_sides = np.repeat(layout.has_sides, layout.sizes)
-        return hidden if has_sides[hidden].all() else None
+        return hidden_kinks if has_sides[hidden_kinks].all() else None
+
+    def _choose_sign_patterns(self, num_gaps: int) -> np.ndarray | Iterator[tuple[bool, ...]]:
+        """Return patterns of signs for `num_gaps` gaps, in which True stands for a positive gap.
+
+        A few gaps get all patterns. Many gaps get random patterns, from mostly negative to mostly positive.
+        """
+        num_samples = 2**_MAX_FULLY_SAMPLED_GAPS
+        random_patterns = self.random.random((num_samples, num_gaps)) < np.linspace(0, 1, num_samples)[:, None]
+        if num_gaps <= _MAX_FULLY_SAMPLED_GAPS:
+            return itertools.product([False, True], repeat=num_gaps)
+        return random_patterns
 
     def _drop_infeasible_sides(self, selection: KinkSelection) -> KinkSelection:
-        """Return the request with fewer pieces to test, by leaving out the sides of kinks that the constraints exclude.
+        """Return a selection with fewer pieces to test, without the sides of kinks that the constraints exclude.
 
-        If the gap of a continuous kink is a constant multiple of a constraint's slack, as for |x| subject to x ≥ 0,
-        only one of its sides is feasible. Such kinks move from `selection.two_sided_indices` (both sides are tested) to
-        `one_sided`.
-        `selection.positive_side_indices` indexes the gaps that are slacks. The request is returned unchanged if too
-        many pieces would remain, or if the proportion does not hold on all of them.
+        If the gap of a continuous kink is a constant multiple of a constraint's slack, only one side of the kink is
+        feasible. An example is |x| subject to x ≥ 0.
+
+        Return `selection` unchanged if too many pieces would remain, or if a multiple differs between the pieces.
         """
         steps = [self.draw_random_step(distance * (np.abs(self.flat_point) + 1)) for distance in _PROBE_DISTANCES]
 
@@ -192,46 +198,56 @@ class AdjacentPieces:
             self.calls += Calls(value=len(steps))
             return np.array([_evaluate_gaps(self.problem, self.point, sides, step) for step in steps])
 
-        layout = describe_gaps(self.problem, self.point)
-        is_continuous = np.repeat(layout.operation_names, layout.sizes) != "comparison"
-
-        # A gap is a multiple of a slack if their ratio is the same at all steps. Its sign gives the feasible side.
         gaps = probe_gaps(self.gaps > 0)
-        one_sided: dict[int, bool] = {}
-        for index in selection.two_sided_indices[is_continuous[selection.two_sided_indices]]:
-            ratios = gaps[:, [index]] / gaps[:, selection.positive_side_indices]
-            is_constant = np.ptp(ratios, axis=0) < _SUM_ERROR_IN_EPSILONS * self.machine_epsilon * np.abs(ratios[0])
-            if is_constant.any():
-                one_sided[int(index)] = bool(ratios[0, is_constant][0] > 0)
-
-        reduced = dataclasses.replace(
-            selection,
-            two_sided_indices=np.setdiff1d(selection.two_sided_indices, list(one_sided)),
-            feasible_sides=one_sided,
-        )
-        if not can_enumerate_pieces(len(reduced.two_sided_indices), len(self.flat_point)):
+        feasible_sides = self._find_feasible_sides(selection, gaps)
+        two_sided_indices = np.setdiff1d(selection.two_sided_indices, list(feasible_sides))
+        if not can_enumerate_pieces(len(two_sided_indices), len(self.flat_point)):
             return selection
+        reduced = dataclasses.replace(selection, two_sided_indices=two_sided_indices, feasible_sides=feasible_sides)
 
-        # A gap that contains another kink may be such a multiple on some pieces only.
-        related = [*one_sided, *selection.positive_side_indices]
+        # A gap that contains another kink may be a multiple of a slack on some pieces only.
+        gaps_and_slacks = [*feasible_sides, *selection.positive_side_indices]
         for sides in reduced.list_sides(self.gaps):
-            if not np.array_equal(probe_gaps(sides)[:, related], gaps[:, related]):
+            if not np.array_equal(probe_gaps(sides)[:, gaps_and_slacks], gaps[:, gaps_and_slacks]):
                 return selection
         return reduced
 
+    def _find_feasible_sides(self, selection: KinkSelection, gaps: np.ndarray) -> dict[int, bool]:
+        """Find the continuous kinks whose gap is a constant multiple of a constraint's slack.
+
+        `gaps` holds all gaps, including the slacks, with a row for each of several points.
+
+        Return a dictionary that maps the index of each such kink to whether its positive side is the feasible side.
+        """
+        layout = describe_gaps(self.problem, self.point)
+        is_continuous = np.repeat(layout.operation_names, layout.sizes) != "comparison"
+        continuous_kinks = selection.two_sided_indices[is_continuous[selection.two_sided_indices]]
+        slacks = gaps[:, selection.positive_side_indices]
+
+        feasible_sides: dict[int, bool] = {}
+        for index in continuous_kinks:
+            ratios = gaps[:, [index]] / slacks
+            is_constant = np.ptp(ratios, axis=0) < _SUM_ERROR_IN_EPSILONS * self.machine_epsilon * np.abs(ratios[0])
+            if is_constant.any():
+                constant_ratios = ratios[0, is_constant]
+                feasible_sides[int(index)] = bool(constant_ratios[0] > 0)
+        return feasible_sides
+
     def find_worst_outcome(self, selection: KinkSelection) -> PieceOutcome:
-        """Test all pieces of a request, and return the outcome of the one that is least like a minimum."""
-        size = len(self.flat_point)
-        if (
-            len(selection.positive_side_indices)
-            and can_enumerate_pieces(0, size)
-            and not can_enumerate_pieces(len(selection.two_sided_indices), size)
-        ):
+        """Test all pieces of the selected kinks, and return the outcome of the piece that is least like a minimum."""
+        num_variables = len(self.flat_point)
+
+        def can_enumerate(num_kinks: int) -> bool:
+            return can_enumerate_pieces(num_kinks, num_variables)
+
+        # If there are too many pieces, the constraints may exclude enough of them.
+        has_constraints = len(selection.positive_side_indices) > 0
+        if has_constraints and can_enumerate(num_kinks=0) and not can_enumerate(len(selection.two_sided_indices)):
             selection = self._drop_infeasible_sides(selection)
-        if not can_enumerate_pieces(len(selection.two_sided_indices), len(self.flat_point)):
-            return PieceOutcome(
-                PieceShape.UNKNOWN, f"the pieces of {len(selection.two_sided_indices)} of them are too many to test"
-            )
+
+        num_kinks = len(selection.two_sided_indices)
+        if not can_enumerate(num_kinks):
+            return PieceOutcome(PieceShape.UNKNOWN, f"the pieces of {num_kinks} of them are too many to test")
         try:
             return _PieceClassifier(self, selection).find_worst()
         except FloatingPointError:
@@ -242,58 +258,74 @@ class _PieceClassifier:
     """The test of all pieces of one request. The gaps that are not held are the inequalities of a piece."""
 
     def __init__(self, pieces: AdjacentPieces, selection: KinkSelection):
-        """Expand every piece once, to choose the units of the variables and the errors that the tests allow.
+        """Choose the units of the variables and the errors that the tests of the pieces allow.
 
-        `pieces` evaluates the objective's pieces around the point `pieces.flat_point`, and `selection` says which kinks
-        to
-        test. `_expand_piece` returns a piece's value, gradient and Hessian, with the gaps and their gradients
-        (`normals`). It measures in `_units`, which are 1 until they are chosen below.
+        `pieces` evaluates the objective's pieces around the point, and `selection` says which kinks to test.
         """
         self._pieces = pieces
         self._selection = selection
-        self._gap_indices = selection.gap_indices  # the indices of the tested gaps
+        self._gap_indices = selection.gap_indices
         self._num_inequalities = len(self._gap_indices) - len(selection.held_indices)
         self._relative_error = _SUM_ERROR_IN_EPSILONS * pieces.machine_epsilon
-        self._units = np.ones(len(pieces.flat_point))
-        self._current_expansion = self._expand_piece(pieces.gaps > 0)  # the piece that the point itself is on
+        self._units = np.ones(len(pieces.flat_point))  # Expansions use these units until better units are chosen.
+        self._current_expansion = self._expand_piece(pieces.gaps > 0)  # The point itself is on this piece.
         self._value = float(_evaluate_objective(pieces.problem, pieces.point))
+        self._point_error = self._estimate_point_error()
 
-        # The point may be off by its distance from the kinks and by its rounding error. A tiny variable may really be
-        # 0, so all of it counts as error.
+        # Choose units in which all variables have the same curvature, so that a stiff variable hides no other. A
+        # variable without curvature takes its unit from the gradients of the gaps.
+        curvatures, gradient_sizes = self._measure_largest_derivatives()
+        gap_slopes = np.abs(self._current_expansion.normals).max(axis=0)
+        inverse_units = np.where(curvatures > 0, np.sqrt(curvatures), gap_slopes)
+        self._units = 1 / np.where(inverse_units > 0, inverse_units, 1)
+        self._gradient_sizes = gradient_sizes * self._units
+
+        self._derivative_error, self._curvature_tolerance = self._choose_tolerances(curvatures)
+
+    def _estimate_point_error(self) -> np.ndarray:
+        """Estimate the error of each variable, as its distance from the kinks plus its rounding error."""
+        pieces = self._pieces
+        expansion = self._current_expansion
         sizes = np.abs(pieces.flat_point)
-        kink_distance = np.abs(
-            np.linalg.lstsq(self._current_expansion.normals, self._current_expansion.gaps, rcond=None)[0]
-        )
-        kink_distance = np.minimum(kink_distance, pieces.tolerance * np.maximum(sizes, 1))
-        self._point_error = _ERROR_MARGIN * (
-            kink_distance + np.where(sizes < _NEGLIGIBLE_VARIABLE_SIZE, 1, pieces.machine_epsilon) * sizes
-        )
 
-        # Choose units in which all variables have the same curvature, so that a stiff one hides no other. A variable
-        # without curvature takes its unit from the normals.
-        curvatures = np.zeros(len(sizes))
-        gradient_sizes = np.zeros(len(sizes))
+        offset_from_kinks, *_ = np.linalg.lstsq(expansion.normals, expansion.gaps, rcond=None)
+        kink_distance = np.minimum(np.abs(offset_from_kinks), pieces.tolerance * np.maximum(sizes, 1))
+
+        # A tiny variable may really be 0, so its whole value counts as error.
+        relative_error = np.where(sizes < _NEGLIGIBLE_VARIABLE_SIZE, 1, pieces.machine_epsilon)
+        return _ERROR_MARGIN * (kink_distance + relative_error * sizes)
+
+    def _measure_largest_derivatives(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the largest |∂²f/∂xᵢ²| and the largest |∂f/∂xᵢ| of each variable, over all pieces."""
+        num_variables = len(self._pieces.flat_point)
+        curvatures = np.zeros(num_variables)
+        gradient_sizes = np.zeros(num_variables)
         for sides in self._list_all_sides():
             piece = self._expand_piece(sides)
             curvatures = np.maximum(curvatures, np.abs(np.diagonal(piece.hessian)))
             gradient_sizes = np.maximum(gradient_sizes, np.abs(piece.gradient))
-        scales = np.where(curvatures > 0, np.sqrt(curvatures), np.abs(self._current_expansion.normals).max(axis=0))
-        self._units = 1 / np.where(scales > 0, scales, 1)
-        self._gradient_sizes = gradient_sizes * self._units
+        return curvatures, gradient_sizes
 
-        # Newton's step has already accepted the slope along all kinks, so a slope of that order counts as 0 on every
-        # piece.
+    def _choose_tolerances(self, curvatures: np.ndarray) -> tuple[float | np.floating, float]:
+        """Return the largest slope and the largest relative curvature that count as 0 on a piece.
+
+        `curvatures` holds the largest second derivative of each variable, over all pieces.
+        """
+        pieces = self._pieces
+        sizes = np.maximum(np.abs(pieces.flat_point), 1)
+
+        # An earlier test has accepted the slope along all kinks, so a slope of that order counts as 0 on every piece.
         first_piece = self._expand_piece(next(self._list_all_sides()))
         tangential_slope = np.linalg.norm(first_piece.gradient @ null_space(first_piece.normals))
-        max_slope = pieces.tolerance * np.linalg.norm(self._gradient_sizes + np.sqrt(curvatures) * np.maximum(sizes, 1))
+        max_slope = pieces.tolerance * np.linalg.norm(self._gradient_sizes + np.sqrt(curvatures) * sizes)
         slope_rounding = self._relative_error * np.linalg.norm(self._gradient_sizes)
-        self._derivative_error = _ERROR_MARGIN * min(tangential_slope, max_slope) + slope_rounding
+        slope_tolerance = _ERROR_MARGIN * min(tangential_slope, max_slope) + slope_rounding
 
-        # If the point is not exactly stationary, a small curvature may vanish on the way to the stationary point, so
+        # If the point is not exactly stationary, a small curvature may vanish on the way to the stationary point. Then
         # the caller's looser tolerance applies.
         is_exactly_stationary = tangential_slope <= slope_rounding
-        tolerance = _MIN_CURVATURE if is_exactly_stationary else pieces.curvature_tolerance
-        self._curvature_tolerance = max(tolerance, self._relative_error)
+        curvature_tolerance = _MIN_CURVATURE if is_exactly_stationary else pieces.curvature_tolerance
+        return slope_tolerance, max(curvature_tolerance, self._relative_error)
 
     def _list_all_sides(self) -> Iterator[np.ndarray]:
         return self._selection.list_sides(self._pieces.gaps)
@@ -312,33 +344,38 @@ class _PieceClassifier:
     def _expand_piece(
         self, sides: np.ndarray, multipliers: np.ndarray | float = 0.0, step: np.ndarray | None = None
     ) -> _PieceExpansion:
-        """Return the second-order expansion of a piece's Lagrangian, at the point plus `step`, in the survey's units.
+        """Return the second-order Taylor expansion of a piece's Lagrangian, in the units `self._units`.
 
-        `sides` selects the piece: it is True for each gap that is positive on it. `multipliers` weight the inequalities
-        that bound the piece. The tested gaps and their gradients (normals) get the signs with which they are positive
-        on the piece. Raise a `FloatingPointError` if the derivatives are not finite at the point itself.
+        The tested gaps and their gradients (normals) get the signs with which the gaps are positive on the piece.
+        Raise a `FloatingPointError` if the derivatives are not finite at the point itself.
+
+        **Arguments:**
+        - `sides`: selects the piece. It is True for each gap that is positive on the piece.
+        - `multipliers`: the Lagrange multipliers of the inequalities that bound the piece.
+        - `step`: the offset of the expansion from the point. By default there is no offset.
         """
         pieces = self._pieces
         if step is None:
             step = 0 * pieces.flat_point
-        arrays = _compute_piece_expansion(
-            pieces.problem, pieces.point, step, *self._lagrangian_fields(sides, multipliers)
-        )
+        lagrangian_fields = self._lagrangian_fields(sides, multipliers)
+        arrays = _compute_piece_expansion(pieces.problem, pieces.point, step, *lagrangian_fields)
         pieces.calls += Calls(gradient=1, hvp=len(step))
-        value, gradient, hessian, gaps, normals = (np.asarray(array, np.float64) for array in arrays)
+        value, gradient, hessian, padded_gaps, padded_normals = (np.asarray(array, np.float64) for array in arrays)
 
-        is_finite = all(np.isfinite(array).all() for array in (value, gradient, hessian, normals))
-        if not is_finite and not step.any():
+        is_finite = all(np.isfinite(array).all() for array in (value, gradient, hessian, padded_normals))
+        is_at_point = not step.any()
+        if is_at_point and not is_finite:
             raise FloatingPointError
 
-        # `gaps` and `normals` are padded, to save compilations. Only their first `len(signs)` rows are real.
+        # The padding only saves compilations, and is cut off here.
         signs = np.where(sides[self._gap_indices], 1, -1)
+        num_gaps = len(signs)
         return _PieceExpansion(
             value=value,
             gradient=gradient * self._units,
             hessian=(hessian + hessian.T) / 2 * np.outer(self._units, self._units),
-            gaps=signs * gaps[: len(signs)],
-            normals=signs[:, None] * normals[: len(signs)] * self._units,
+            gaps=signs * padded_gaps[:num_gaps],
+            normals=signs[:, None] * padded_normals[:num_gaps] * self._units,
         )
 
     def find_worst(self) -> PieceOutcome:
@@ -351,45 +388,26 @@ class _PieceClassifier:
         return worst
 
     def _classify_piece(self, sides: np.ndarray) -> PieceOutcome:
-        """Test the first- and second-order conditions for a minimum of one piece, on the cone where it is valid.
+        """Test the first- and second-order KKT conditions for a minimum of the piece with these `sides`.
 
-        The piece with these `sides` is minimized subject to its gaps being nonnegative. The gaps of the held kinks,
-        across which the value is known to rise, are equations instead. The steps are: rule out a jump, find the KKT
-        multipliers, and test the curvature on the critical cone.
+        The piece is minimized subject to gap ≥ 0 for its kinks. A kink is called held if the value is known to rise
+        across it, and then has the constraint gap = 0. A normal is the gradient of a gap.
         """
-        from scipy.optimize import nnls
-
         piece = self._expand_piece(sides)
 
-        # The expansion at a second point within the error of this one shows how uncertain the derivatives are.
-        perturbed = (
-            self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
-            if self._point_error.any()
-            else piece
-        )
+        # A second expansion, within the error of the point, shows how uncertain the derivatives are.
+        perturbed = piece
+        if self._point_error.any():
+            perturbed = self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
         if jump := self._check_continuity(sides, piece):
             return jump
 
-        # A normal that vanishes within the error of the point says nothing about the cone.
-        is_reliable = np.linalg.norm(piece.normals, axis=1) > np.linalg.norm(perturbed.normals - piece.normals, axis=1)
-        normals, held_normals = np.split(piece.normals * is_reliable[:, None], [self._num_inequalities])
-
-        # Along the held kinks, the gradient must be a nonnegative combination of the normals. Fit that combination.
-        tangents = null_space(held_normals)
-        normal_lengths = np.linalg.norm(normals, axis=1)
-        normal_lengths[normal_lengths == 0] = 1
-        unit_normals = normals @ tangents / normal_lengths[:, None]
-        unit_multipliers = 0 * normal_lengths  # stays 0 if there is nothing to fit
-        if unit_normals.size:
-            unit_multipliers, _ = nnls(unit_normals.T, piece.gradient @ tangents, maxiter=100 * len(unit_normals))
-        multipliers = unit_multipliers / normal_lengths
-
-        # What the fit leaves of the gradient must be within the errors of the point and of rounding.
-        slope_error = self._derivative_error + np.linalg.norm(np.abs(piece.hessian) @ (self._point_error / self._units))
-        slope_error += self._relative_error * np.linalg.norm(
-            np.abs(self._selection.held_multipliers) @ np.abs(held_normals)
-        )
-        if not np.linalg.norm(piece.gradient - multipliers @ normals) <= slope_error:
+        # The first-order condition is that the gradient is a nonnegative combination of the normals.
+        normals, held_normals = self._split_reliable_normals(piece, perturbed)
+        multipliers, unit_multipliers = self._fit_multipliers(piece.gradient, normals, held_normals)
+        slope_error = self._estimate_slope_error(piece, held_normals)
+        is_stationary = np.linalg.norm(piece.gradient - multipliers @ normals) <= slope_error
+        if not is_stationary:
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece may fall to first order")
         if len(held_normals) and not self._rises_across_held_kinks(sides, multipliers, held_normals):
             return PieceOutcome(PieceShape.UNKNOWN, "on an adjacent piece the value may fall across one of them")
@@ -400,43 +418,72 @@ class _PieceClassifier:
         if not self._keeps_symmetries(sides, multipliers, null_space(equations), float(slope_error)):
             return PieceOutcome(PieceShape.UNKNOWN, "variables without effect on one piece have one on another")
         basis = null_space(np.concatenate([equations, self._selection.symmetry_directions * self._units]))
-        if not basis.size:  # no direction without slope remains
+        if not basis.size:  # Every direction has a positive slope.
             return PieceOutcome(PieceShape.RISES)
 
-        cone = _CriticalCone(basis, normals[~is_strongly_active], normals, multipliers)
+        cone = _CriticalCone(basis, weak_normals=normals[~is_strongly_active], normals=normals, multipliers=multipliers)
         return self._classify_curvature(sides, piece, perturbed, cone)
+
+    def _split_reliable_normals(
+        self, piece: _PieceExpansion, perturbed: _PieceExpansion
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the gradients (normals) of a piece's inequality constraints, and those of its equality constraints.
+
+        `perturbed` expands the same piece within the error of the point. A normal that changes by its own length
+        between the two expansions is unreliable, and is set to 0.
+        """
+        lengths = np.linalg.norm(piece.normals, axis=1)
+        errors = np.linalg.norm(perturbed.normals - piece.normals, axis=1)
+        is_reliable = lengths > errors
+        normals, held_normals = np.split(piece.normals * is_reliable[:, None], [self._num_inequalities])
+        return normals, held_normals
+
+    def _fit_multipliers(
+        self, gradient: np.ndarray, normals: np.ndarray, held_normals: np.ndarray
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Fit gradient ≈ Σ λᵢ normalsᵢ with λ ≥ 0 by least squares, in the null space of `held_normals`.
+
+        Return the multipliers λ, and the multipliers that the same normals would have if their length were 1.
+        """
+        from scipy.optimize import nnls
+
+        tangents = null_space(held_normals)
+        lengths = np.linalg.norm(normals, axis=1)
+        lengths[lengths == 0] = 1
+        unit_normals = normals @ tangents / lengths[:, None]
+
+        if unit_normals.size:
+            unit_multipliers, _ = nnls(unit_normals.T, gradient @ tangents, maxiter=100 * len(unit_normals))
+        else:
+            unit_multipliers = 0 * lengths
+        return unit_multipliers / lengths, unit_multipliers
+
+    def _estimate_slope_error(self, piece: _PieceExpansion, held_normals: np.ndarray) -> float | np.floating:
+        """Estimate the error of the gradient of a piece's Lagrangian.
+
+        The error of the point changes the gradient by Hessian · error. The equality constraints, whose gradients are
+        `held_normals`, add the rounding errors of their terms.
+        """
+        error_from_point = np.linalg.norm(np.abs(piece.hessian) @ (self._point_error / self._units))
+        size_of_held_terms = np.linalg.norm(np.abs(self._selection.held_multipliers) @ np.abs(held_normals))
+        return self._derivative_error + error_from_point + self._relative_error * size_of_held_terms
 
     def _classify_curvature(
         self, sides: np.ndarray, piece: _PieceExpansion, perturbed: _PieceExpansion, cone: _CriticalCone
     ) -> PieceOutcome:
         """Classify a stationary piece by the least curvature of its Lagrangian on the critical cone.
 
-        `piece` is the Taylor expansion of the piece with these `sides`. `perturbed` is the expansion at a point within
-        the error of this one, which shows the error of the Hessian. A `CurvatureRay` is a unit direction in the cone,
-        with its curvature. Zero curvature gives LEVEL if the piece is exactly quadratic, and FLAT if higher terms may
-        decide.
+        `piece` is the Taylor expansion of the piece with these `sides`. `perturbed` is a second expansion within the
+        error of the point, which shows the error of the Hessian.
+
+        Zero curvature gives LEVEL if the piece is exactly quadratic, and FLAT if higher terms may decide.
         """
         hessian = self._expand_piece(sides, cone.multipliers).hessian if cone.multipliers.any() else piece.hessian
         hessian_norm = max(np.linalg.norm(hessian, 2), np.linalg.norm(piece.hessian, 2), 1.0)
         hessian_error = _ERROR_MARGIN * np.linalg.norm(perturbed.hessian - piece.hessian)
         tolerance = float(self._curvature_tolerance * hessian_norm + hessian_error)
 
-        def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
-            return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, tolerance)
-
-        # First try the multipliers that the cone came with.
-        ray = find_lowest_ray(hessian)
-
-        # With dependent normals the multipliers are not unique, and others may give more curvature. A multiplier of 1
-        # on a single gap subtracts that gap's Hessian, which recovers it.
-        if not ray.curvature > tolerance and null_space(cone.normals.T).size and not len(self._selection.held_indices):
-            gap_hessians = np.array(
-                [piece.hessian - self._expand_piece(sides, unit).hessian for unit in np.eye(self._num_inequalities)]
-            )
-            ray = find_best_multipliers(
-                piece.hessian, gap_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
-            )
-
+        ray = self._find_least_curved_ray(sides, piece, hessian, cone, tolerance)
         if ray.curvature > tolerance:
             return PieceOutcome(PieceShape.RISES)
         if ray.curvature >= -tolerance:
@@ -445,36 +492,69 @@ class _PieceClassifier:
         if ray.direction is None:
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has too many faces to test")
 
-        direction = ray.direction * self._units  # in the user's variables
+        # Convert the direction of negative curvature to the user's variables.
+        direction = ray.direction * self._units
         length = float(np.linalg.norm(direction))
-        ray = CurvatureRay(ray.curvature / length**2, direction / length)
-        return PieceOutcome(PieceShape.CURVES_DOWN, "an adjacent piece may have negative curvature", ray)
+        descent_ray = CurvatureRay(curvature=ray.curvature / length**2, direction=direction / length)
+        return PieceOutcome(PieceShape.CURVES_DOWN, "an adjacent piece may have negative curvature", descent_ray)
+
+    def _find_least_curved_ray(
+        self, sides: np.ndarray, piece: _PieceExpansion, hessian: np.ndarray, cone: _CriticalCone, tolerance: float
+    ) -> CurvatureRay:
+        """Find the direction in the critical cone along which the Lagrangian of a piece has the least curvature.
+
+        `hessian` is the Lagrangian's Hessian for `cone.multipliers`. If these multipliers are not unique and give no
+        curvature above `tolerance`, the multipliers that give the most curvature are used instead.
+        """
+
+        def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
+            return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, tolerance)
+
+        ray = find_lowest_ray(hessian)
+        if ray.curvature > tolerance:
+            return ray
+        has_unique_multipliers = null_space(cone.normals.T).size == 0
+        if has_unique_multipliers or len(self._selection.held_indices):
+            return ray
+
+        # With the multiplier 1 on a single gap, the Lagrangian's Hessian is the piece's Hessian minus that gap's.
+        single_multipliers = np.eye(self._num_inequalities)
+        gap_hessians = np.array([piece.hessian - self._expand_piece(sides, row).hessian for row in single_multipliers])
+        return find_best_multipliers(
+            piece.hessian, gap_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
+        )
 
     def _check_continuity(self, sides: np.ndarray, piece: _PieceExpansion) -> PieceOutcome | None:
-        """Test whether the objective is continuous from the point onto the piece with these `sides`.
+        """Test whether the objective jumps between the point and the piece with these `sides`.
 
-        Return None if it is. `piece` is the expansion of that piece at the point. The outcome is UNKNOWN if the piece's
-        value is lower than the objective's or if a gap jumps, and RISES if the piece's value is clearly higher.
+        `piece` is the Taylor expansion of that piece at the point.
+
+        Return None if there is no jump. Return RISES if the piece's value is clearly higher than the objective's.
+        Return UNKNOWN if the piece's value is lower, or if a gap jumps.
         """
         pieces = self._pieces
         point_error = self._point_error / self._units
         gap_errors = np.abs(piece.normals) @ point_error + _ERROR_MARGIN * np.abs(self._current_expansion.gaps)
 
-        # The tested gaps must stay at 0, and all others on their sides.
-        gaps = np.asarray(_evaluate_gaps(pieces.problem, pieces.point, sides, 0 * pieces.flat_point))
-        has_jumped = np.sign(gaps) != np.sign(pieces.gaps)
+        # The tested gaps must stay at 0, and all other gaps must keep their signs.
+        no_step = 0 * pieces.flat_point
+        gaps_on_piece = np.asarray(_evaluate_gaps(pieces.problem, pieces.point, sides, no_step))
+        has_jumped = np.sign(gaps_on_piece) != np.sign(pieces.gaps)
         has_jumped[self._gap_indices] = np.abs(piece.gaps) > gap_errors
 
-        # The value may differ by its rounding, by the effect of the point's error, and by the terms of the held kinks.
+        # The value has errors from rounding, from the point, and from the gaps that are held at 0 by multipliers.
+        rounding_error = self._relative_error * abs(self._value)
         max_gradient = self._gradient_sizes + np.abs(piece.hessian) @ point_error
-        value_error = self._relative_error * abs(self._value) + max_gradient @ point_error
-        value_error += np.abs(self._selection.held_multipliers) @ gap_errors[self._num_inequalities :]
+        held_gap_errors = gap_errors[self._num_inequalities :]
+        error_from_held_gaps = np.abs(self._selection.held_multipliers) @ held_gap_errors
+        value_error = rounding_error + max_gradient @ point_error + error_from_held_gaps
         if has_jumped.any() or piece.value < self._value - value_error:
             return PieceOutcome(PieceShape.UNKNOWN, "the objective may jump there")
 
-        # A smaller rise may be a rounding error of terms that cancel.
+        # A rise below `min_rise` may be a rounding error of terms that cancel.
         min_rise = pieces.tolerance * (abs(self._value) + self._gradient_sizes.sum())
-        return PieceOutcome(PieceShape.RISES) if piece.value > self._value + value_error + min_rise else None
+        is_clearly_higher = piece.value > self._value + value_error + min_rise
+        return PieceOutcome(PieceShape.RISES) if is_clearly_higher else None
 
     def _rises_across_held_kinks(self, sides: np.ndarray, multipliers: np.ndarray, normals: np.ndarray) -> bool:
         """Whether the jump of the slope across each held kink exceeds its multiplier on this piece too."""

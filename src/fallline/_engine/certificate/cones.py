@@ -40,42 +40,51 @@ def null_space(rows: np.ndarray) -> np.ndarray:
 def find_min_curvature_in_cone(
     hessian: np.ndarray, cone_normals: np.ndarray, basis: np.ndarray, target_curvature: float
 ) -> CurvatureRay:
-    """Find the unit direction d of least curvature dᵀHd in a polyhedral cone, and return it with that curvature.
+    """Minimize the curvature dᵀHd over the unit vectors d of a polyhedral cone.
 
-    The cone consists of the d in the span of the columns of `basis` with `cone_normals @ d ≥ 0`. The minimum is the
-    lowest eigenvector of some face, on which a subset of these inequalities are equations. The faces are searched depth
-    first.
-    A face's lowest eigenvalue bounds those of the faces within it, so an eigenvalue above `target_curvature` is
-    accepted as a lower bound even if its vector is outside the cone.
+    The cone consists of the d in the span of the columns of `basis` with `cone_normals @ d ≥ 0`. On a face of the
+    cone, some of these inequalities are equations. The minimizer is the lowest eigenvector of some face, so the faces
+    are searched depth first. An eigenvalue above `target_curvature` ends the search of a face, since it is a lower
+    bound for all of that face.
 
-    Without a direction, the curvature is ∞ if the cone is {0}, and −∞ if it has too many faces.
+    Return the direction with its curvature. The curvature is ∞ if the cone is {0}, and −∞ if it has too many faces.
+    These two results have no direction.
     """
-    # Work in the coordinates of the basis, and drop the inequalities that all of its span meets with equality.
-    cone_normals = _normalize_rows(cone_normals) @ basis
-    cone_normals = cone_normals[np.linalg.norm(cone_normals, axis=1) > _RANK_TOLERANCE]
-    hessian = basis.T @ hessian @ basis
+    # Work in the coordinates of the basis, and drop the inequalities whose normals vanish there.
+    all_normals = _normalize_rows(cone_normals) @ basis
+    normals = all_normals[np.linalg.norm(all_normals, axis=1) > _RANK_TOLERANCE]
+    reduced_hessian = basis.T @ hessian @ basis
 
-    best = CurvatureRay(np.inf)
-    faces: list[list[int]] = [[]]  # a stack; each face is an ascending list of its equations
+    best = CurvatureRay(curvature=np.inf)
+    faces: list[list[int]] = [[]]  # Each face on this stack is an ascending list of its equations.
     for _ in range(_MAX_FACES):
         face = faces.pop()
-        span = null_space(cone_normals[face])
-        eigenvalues, vectors = np.linalg.eigh(span.T @ hessian @ span)
+        span = null_space(normals[face])
+        eigenvalues, vectors = np.linalg.eigh(span.T @ reduced_hessian @ span)
         if len(eigenvalues) and eigenvalues[0] < best.curvature:
             direction = span @ vectors[:, 0]
-            if np.sum(cone_normals @ direction) < 0:  # the sign of an eigenvector is arbitrary
+            if np.sum(normals @ direction) < 0:  # The sign of an eigenvector is arbitrary.
                 direction = -direction
 
-            is_in_cone = np.all(cone_normals @ direction >= -_RANK_TOLERANCE)
+            is_in_cone = np.all(normals @ direction >= -_RANK_TOLERANCE)
             if is_in_cone or eigenvalues[0] > target_curvature:
                 best = CurvatureRay(float(eigenvalues[0]), basis @ direction)
             else:
-                # Search the faces with one more equation. Adding only higher indices visits each face once.
-                independent_sides = np.flatnonzero(np.linalg.norm(cone_normals @ span, axis=1) > _RANK_TOLERANCE)
-                faces += [[*face, int(side)] for side in independent_sides if side > max(face, default=-1)]
+                faces += _list_subfaces(face, span, normals)
         if not faces:
             return best
-    return CurvatureRay(-np.inf)
+    return CurvatureRay(curvature=-np.inf)
+
+
+def _list_subfaces(face: list[int], span: np.ndarray, normals: np.ndarray) -> list[list[int]]:
+    """List the faces of a cone that have one more independent equation than `face`.
+
+    A face is an ascending list of the rows of `normals` that it is orthogonal to. The columns of `span` span `face`.
+    Only rows with a higher index are added, so that a search visits each face once.
+    """
+    independent_rows = np.flatnonzero(np.linalg.norm(normals @ span, axis=1) > _RANK_TOLERANCE)
+    last_row = max(face, default=-1)
+    return [[*face, int(row)] for row in independent_rows if row > last_row]
 
 
 def find_best_multipliers(
@@ -86,44 +95,57 @@ def find_best_multipliers(
     find_lowest_ray: Callable[[np.ndarray], CurvatureRay],
     target_curvature: float,
 ) -> CurvatureRay:
-    """Choose the multipliers λ that maximize the least curvature of hessian − Σ λᵢ constraint_hessiansᵢ on a cone.
+    """Maximize the least curvature of the Lagrangian on a cone over the multipliers λ, by Kelley's cutting planes.
 
-    λ ≥ 0 must give the same Σ λᵢ normalsᵢ as the multipliers `initial_multipliers`. `find_lowest_ray(matrix)` returns
-    the least curvature on the cone with its direction. That is concave in λ, so Kelley's cutting planes find its
-    maximum. They stop once it exceeds `target_curvature`. Return the lowest ray for the best λ.
+    The Lagrangian's Hessian is hessian − Σ λᵢ constraint_hessiansᵢ, and its least curvature is concave in λ.
+
+    **Arguments:**
+    - `normals`: the gradients of the constraints, as rows.
+    - `initial_multipliers`: the first λ. Every other λ ≥ 0 must give the same sum Σ λᵢ normalsᵢ.
+    - `find_lowest_ray`: returns the least curvature of a matrix on the cone, with its direction.
+    - `target_curvature`: the search stops once the least curvature exceeds this number.
+
+    Return the direction of least curvature for the best λ.
     """
     from scipy.optimize import linprog
 
-    # λ = start + basis · u, scaled so that a unit of u changes the Hessian by its own norm.
+    # Write λ = initial_multipliers + basis · u. The basis is scaled so that a unit of u changes the Hessian by ‖H‖.
     hessian_norm = np.linalg.norm(hessian) or 1.0
-    basis = null_space(normals.T)
-    effects = np.linalg.norm(np.tensordot(basis.T, constraint_hessians, 1), axis=(1, 2)) / hessian_norm
-    basis = basis / np.where(effects > _RANK_TOLERANCE, effects, 1)
+    null_basis = null_space(normals.T)
+    hessian_changes = np.linalg.norm(np.tensordot(null_basis.T, constraint_hessians, 1), axis=(1, 2)) / hessian_norm
+    basis = null_basis / np.where(hessian_changes > _RANK_TOLERANCE, hessian_changes, 1)
 
-    # The linear program maximizes the relative curvature t over (u, t). Its first inequalities say λ ≥ 0, and each cut
-    # adds one.
-    bounds = [(-_MAX_MULTIPLIER, _MAX_MULTIPLIER)] * len(effects) + [(None, 1)]
+    # The linear program maximizes t = curvature / ‖H‖ over (u, t). Its first inequalities say that λ ≥ 0.
+    bounds = [(-_MAX_MULTIPLIER, _MAX_MULTIPLIER)] * len(hessian_changes) + [(None, 1)]
     costs = -np.eye(len(bounds))[-1]
-    cut_rows = list(np.column_stack([-basis, np.zeros(len(initial_multipliers))]))
+    rows = list(np.column_stack([-basis, np.zeros(len(initial_multipliers))]))
     right_sides = list(initial_multipliers)
 
     first_hessian = hessian - np.tensordot(initial_multipliers, constraint_hessians, 1)
     ray = find_lowest_ray(first_hessian)
     best = ray
-    for _ in range(_MAX_CUTS if effects.any() else 0):
+    if not hessian_changes.any():
+        return best
+
+    for _ in range(_MAX_CUTS):
         if best.curvature > target_curvature or ray.direction is None:
             break
 
-        # The cut says that t is at most the curvature along the last ray.
-        cut_rows.append(np.append(constraint_hessians @ ray.direction @ ray.direction @ basis / hessian_norm, 1))
-        right_sides.append(ray.direction @ first_hessian @ ray.direction / hessian_norm)
-        program = linprog(costs, np.array(cut_rows), np.array(right_sides), bounds=bounds)
-
-        # The program's t bounds what any λ can reach. Stop if that is no better than the best so far.
-        if program.status != 0 or program.x[-1] * hessian_norm <= best.curvature + _RANK_TOLERANCE * hessian_norm:
+        # The new cut says that t is at most the curvature along the last direction d.
+        d = ray.direction
+        rows.append(np.append(constraint_hessians @ d @ d @ basis / hessian_norm, 1))
+        right_sides.append(d @ first_hessian @ d / hessian_norm)
+        program = linprog(costs, np.array(rows), np.array(right_sides), bounds=bounds)
+        if program.status != 0:
             break
 
-        multipliers = np.maximum(initial_multipliers + basis @ program.x[:-1], 0)
+        # The optimal t is an upper bound for every λ. Stop if the best λ so far reaches this bound.
+        u, t = program.x[:-1], program.x[-1]
+        if t * hessian_norm <= best.curvature + _RANK_TOLERANCE * hessian_norm:
+            break
+
+        multipliers = np.maximum(initial_multipliers + basis @ u, 0)
         ray = find_lowest_ray(hessian - np.tensordot(multipliers, constraint_hessians, 1))
-        best = max(best, ray, key=lambda ray: ray.curvature)
+        if ray.curvature > best.curvature:
+            best = ray
     return best

@@ -54,8 +54,8 @@ class ConstraintSurface:
     def __init__(self, problem: Constrained, x: PyTree, lower: np.ndarray | None, upper: np.ndarray | None):
         """Find the active bounds and constraints at `x`, and build the problem along the surface that they define.
 
-        `lower` and `upper` are flat bounds on `x`, or None. `problem.least` and `problem.most` are the limits of the
-        constraints. The class docstring describes the attributes that are set.
+        `lower` and `upper` are flat bounds on `x`, or None. Slack variables turn all constraints into equations, in
+        the coordinates v = (x, slacks). The Jacobian has a column for each of these coordinates.
         """
         value, gradient, values, jacobian = (np.asarray(array, np.float64) for array in _linearize_problem(problem, x))
         self.full_point = x
@@ -64,35 +64,29 @@ class ConstraintSurface:
         self.length_unit = max(float(np.linalg.norm(self.flat_point)), 1.0)
         dtype = np.dtype(trees.real_dtype(x))
         n = self.flat_point.size
+        x_jacobian = jacobian[:, :n]
 
-        # Measure each violation relative to its constraint's change when the variables move by their sizes. The
-        # Jacobian's first n columns belong to x, and the others to the slacks.
+        # Compare each violation with the typical change of its constraint, ‖∇c ∘ sizes of the variables‖.
         row_lower, row_upper = (np.asarray(limit, np.float64) for limit in (problem.least, problem.most))
         is_equation = row_lower == row_upper
         feasible_values = np.clip(values, row_lower, row_upper)
-        row_changes = np.linalg.norm(jacobian[:, :n] * _coordinate_sizes(self.flat_point, dtype), axis=1)
+        typical_changes = np.linalg.norm(x_jacobian * _coordinate_sizes(self.flat_point, dtype), axis=1)
         self.max_relative_violation, self.violation_text = _describe_violations(
-            values - feasible_values, row_changes, jacobian[:, :n], is_equation
+            values - feasible_values, typical_changes, x_jacobian, is_equation
         )
         equations = np.flatnonzero(is_equation)
         self.dependent_constraints_note = describe_dependent_constraints(
             jacobian[equations, :n], np.zeros(len(equations)), equations
         )
 
-        # Slacks make all constraints equations, in the coordinates v = (x, slacks).
+        # Find the bounds of v that hold the point, and move v onto them.
         inequalities = np.asarray(problem.inequalities, int)
-        v = np.concatenate([self.flat_point, feasible_values[inequalities]])
+        initial_v = np.concatenate([self.flat_point, feasible_values[inequalities]])
         v_lower = np.concatenate([np.full(n, -np.inf) if lower is None else lower, row_lower[inequalities]])
         v_upper = np.concatenate([np.full(n, np.inf) if upper is None else upper, row_upper[inequalities]])
-        bounds = _find_active_bounds(v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
+        bounds = _find_active_bounds(initial_v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
+        self.multipliers = self._name_multipliers(bounds, v_lower < v_upper, is_equation, inequalities)
         v = bounds.v
-
-        # Name the multipliers of the active bounds and constraints, with the signs that a certificate reports.
-        names = trees.coordinate_names(x)
-        active_variables = np.flatnonzero((bounds.is_active & (v_lower < v_upper))[:n])
-        active_rows = np.flatnonzero(is_equation | np.isin(np.arange(len(values)), inequalities[bounds.is_active[n:]]))
-        self.multipliers = {names[i]: float(bounds.bound_multipliers[i]) for i in active_variables}
-        self.multipliers |= {f"constraint {i}": -float(bounds.multipliers[i]) for i in active_rows}
 
         # The surface extends along the coordinates that no bound holds.
         free = np.flatnonzero(~(bounds.is_pushed | (v_lower == v_upper)))
@@ -103,46 +97,71 @@ class ConstraintSurface:
         distance = np.min(np.minimum(v - v_lower, v_upper - v)[free], initial=np.inf) / self.length_unit
         self.bound_distance = np.full(self.start.size, max(float(distance), 0.0))
 
-        # `OnSurface` divides each violation by its constraint's size to decide whether a point is on the surface.
-        row_sizes = np.maximum(row_changes, np.abs(values))
-        arrays = (v, tangent, normals, v_lower, v_upper, np.where(row_sizes > 0, row_sizes, 1))
-        self.problem = OnSurface(problem, x, *(array.astype(dtype) for array in arrays))
+        row_sizes = np.maximum(typical_changes, np.abs(values))
+        self.problem = OnSurface(
+            inner=problem,
+            full_point=x,
+            origin=v.astype(dtype),
+            tangent=tangent.astype(dtype),
+            normals=normals.astype(dtype),
+            lower=v_lower.astype(dtype),
+            upper=v_upper.astype(dtype),
+            sizes=np.where(row_sizes > 0, row_sizes, 1).astype(dtype),
+        )
+
+    def _name_multipliers(
+        self, bounds: _ActiveBounds, can_move: np.ndarray, is_equation: np.ndarray, inequalities: np.ndarray
+    ) -> dict[str, float]:
+        """Return the multipliers of the active bounds and constraints by name, with the signs of a certificate.
+
+        **Arguments:**
+        - `bounds`: the active bounds of the coordinates v = (x, slacks), with the multipliers.
+        - `can_move`: marks the coordinates of v whose lower and upper bounds differ.
+        - `is_equation`: marks the equality constraints.
+        - `inequalities`: the index of the constraint that each slack belongs to.
+        """
+        n = self.flat_point.size
+        active_variables = np.flatnonzero((bounds.is_active & can_move)[:n])
+        active_inequalities = inequalities[bounds.is_active[n:]]
+        active_constraints = np.flatnonzero(is_equation | np.isin(np.arange(len(is_equation)), active_inequalities))
+
+        names = trees.coordinate_names(self.full_point)
+        of_bounds = {names[i]: float(bounds.bound_multipliers[i]) for i in active_variables}
+        of_constraints = {f"constraint {i}": -float(bounds.multipliers[i]) for i in active_constraints}
+        return of_bounds | of_constraints
 
     def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the fields of a certificate, converted from the tangent coordinates to the user's variables.
+        """Convert the fields of a certificate from the tangent coordinates to the user's variables.
 
-        A tangent coordinate of 1 is a distance of `self.length_unit`, so each field is scaled by the power of length in
-        its dimension. The value and the gradient's norm get defaults, and the multipliers are added.
+        A tangent coordinate of 1 is a distance of `self.length_unit`. So each field is scaled by the power of length
+        in its dimension. The result also has the multipliers, and defaults for the value and the gradient's norm.
         """
-        certificate_fields = {
-            "value": self.value,
-            "gradient_norm": 0.0,
-            **certificate_fields,
-            "multipliers": self.multipliers,
-        }
+        defaults = {"value": self.value, "gradient_norm": 0.0}
+        fields: dict[str, Any] = {**defaults, **certificate_fields, "multipliers": self.multipliers}
         for name, power in _LENGTH_POWERS_BY_FIELD.items():
-            if certificate_fields.get(name) is not None:
-                certificate_fields[name] *= self.length_unit**power
+            if fields.get(name) is not None:
+                fields[name] *= self.length_unit**power
+        if fields.get("step") is None:
+            return fields
 
-        # A step to a lower point is a straight line in tangent coordinates. Map its end onto the surface, without the
-        # slacks, and report the chord from the point to there.
-        if certificate_fields.get("step") is not None:
-            lower_point = _point_on_surface(
-                self.problem,
-                (certificate_fields["step"] * np.asarray(certificate_fields["direction"])).astype(self.start.dtype),
-            )
-            change = np.asarray(lower_point, np.float64)[: self.flat_point.size] - self.flat_point
-            length = float(np.linalg.norm(change))
-            certificate_fields |= {"step": length, "direction": trees.unflatten(change / length, self.full_point)}
-        return certificate_fields
+        # The step to a lower point is straight in tangent coordinates. Report the chord to its end on the surface.
+        tangent_step = (fields["step"] * np.asarray(fields["direction"])).astype(self.start.dtype)
+        end_with_slacks = np.asarray(_point_on_surface(self.problem, tangent_step), np.float64)
+        chord = end_with_slacks[: self.flat_point.size] - self.flat_point
+        length = float(np.linalg.norm(chord))
+        return fields | {"step": length, "direction": trees.unflatten(chord / length, self.full_point)}
 
 
 def _describe_violations(
     violations: np.ndarray, changes: np.ndarray, jacobian: np.ndarray, is_equation: np.ndarray
 ) -> tuple[float, str]:
-    """Return the largest violation relative to its constraint's typical change, and a sentence about it."""
-    gaps = np.abs(violations) / np.maximum(changes, np.finfo(float).tiny)
-    worst = int(np.argmax(gaps))
+    """Return the largest relative violation of the constraints, and a sentence that describes it.
+
+    Each violation is divided by the typical change of its constraint, which `changes` holds. If constraints
+    contradict each other, the sentence names them.
+    """
+    relative_violations = np.abs(violations) / np.maximum(changes, np.finfo(float).tiny)
+    worst = int(np.argmax(relative_violations))
     sentence = f"constraint {worst} is off by {abs(violations[worst]):.2g}"
 
     is_binding = is_equation | (violations != 0)
@@ -151,7 +170,7 @@ def _describe_violations(
     )
     if contradiction:
         sentence += f", since {contradiction}"
-    return float(np.max(gaps, initial=0)), sentence
+    return float(np.max(relative_violations, initial=0)), sentence
 
 
 class _ActiveBounds(NamedTuple):
@@ -173,11 +192,15 @@ def _find_active_bounds(
     inequalities: np.ndarray,
     dtype: np.dtype,
 ) -> _ActiveBounds:
-    """Estimate the multipliers at v = (x, slacks), and move v onto the bounds that it is next to or pushed against.
+    """Estimate the multipliers at the point v = (x, slacks), and move v onto the bounds that hold it.
 
-    `lower` and `upper` are the bounds of v. `gradient` is that of the objective with respect to x, and `jacobian` that
-    of the constraints with respect to v. `inequalities` lists the constraints that have a slack. A coordinate is
-    "pushed" if its bound has a nonzero multiplier, and "active" if it was also on that bound already.
+    A coordinate is called pushed if its bound has a nonzero multiplier. It is active if it is also on that bound.
+
+    **Arguments:**
+    - `lower`, `upper`: the bounds of v.
+    - `gradient`: the objective's gradient with respect to x.
+    - `jacobian`: the constraints' Jacobian with respect to v.
+    - `inequalities`: the indices of the constraints that have a slack.
     """
     n = len(gradient)
     eps = np.finfo(dtype).eps
@@ -186,23 +209,29 @@ def _find_active_bounds(
     to_upper = upper - v
     distance = np.minimum(to_lower, to_upper)
 
-    # A barrier method ends slightly inside of its bounds, so the multipliers are estimated for the near ones too.
+    # A barrier method ends slightly inside of its bounds, so a near bound gets a multiplier too.
     is_on_bound = distance <= eps**_ACTIVE_EXPONENT * sizes
     is_near_bound = is_on_bound | (distance <= np.minimum(eps**_PUSHED_EXPONENT * sizes, 0.1 * (upper - lower)))
     at_lower = is_near_bound & (to_lower <= to_upper)
     at_upper = is_near_bound & (to_upper <= to_lower)
 
-    gradient = np.concatenate([gradient, np.zeros(len(inequalities))])  # the objective does not depend on the slacks
-    multipliers, bound_multipliers = _estimate_multipliers(jacobian, gradient, at_lower, at_upper)
+    v_gradient = np.concatenate([gradient, np.zeros(len(inequalities))])  # The objective does not depend on slacks.
+    multipliers, bound_multipliers = _estimate_multipliers(jacobian, v_gradient, at_lower, at_upper)
 
-    # The multiplier of a slack is in the units of its constraint, and acts on x through that constraint's gradient.
+    # A multiplier is nonzero if multiplier · ‖normal‖ exceeds the gradient's error. The normal of a variable's bound
+    # has the length 1, and the normal of a slack's bound is the gradient of its constraint.
     normal_lengths = np.concatenate([np.ones(n), np.linalg.norm(jacobian[inequalities, :n], axis=1)])
-    gradient_error = 1e3 * eps * np.max(np.abs(gradient), initial=np.finfo(float).tiny)
+    gradient_error = 1e3 * eps * np.max(np.abs(v_gradient), initial=np.finfo(float).tiny)
     is_pushed = np.abs(bound_multipliers) * normal_lengths > gradient_error
 
-    on_bounds = np.where(at_lower, lower, np.where(at_upper, upper, v))
-    v = np.where(is_pushed | is_on_bound, on_bounds, v)
-    return _ActiveBounds(v, multipliers, bound_multipliers, is_pushed, is_active=is_pushed & is_on_bound)
+    near_bounds = np.where(at_lower, lower, np.where(at_upper, upper, v))
+    return _ActiveBounds(
+        v=np.where(is_pushed | is_on_bound, near_bounds, v),
+        multipliers=multipliers,
+        bound_multipliers=bound_multipliers,
+        is_pushed=is_pushed,
+        is_active=is_pushed & is_on_bound,
+    )
 
 
 def _split_normal_and_tangent(jacobian: np.ndarray, free: np.ndarray, unit: float) -> tuple[np.ndarray, np.ndarray]:

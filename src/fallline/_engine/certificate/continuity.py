@@ -33,29 +33,38 @@ def are_switches_continuous(problem: Problem, x: PyTree, clearance: float) -> bo
 def _are_branch_gaps_proportional(problem: Problem, x: PyTree, steps: Array) -> Array:
     """Return whether every `where(a > b, p, q)` that may switch near `x` is continuous there.
 
-    It is continuous if p − q is a multiple of a − b, since both branches then agree at the switch. This is tested at
-    the points x + step for each row of `steps`, whose first row is 0. Such a `where` is called a hinge.
+    Such a `where` is called a hinge. A hinge is continuous if p − q is a multiple of a − b, since both branches then
+    agree at the switch. This is tested at the points x + step for each row of `steps`, whose first row is 0.
     """
-    # Trace the objective. The test applies only if all of its comparisons belong to hinges.
+    # Trace the objective. The test applies only if all comparisons in the objective belong to hinges.
     flat_x = trees.flatten(x)
     jaxpr, constants = trace_inlined(lambda flat_x: problem.value(trees.unflatten(flat_x, x)), flat_x)
     program = FlatProgram(jaxpr)
     if not (program.hinges and program.compares_only_in_hinges):
         return jnp.array(False)
+    margins, if_true, if_false = _sample_hinges(program, FlatTrace(program, constants), flat_x, steps)
 
-    # A row of samples has, hinge after hinge, three vectors of the hinge's size (`block.number`): a − b, p and q.
-    # Regroup them into three arrays of the shape (steps, entries of all hinges).
-    trace = FlatTrace(program, constants)
-    samples = jax.lax.map(lambda step: trace.hinge_differences(Parameters(()), flat_x + step), steps)
-    hinge_ends = 3 * np.cumsum([program.kink_candidates[index].block.number for index in program.hinges])
-    hinges = [jnp.stack(jnp.split(part, 3, axis=1)) for part in jnp.split(samples, hinge_ends[:-1], axis=1)]
-    compared, if_true, if_false = jnp.concatenate(hinges, axis=2)
+    # Fit p − q = factor · (a − b) by least squares.
+    branch_differences = if_true - if_false
+    factor = jnp.sum(branch_differences * margins, axis=0) / jnp.sum(margins**2, axis=0)
+    residual = jnp.abs(branch_differences - factor * margins).max(axis=0)
+    is_proportional = residual <= _MAX_RESIDUAL * jnp.abs(branch_differences).max(axis=0)
 
-    difference = if_true - if_false
-    factor = jnp.sum(difference * compared, axis=0) / jnp.sum(compared**2, axis=0)  # by least squares
-    residual = jnp.abs(difference - factor * compared).max(axis=0)
-    is_proportional = residual <= _MAX_RESIDUAL * jnp.abs(difference).max(axis=0)
-
-    # A comparison does not switch if its distance from 0 at `x` exceeds its range over the steps.
-    is_far_from_switch = jnp.abs(compared[0]) >= jnp.ptp(compared, axis=0)
+    # A comparison does not switch if |a − b| at `x` exceeds the range of a − b over the steps.
+    is_far_from_switch = jnp.abs(margins[0]) >= jnp.ptp(margins, axis=0)
     return jnp.all(is_proportional | is_far_from_switch)
+
+
+def _sample_hinges(program: FlatProgram, trace: FlatTrace, flat_x: Array, steps: Array) -> Array:
+    """Evaluate a − b, p and q of every `where(a > b, p, q)` (hinge) in a program, at x + step for each row of `steps`.
+
+    Return an array of the shape (3, steps, entries of all hinges).
+    """
+    samples = jax.lax.map(lambda step: trace.hinge_differences(Parameters(()), flat_x + step), steps)
+
+    # A row of `samples` holds the three vectors of the first hinge, then the three of the second hinge, and so on.
+    hinge_sizes = [program.kink_candidates[index].block.number for index in program.hinges]
+    hinge_ends = 3 * np.cumsum(hinge_sizes)
+    samples_by_hinge = jnp.split(samples, hinge_ends[:-1], axis=1)
+    triples = [jnp.stack(jnp.split(hinge_samples, 3, axis=1)) for hinge_samples in samples_by_hinge]
+    return jnp.concatenate(triples, axis=2)

@@ -29,8 +29,8 @@ _RELATIVE_DERIVATIVE_ERROR = 1e-5  # relative; differences at a bound are one-si
 def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     """Return whether the objective and the active constraints follow their linear models along a ray from the point.
 
-    `gradient` is the objective's gradient at the point `ray.neighborhood.x`. `value_change_at(point)` is the
-    objective's change from there. A ray on which the objective may not be evaluated passes the test.
+    `gradient` is the objective's gradient at the ray's origin. A ray on which the objective may not be evaluated passes
+    the test.
     """
     neighborhood = ray.neighborhood
     if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
@@ -50,32 +50,30 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
 
 
 def _constraints_follow_linear_model(ray: FeasibleRay) -> bool:
-    """Return whether the active constraints follow their linear models along a ray. True if none is active.
+    """Return whether the active constraints follow their linear models along a ray, or True if none is active.
 
-    One weighted sum of them is tested, in which each has a change of about 1 along the ray.
-    `neighborhood.constraint_values` holds the values of the constraints at the ray's origin, and
-    `constraint_rounding_errors` their rounding errors.
+    The test uses one weighted sum of the constraints, in which each constraint changes by about 1 along the ray.
     """
     neighborhood: Neighborhood = ray.neighborhood
     constraints = neighborhood.problem.constraints
     assert constraints is not None
-    normals = submatrix(
-        neighborhood.constraint_jacobian, neighborhood.is_constraint_active, None
-    )  # the Jacobian's active rows
-    typical_changes = abs(normals) @ np.abs(ray.direction)
+    jacobian = neighborhood.constraint_jacobian
+    is_active = neighborhood.is_constraint_active
+    active_gradients = submatrix(jacobian, is_active, None)
+    typical_changes = abs(active_gradients) @ np.abs(ray.direction)
 
     # Unequal weights keep the kinks of two constraints from canceling.
     weights = np.linspace(1, 2, len(typical_changes)) / np.where(typical_changes > 0, typical_changes, 1)
 
-    def change_at(point: np.ndarray) -> float:
-        return float(
-            weights
-            @ (constraints.function.values(point) - neighborhood.constraint_values)[neighborhood.is_constraint_active]
-        )
+    def change_of_sum(point: np.ndarray) -> float:
+        changes = constraints.function.values(point) - neighborhood.constraint_values
+        return float(weights @ changes[is_active])
 
     slope_error = _RELATIVE_DERIVATIVE_ERROR * float(weights @ typical_changes)
-    rounding_error = float(weights @ neighborhood.constraint_rounding_errors[neighborhood.is_constraint_active])
-    return not len(weights) or _follows_linear_model(ray, change_at, weights @ normals, rounding_error, slope_error)
+    rounding_error = float(weights @ neighborhood.constraint_rounding_errors[is_active])
+    if len(weights) == 0:
+        return True
+    return _follows_linear_model(ray, change_of_sum, weights @ active_gradients, rounding_error, slope_error)
 
 
 def _follows_linear_model(
@@ -85,12 +83,15 @@ def _follows_linear_model(
     value_error: float,
     derivative_error: float | None = None,
 ) -> bool:
-    """Return whether a function follows its linear model along a ray, as it does where it is differentiable.
+    """Return whether a function follows its linear model along a ray, as a differentiable function does.
 
-    The remainder of that model must fall like the square of the distance, or be within `value_error`. At a kink it
-    falls only like the distance. `change_at(point)` is the function's change from the ray's origin, where it has this
-    `gradient`. `derivative_error` is the error of its derivative along the ray, by default a small fraction of its
-    terms.
+    The function is probed at shrinking distances. The remainder of the linear model must fall like the square of the
+    distance, or be within `value_error`. At a kink the remainder falls only like the distance.
+
+    **Arguments:**
+    - `change_at`: returns the function's change from the ray's origin to a point.
+    - `gradient`: the function's gradient at the ray's origin.
+    - `derivative_error`: the error of the slope along the ray. The default is a small fraction of |∇f|ᵀ|direction|.
     """
     if not np.isfinite(gradient).all():
         return False
@@ -99,19 +100,19 @@ def _follows_linear_model(
 
     previous_remainder = np.nan
     num_quadratic_steps = 0
-    for index, distance in enumerate(PROBE_DISTANCES):  # each is `_DISTANCE_RATIO` times shorter
+    for index, distance in enumerate(PROBE_DISTANCES):  # The distance shrinks by `_DISTANCE_RATIO` each time.
         point = ray.point_in_bounds(distance)
         predicted = float(gradient @ (point - ray.neighborhood.x))
         remainder = abs(change_at(point) - predicted) - derivative_error * distance
         if remainder <= value_error:
-            # The remainder of a kink also sinks below the error at last, but only as fast as the distance.
-            has_sunk_slowly = (
-                index > 1 and num_quadratic_steps == 0 and previous_remainder <= 3 * _DISTANCE_RATIO * value_error
-            )
-            return not has_sunk_slowly
+            # At a kink the remainder also ends below the error, but it gets there in small, linear steps.
+            was_close_to_error = previous_remainder <= 3 * _DISTANCE_RATIO * value_error
+            has_fallen_linearly = index > 1 and num_quadratic_steps == 0 and was_close_to_error
+            return not has_fallen_linearly
 
-        # Over one step, a large curvature may hide the slope of a kink. So two in a row must be quadratic.
-        is_quadratic = remainder <= previous_remainder / _MIN_SMOOTH_DECAY < np.inf
+        # Over one step, a large curvature may hide the slope of a kink. So two steps in a row must be quadratic.
+        max_quadratic_remainder = previous_remainder / _MIN_SMOOTH_DECAY
+        is_quadratic = remainder <= max_quadratic_remainder < np.inf
         num_quadratic_steps = num_quadratic_steps + 1 if is_quadratic else 0
         if num_quadratic_steps == 2:
             return True

@@ -68,102 +68,130 @@ def _is_change_lost_in_noise(neighborhood: Neighborhood, distance: float) -> boo
 def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.random.Generator) -> LowerPoint | None:
     """Search for a clearly lower feasible point, by comparing directions at one relative `distance` from the point.
 
-    First follow the best of some random directions outward. If that fails in a small problem, minimize the change of
-    the value over the directions. Return None if nothing lower is found. As a side effect, set
-    `neighborhood.kink_offset_error` if it is still 0.
+    The best of some random directions are followed outward. If that fails in a small problem, a solver optimizes the
+    direction. As a side effect, `neighborhood.kink_offset_error` is set if it is still 0.
+
+    Return the lower point, or None.
     """
-    # Choose a length for each variable, so that no variable dominates the random directions.
+    # Choose a unit for each variable, so that no variable dominates the random directions.
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     units = neighborhood.length_scales
     if is_small:
         units = _adapt_units_to_equations(neighborhood, _balance_lengths(neighborhood, distance), distance)
 
-    def change_along(direction: np.ndarray) -> float:
-        return _feasible_change(neighborhood, direction, distance)
-
-    def follow(direction: np.ndarray) -> LowerPoint | None:
-        """Walk outward along a direction if the value falls there by more than its rounding error."""
-        is_descent = change_along(direction) < -neighborhood.value_rounding_error
-        return FeasibleRay(neighborhood, direction).follow_descent() if is_descent else None
-
     directions = list(_draw_directions(neighborhood, units, random))
-    changes = np.array([change_along(direction) for direction in directions])
-    order = np.argsort(changes)
+    changes = np.array([_feasible_change(neighborhood, direction, distance) for direction in directions])
+    _record_kink_offset_error(neighborhood, changes, distance)
 
-    # The typical slope shows how much lower the value may be only because the point just misses its kinks.
+    ranking = np.argsort(changes)
+    for index in ranking[:_MAX_WALKS]:
+        if lower_point := _follow_if_descending(neighborhood, directions[index], distance):
+            return lower_point
+
+    # The solver visits infeasible points, which constraints with `keep_feasible` forbid.
+    constraints = neighborhood.problem.constraints
+    must_stay_feasible = constraints is not None and constraints.kept.any()
+    if not is_small or must_stay_feasible:
+        return None
+    return _search_two_hyperplanes(neighborhood, units, directions[0], directions[ranking[0]], distance)
+
+
+def _record_kink_offset_error(neighborhood: Neighborhood, changes: np.ndarray, distance: float) -> None:
+    """Estimate how far the value may fall only because the point just misses its kinks, unless that is known.
+
+    The estimate is the typical slope times the error of the point. `changes` holds the changes of the value at the
+    relative `distance`, in random directions.
+    """
     magnitudes = np.abs(changes[np.isfinite(changes)])
     if magnitudes.any() and not neighborhood.kink_offset_error:
         typical_slope = float(np.median(magnitudes)) / distance
         neighborhood.kink_offset_error = typical_slope * max(_KINK_OFFSET, neighborhood.problem.rounding)
 
-    for index in order[:_MAX_WALKS]:
-        if lower := follow(directions[index]):
-            return lower
 
-    # The minimization visits infeasible points, which constraints with `keep_feasible` forbid.
-    constraints = neighborhood.problem.constraints
-    must_stay_feasible = constraints is not None and constraints.kept.any()
-    if not is_small or must_stay_feasible:
-        return None
+def _follow_if_descending(neighborhood: Neighborhood, direction: np.ndarray, distance: float) -> LowerPoint | None:
+    """Walk outward along a direction if the value at this relative `distance` is lower beyond its rounding error."""
+    is_descent = _feasible_change(neighborhood, direction, distance) < -neighborhood.value_rounding_error
+    return FeasibleRay(neighborhood, direction).follow_descent() if is_descent else None
 
-    # Minimize over two hyperplanes of directions. The normal of the first is `inward_signs` (±1 for each variable at a
-    # bound), so it meets all directions that leave the bounds. The second lies across the best random direction.
-    best_direction = directions[order[0]]
-    for start, normal in ((directions[0], neighborhood.inward_signs), (best_direction, np.sign(best_direction))):
-        iterates = _minimize_over_directions(
-            neighborhood, units, start, normal if normal.any() else np.sign(start), distance
-        )
-        if lower := follow(min(iterates, key=change_along)):
-            return lower
+
+def _search_two_hyperplanes(
+    neighborhood: Neighborhood,
+    units: np.ndarray,
+    random_direction: np.ndarray,
+    best_direction: np.ndarray,
+    distance: float,
+) -> LowerPoint | None:
+    """Optimize the direction of descent within two hyperplanes, and return a clearly lower point or None.
+
+    The first hyperplane passes through `random_direction`, and meets every direction that leaves the active bounds.
+    The second hyperplane lies across `best_direction`. Directions are compared at the relative `distance`.
+    """
+
+    def change_along(direction: np.ndarray) -> float:
+        return _feasible_change(neighborhood, direction, distance)
+
+    hyperplanes = [(random_direction, neighborhood.inward_signs), (best_direction, np.sign(best_direction))]
+    for start, preferred_normal in hyperplanes:
+        normal = preferred_normal if preferred_normal.any() else np.sign(start)
+        iterates = _minimize_over_directions(neighborhood, units, start, normal, distance)
+        if lower_point := _follow_if_descending(neighborhood, min(iterates, key=change_along), distance):
+            return lower_point
     return None
 
 
 def _choose_distance(neighborhood: Neighborhood, random: np.random.Generator) -> float:
-    """Return the shortest distance at which the change of the value, and that of the point, have several digits."""
+    """Return the shortest candidate distance at which the point and the value both change well beyond their errors.
+
+    The change is measured along one random ray. The longest candidate is the fallback.
+    """
     ray = FeasibleRay(neighborhood, neighborhood.draw_direction(random))
-    error = neighborhood.value_rounding_error + neighborhood.value_noise
-    for distance in _CANDIDATE_DISTANCES[:-1]:
-        is_resolved = distance >= neighborhood.relative_rounding_error
-        if (
-            is_resolved
-            and not abs(neighborhood.value_change_at(ray.point_in_bounds(distance))) <= _MIN_CHANGE_TO_ERROR * error
-        ):
+    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
+    *shorter_distances, longest_distance = _CANDIDATE_DISTANCES
+    for distance in shorter_distances:
+        if distance < neighborhood.relative_rounding_error:
+            continue
+        change = neighborhood.value_change_at(ray.point_in_bounds(distance))
+        is_lost_in_error = abs(change) <= _MIN_CHANGE_TO_ERROR * value_error
+        if not is_lost_in_error:
             return distance
-    return _CANDIDATE_DISTANCES[-1]
+    return longest_distance
 
 
 def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     """Return a length for each variable, such that all variables change the value by about the same amount.
 
-    The default `neighborhood.length_scales` are shortened where the change at this relative `distance` is larger than
-    along the gentlest axis. `neighborhood.inward_signs` is +1 at a lower bound, −1 at an upper one, and else 0.
+    The change of the value is measured along each axis, at this relative `distance`. The axis with the smallest
+    change is the reference. The default lengths of the steeper axes are shortened to match the reference.
     """
-    # Measure the change along each axis, away from its bound, at the distance and at half of it.
-    signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, 1)
+    # Each axis points away from its variable's bound. The inward sign is 0 for a variable at no bound.
+    is_at_bound = neighborhood.inward_signs != 0
+    signs = np.where(is_at_bound, neighborhood.inward_signs, 1)
     axes = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * neighborhood.length_scales)]
+
     changes = np.abs([neighborhood.value_change_at(axis.point_in_bounds(distance)) for axis in axes])
     halfway_changes = np.abs([neighborhood.value_change_at(axis.point_in_bounds(distance / 2)) for axis in axes])
-    is_measured = np.isfinite(changes) & (
-        halfway_changes > 10 * (neighborhood.value_rounding_error + neighborhood.value_noise)
-    )
+    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
+    is_measured = np.isfinite(changes) & (halfway_changes > 10 * value_error)
 
-    # Along each axis the change grows like distance**order: 1 for a slope, 2 for a curvature.
+    # Along each axis the change grows like distance**order. The order is 1 for a slope, and 2 for a curvature.
     orders = np.clip(np.log2(changes / halfway_changes), _MIN_GROWTH_ORDER, None)
+    has_slope = orders < 1.5
 
-    # The gentlest axis is the reference. A free variable without a slope is excluded, since its change is tiny.
-    is_reference = is_measured & ((neighborhood.inward_signs != 0) | (orders < 1.5))
-    if not is_reference.any():
+    # A free variable without a slope cannot be the reference, since its change is tiny.
+    may_be_reference = is_measured & (is_at_bound | has_slope)
+    if not may_be_reference.any():
         return neighborhood.length_scales
-    ratios = np.where(is_measured, (changes / changes[is_reference].min()) ** (1 / orders), 1)
-    return neighborhood.length_scales / np.clip(ratios, 1, _MAX_LENGTH_RATIO)
+    reference_change = changes[may_be_reference].min()
+    shrink_factors = np.where(is_measured, (changes / reference_change) ** (1 / orders), 1)
+    return neighborhood.length_scales / np.clip(shrink_factors, 1, _MAX_LENGTH_RATIO)
 
 
 def _adapt_units_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance: float) -> np.ndarray:
-    """Rescale the lengths `units`, so that the free variables can keep the equations satisfied when the others move.
+    """Rescale the `units` of the variables, so that the free variables can keep the equality constraints satisfied.
 
-    A variable is free if it is at no bound. The shortfall is the largest factor by which the variables at bounds change
-    an equation more than the free ones do. The free lengths grow by this factor, as far as a step of this relative
-    `distance` stays short. The other lengths shrink by the rest of it.
+    The variables at bounds may change an equation more than the free variables can undo. The largest ratio of these
+    two changes is the imbalance. The units of the free variables grow by the imbalance, as far as a step of the
+    relative `distance` stays short. The other units shrink to remove the remaining imbalance.
     """
     constraints = neighborhood.problem.constraints
     if constraints is None:
@@ -174,31 +202,43 @@ def _adapt_units_to_equations(neighborhood: Neighborhood, units: np.ndarray, dis
     change_by_free = slopes @ (units * is_free)
     change_by_bounded = slopes @ (units * ~is_free)
 
-    # An equation has equal limits. Only one that involves free variables can be balanced.
-    is_mixed_equation = (
-        (constraints.least == constraints.most) & (change_by_free > 0) & np.isfinite(change_by_free + change_by_bounded)
-    )
-    shortfall = min(
-        np.max(change_by_bounded[is_mixed_equation] / change_by_free[is_mixed_equation], initial=1), _MAX_LENGTH_RATIO
-    )
+    # Only an equation that involves free variables can be balanced.
+    is_equation = constraints.least == constraints.most
+    can_balance = is_equation & (change_by_free > 0) & np.isfinite(change_by_free + change_by_bounded)
+    ratios = change_by_bounded[can_balance] / change_by_free[can_balance]
+    imbalance = min(np.max(ratios, initial=1), _MAX_LENGTH_RATIO)
 
-    growth = min(shortfall, _CANDIDATE_DISTANCES[-1] / distance)
-    return units * np.where(is_free, growth, growth / shortfall)
+    max_distance = _CANDIDATE_DISTANCES[-1]
+    growth = min(imbalance, max_distance / distance)
+    return units * np.where(is_free, growth, growth / imbalance)
 
 
 def _draw_directions(
     neighborhood: Neighborhood, units: np.ndarray, random: np.random.Generator
 ) -> Iterator[np.ndarray]:
-    """Yield random directions that stay within the bounds, of four kinds in turn."""
+    """Yield random directions that point away from the active bounds.
+
+    A direction is signs · units · weights. Four kinds of directions take turns:
+
+    - "even": all weights are close to 1.
+    - "uneven": the weights are log-normal.
+    - "sparse": only a random subset of the variables moves.
+    - "uneven, unbalanced": the weights are log-normal, and the default lengths replace `units`.
+    """
     n = len(neighborhood.x)
     num_samples = min(_MIN_SAMPLES + _SAMPLES_PER_VARIABLE * n, _MAX_SAMPLES)
-    for kind in itertools.islice(itertools.cycle(["even", "uneven", "sparse", "uneven, unbalanced"]), num_samples):
-        signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, random.integers(2, size=n) * 2 - 1)
+    kinds = itertools.cycle(["even", "uneven", "sparse", "uneven, unbalanced"])
+    for kind in itertools.islice(kinds, num_samples):
+        random_signs = random.integers(2, size=n) * 2 - 1
+        signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, random_signs)
+
         weights = random.uniform(0.8, 1, n)
-        if kind == "sparse":  # only a random subset of the variables moves
-            weights *= random.permutation(n) <= random.integers(n)
-        elif kind != "even":
+        if kind == "sparse":
+            is_moving = random.permutation(n) <= random.integers(n)
+            weights *= is_moving
+        elif kind in ("uneven", "uneven, unbalanced"):
             weights = np.exp(_LOG_DEVIATION * random.standard_normal(n))
+
         lengths = neighborhood.length_scales if kind == "uneven, unbalanced" else units
         yield signs * lengths * weights / weights.max()
 
@@ -213,16 +253,18 @@ def _feasible_change(neighborhood: Neighborhood, direction: np.ndarray, distance
 def _minimize_over_directions(
     neighborhood: Neighborhood, units: np.ndarray, start: np.ndarray, normal: np.ndarray, distance: float
 ) -> list[np.ndarray]:
-    """Minimize the objective's change at x + distance · d, over the directions d in a hyperplane, by SLSQP.
+    """Minimize the objective at x + distance · d over the directions d in a hyperplane, by SLSQP.
 
-    The variables are z = d / units, without the fixed variables, whose unit is 0. The hyperplane passes through the
-    direction `start` and has this `normal` in z. It excludes d = 0. Return the directions of all iterates, since at a
-    kink the last one may not be the best.
+    The solver's variables are z = d / units, without the fixed variables, whose unit is 0. The hyperplane excludes
+    d = 0. It passes through the direction `start`, and has this `normal` in z.
+
+    Return the directions of all iterates, since at a kink the last iterate may not be the best.
     """
     from scipy.optimize import Bounds, minimize
 
     problem = neighborhood.problem
-    is_free = units > 0  # not fixed by equal bounds
+    is_free = units > 0
+    free_normal = normal[is_free]
     z0 = start[is_free] / units[is_free]
     z0 /= np.abs(z0).max()
 
@@ -234,19 +276,17 @@ def _minimize_over_directions(
     def point_of(z: np.ndarray) -> np.ndarray:
         return problem.inside(neighborhood.x + distance * direction_of(z))
 
-    # Two sample directions give the scale that makes the changes about 1.
-    first_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, z0 * np.linspace(0, 1, len(z0)))]
-    scale = float(np.nanmax(np.abs([*first_changes, 0]))) or 1.0
+    # The objective is divided by its larger change along two sample directions, so that its size is about 1.
+    sample_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, z0 * np.linspace(0, 1, len(z0)))]
+    typical_change = float(np.nanmax(np.abs([*sample_changes, 0]))) or 1.0
 
     def objective(z: np.ndarray) -> float:
-        change = neighborhood.value_change_at(point_of(z)) / scale
-        return float(
-            np.nan_to_num(change, nan=_NONFINITE_PENALTY, posinf=_NONFINITE_PENALTY, neginf=-_NONFINITE_PENALTY)
-        )
+        change = neighborhood.value_change_at(point_of(z)) / typical_change
+        penalty = _NONFINITE_PENALTY
+        return float(np.nan_to_num(change, nan=penalty, posinf=penalty, neginf=-penalty))
 
-    # Stay on the hyperplane, and within the user's constraints.
-    normal = normal[is_free]
-    conditions = [{"type": "eq", "fun": lambda z: normal @ (z - z0), "jac": lambda z: normal}]
+    # The solver must stay on the hyperplane, and within the user's constraints.
+    conditions = [{"type": "eq", "fun": lambda z: free_normal @ (z - z0), "jac": lambda z: free_normal}]
     if problem.constraints is not None:
         equations, slacks = _scaled_constraints(neighborhood, distance * units)
         conditions.append({"type": "eq", "fun": lambda z: equations(point_of(z))})
@@ -255,15 +295,9 @@ def _minimize_over_directions(
     box = Bounds(*_limits_of_directions(neighborhood, distance * units, is_free))  # pyright: ignore[reportArgumentType]
     iterates = [z0]
     options = {"maxiter": _MAX_SLSQP_ITERATIONS, "eps": _DIFFERENCE_STEP, "ftol": 1e-8}
-    with recorded_warnings():  # SLSQP warns when it clips a step to the bounds
+    with recorded_warnings():  # SLSQP warns when it clips a step to the bounds.
         result = minimize(
-            objective,
-            z0,
-            method="SLSQP",
-            bounds=box,
-            constraints=conditions,
-            callback=iterates.append,
-            options=options,
+            objective, z0, method="SLSQP", bounds=box, constraints=conditions, callback=iterates.append, options=options
         )
     return [direction_of(z) for z in (*iterates, result.x) if np.isfinite(z).all()]
 
@@ -287,9 +321,9 @@ def _scaled_constraints(
 ) -> tuple[Callable[[np.ndarray], np.ndarray], Callable[[np.ndarray], np.ndarray]]:
     """Return two functions of a point: the residuals of the equations, and the slacks of the active inequalities.
 
-    Each entry is relative to the change of its constraint when the variables move by these `lengths`. A residual is the
-    change from the neighborhood's center. A slack is positive inside the nearer of the constraint's two limits, `least`
-    and `most`. NaN is replaced by a large violation.
+    A residual is the change of a constraint from the neighborhood's center. A slack is the distance to the nearer
+    limit of a constraint, and is positive on the feasible side. Both are divided by the constraint's typical change
+    over these `lengths`. NaN is replaced by a large violation.
     """
     constraints = neighborhood.problem.constraints
     assert constraints is not None
@@ -300,18 +334,19 @@ def _scaled_constraints(
     limits = np.where(is_at_lower_limit, constraints.least, constraints.most)
     signs = np.where(is_at_lower_limit, 1, -1)
 
-    # At a kink the Jacobian may be 0 or infinite, so the changes are measured, along each axis in turn.
-    axes = np.diag(np.where(neighborhood.inward_signs < 0, -lengths, lengths))
-    points = (FeasibleRay(neighborhood, axis).point_in_bounds(1) for axis in axes)
-    changes = np.nansum([np.abs(constraints.function.values(point) - center_values) for point in points], axis=0)
-    changes = np.where(changes > 0, changes, 1)
+    # At a kink the Jacobian may be 0 or infinite. So the typical changes are measured, by a step along each axis.
+    inward_steps = np.diag(np.where(neighborhood.inward_signs < 0, -lengths, lengths))
+    points = (FeasibleRay(neighborhood, step).point_in_bounds(distance=1) for step in inward_steps)
+    changes_by_axis = [np.abs(constraints.function.values(point) - center_values) for point in points]
+    total_changes = np.nansum(changes_by_axis, axis=0)
+    typical_changes = np.where(total_changes > 0, total_changes, 1)
 
     def equations(point: np.ndarray) -> np.ndarray:
-        residuals = (constraints.function.values(point) - center_values) / changes
+        residuals = (constraints.function.values(point) - center_values) / typical_changes
         return np.nan_to_num(residuals, nan=_NONFINITE_PENALTY)[is_equation]
 
     def slacks(point: np.ndarray) -> np.ndarray:
-        distances = signs * (constraints.function.values(point) - limits) / changes
+        distances = signs * (constraints.function.values(point) - limits) / typical_changes
         return np.nan_to_num(distances, nan=-_NONFINITE_PENALTY)[is_active_inequality]
 
     return equations, slacks

@@ -86,17 +86,14 @@ class Examination:
     """
 
     def __init__(self, examined: ExaminedProblem, settings: ExaminationSettings):
-        """Compute the value and the gradient at the subject's point. The stages of the certificate fill in the rest.
-
-        `examined` has the problem and the point, and `settings` the tolerances and budgets.
-        """
+        """Compute the value and the gradient at the examined point. The later tests fill in the other attributes."""
         self.examined = examined
         self.settings = settings
         self.random = settings.random
         self.full_objective = examined.problem  # stays the whole function
         self.problem = examined.problem  # becomes the smooth piece along the kinks, if the point is on some
         self.point = examined.point
-        self.machine_epsilon = examined.machine_epsilon  # the machine epsilon of the user's point
+        self.machine_epsilon = examined.machine_epsilon
         self.dtype = np.dtype(trees.real_dtype(self.point))
         self.n = trees.flat_size(self.point)
         self.step_tolerance = float(np.sqrt(settings.tolerance))
@@ -206,19 +203,36 @@ class Examination:
     def find_lower_point_nearby(
         self, deflated_rows: np.ndarray | None = None, known_gain: float = 0.0
     ) -> DescentStep | None:
-        """Search around the point for a lower value that the gradient does not explain. Return that point, or None.
+        """Search around the point for a lower value that the gradient does not explain.
 
-        The search goes along random directions, the rows of `deflated_rows` (the symmetries), the lowest eigenvectors,
-        and
-        the axes. `known_gain` is a decrease that is known already and does not count. `self.machine_epsilon` is the
-        machine epsilon and `self.point_scale` the size of the point. The evaluations are added to `self.calls`.
+        The rows of `deflated_rows` are the directions that the spectrum leaves out, such as symmetries, and are
+        searched too. `known_gain` is a decrease that is known already and does not count.
+
+        Return the step to the lower point, or None.
         """
-        # In high dimensions the value changes in nearly the same way along every random direction: one is enough.
-        rows = list(
-            draw_unit_vectors(
-                self.random, _NUM_RANDOM_DIRECTIONS if self.settings.uses_dense_hessian else 1, self.n, self.dtype
-            )
+        directions = self._choose_search_directions(deflated_rows)
+        slopes = directions.astype(np.float64) @ np.nan_to_num(np.asarray(self.gradient, np.float64))
+
+        # The value is a sum of terms of about `term_size`. A huge point may only be far from the origin, so its size
+        # is capped.
+        capped_point_size = min(self.point_scale, MAX_ORDINARY_POINT_NORM)
+        term_size = max(abs(self.value), 0.5 * self.hessian_norm * capped_point_size**2)
+
+        # A decrease must exceed the rounding errors of these terms, and the effect of rounding the point.
+        point_error = 30 * self.machine_epsilon * self.point_scale
+        min_decrease = known_gain + 100 * self.machine_epsilon * term_size + 0.5 * self.hessian_norm * point_error**2
+
+        descent, calls = search_rays_for_descent(
+            self.full_objective, self.point, self.value, directions, self.point_scale, slopes, min_decrease
         )
+        self.calls += calls
+        return descent
+
+    def _choose_search_directions(self, deflated_rows: np.ndarray | None) -> np.ndarray:
+        """Stack random directions, the first `deflated_rows`, the lowest eigenvectors and the axes as rows."""
+        # In high dimensions the value changes in nearly the same way along every random direction, so one is enough.
+        num_random = _NUM_RANDOM_DIRECTIONS if self.settings.uses_dense_hessian else 1
+        rows = list(draw_unit_vectors(self.random, num_random, self.n, self.dtype))
         if deflated_rows is not None:
             rows += list(np.asarray(deflated_rows[:_NUM_TANGENTS], self.dtype))
         if self.spectrum is not None and self.spectrum.eigendecomposition is not None:
@@ -226,20 +240,7 @@ class Examination:
             rows += list(eigenvectors.T[:_NUM_EIGENVECTORS].astype(self.dtype))
         if self.n <= MAX_AXES_SEARCHED:
             rows += list(np.eye(self.n, dtype=self.dtype))
-        directions = np.stack(rows)
-        slopes = directions.astype(np.float64) @ np.nan_to_num(np.asarray(self.gradient, np.float64))
-
-        # A decrease must exceed the rounding errors of the terms in the value, and the effect of rounding the point.
-        # The size is capped at `MAX_ORDINARY_POINT_NORM`, since a larger one may only be the distance to the origin.
-        term_size = max(abs(self.value), 0.5 * self.hessian_norm * min(self.point_scale, MAX_ORDINARY_POINT_NORM) ** 2)
-        point_error = 30 * self.machine_epsilon * self.point_scale
-        min_decrease = known_gain + 100 * self.machine_epsilon * term_size + 0.5 * self.hessian_norm * point_error**2
-
-        lower, calls = search_rays_for_descent(
-            self.full_objective, self.point, self.value, directions, self.point_scale, slopes, min_decrease
-        )
-        self.calls += calls
-        return lower
+        return np.stack(rows)
 
     def record_descent(self, lower_point: DescentStep | None) -> str:
         """Store a lower point in the certificate, and return a phrase about it for the reason."""

@@ -19,7 +19,7 @@ from ...core.results.certificate import Certificate, Verdict
 from ..problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
 from ..problem.factor import Factor
 from ..problem.functions import MAX_DENSE_VARIABLES
-from ..problem.matrices import dense, submatrix
+from ..problem.matrices import Matrix, dense, submatrix
 from .rule import (
     CurvatureDescent,
     CurvatureSign,
@@ -48,11 +48,11 @@ _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as th
 def certify_by_factorization(
     model: ActiveSetModel, tolerance: float | None = None, curvature_tolerance: float = 1e-4
 ) -> Certificate:
-    """Certify the point of a quadratic model. The tolerances are those of `certify`.
+    """Certify the point of a quadratic model, with the tolerances of `certify`.
 
-    A bound or inequality whose multiplier is negligible (weakly active) may hide negative curvature. So a minimum is
-    tested again with those released. The second certificate is returned if it has a `step` to a lower point, or if it
-    shows a flat direction that only an uncertain multiplier had closed.
+    A weakly active bound or inequality, whose multiplier is negligible, may hide negative curvature. So a minimum is
+    tested again with such constraints released. The second certificate counts if it has found a lower point, or a flat
+    direction that only an uncertain multiplier had blocked.
     """
     problem = model.problem
     if tolerance is None:
@@ -63,32 +63,44 @@ def certify_by_factorization(
         if not certificate.is_minimum or not certificate.multipliers:
             return certificate
 
-        # A multiplier is weak if it hardly changes the value when the variables move by their sizes. A bound's
-        # multiplier is the Lagrangian's gradient there, which is reduced here by its error.
-        sizes = variable_sizes_of(model.x)
-        negligible_change = tolerance * abs(model.value)
+        # A bound's multiplier is the Lagrangian's gradient. Subtracting its error gives the least possible magnitude.
         min_bound_multipliers = np.abs(model.lagrangian_gradient) - 10 * problem.objective.gradient_error(model.x)
-        is_held = ~model.is_free & (problem.lower < problem.upper)
-        is_weak_bound = is_held & (min_bound_multipliers * sizes <= negligible_change)
-
-        constraint_effects = np.abs(model.multipliers) * (abs(model.constraint_jacobian) @ sizes)
-        is_weak_row = model.is_active & (constraint_effects <= negligible_change)
-        if problem.constraints is not None:  # an equation is never released
-            is_weak_row &= problem.constraints.least < problem.constraints.most
-        if not (is_weak_bound.any() or is_weak_row.any()):
+        is_weak_bound, is_weak_constraint = _find_weakly_active(model, min_bound_multipliers, tolerance)
+        if not (is_weak_bound.any() or is_weak_constraint.any()):
             return certificate
 
-        released_model = ActiveSetModel(
-            problem, model.x, np.where(is_weak_row, 0, model.multipliers), may_be_held=~is_weak_bound
-        )
+        strong_multipliers = np.where(is_weak_constraint, 0, model.multipliers)
+        released_model = ActiveSetModel(problem, model.x, strong_multipliers, may_be_held=~is_weak_bound)
         released = _certify_model(released_model, tolerance, curvature_tolerance)
 
-    # A multiplier below the error of its finite differences may be 0, and then does not hold its variable.
     has_uncertain_bound = bool(np.any(is_weak_bound & (min_bound_multipliers < 0)))
     is_flat = has_uncertain_bound and released.verdict is Verdict.SECOND_ORDER_STATIONARY
-    if released.step is not None or (is_flat and certificate.verdict is Verdict.LOCAL_MINIMUM):
+    has_lower_point = released.step is not None
+    if has_lower_point or (is_flat and certificate.verdict is Verdict.LOCAL_MINIMUM):
         return released
     return certificate
+
+
+def _find_weakly_active(
+    model: ActiveSetModel, bound_multipliers: np.ndarray, tolerance: float
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return masks of the active bounds and of the active inequality constraints whose multipliers are negligible.
+
+    A multiplier is negligible if it changes the value by at most tolerance · |f| when each variable moves by its size.
+    """
+    problem = model.problem
+    sizes = variable_sizes_of(model.x)
+    negligible_change = tolerance * abs(model.value)
+
+    is_active_bound = ~model.is_free & (problem.lower < problem.upper)
+    is_weak_bound = is_active_bound & (bound_multipliers * sizes <= negligible_change)
+
+    value_changes = np.abs(model.multipliers) * (abs(model.constraint_jacobian) @ sizes)
+    is_weak_constraint = model.is_active & (value_changes <= negligible_change)
+    if problem.constraints is not None:
+        is_inequality = problem.constraints.least < problem.constraints.most
+        is_weak_constraint &= is_inequality
+    return is_weak_bound, is_weak_constraint
 
 
 def _certify_model(model: ActiveSetModel, tolerance: float, curvature_tolerance: float) -> Certificate:
@@ -172,11 +184,7 @@ class _FactorizationEvidence(Evidence):
         self._rounding_rise = 0.0  # by how much rounding the point raises the value
 
     def check_first_order(self) -> Finding | None:
-        """Return the finding if the point is infeasible, or if its value or its derivatives are not finite; else None.
-
-        `model` is the quadratic model at the point. Its `relative_violations` are the relative violations of the
-        constraints, and `infeasibility` is the largest one.
-        """
+        """Return a finding if the point is infeasible, or if its value or its derivatives are not finite."""
         model = self.model
         if not np.isfinite(model.value):
             return Finding(Verdict.NOT_STATIONARY, "the value is not finite here")
@@ -204,10 +212,10 @@ class _FactorizationEvidence(Evidence):
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Find the sign of the least curvature, from the shift that makes the Hessian positive definite.
 
-        `model.factorize_shifted(shift)` factorizes the scaled Hessian plus shift · I along the active constraints, and
-        returns
-        None unless that is positive definite. `model.eigenvalue_error` is the error of the scaled Hessian. The
-        factorization that succeeds is kept in `self._factor`. Return a `Finding` if the sign cannot be determined.
+        The factorization of the scaled Hessian plus shift · I succeeds only if this matrix is positive definite along
+        the active constraints. The successful factorization is kept in `self._factor`.
+
+        Return the sign, or a `Finding` if the sign cannot be determined.
         """
         model = self.model
         if not model.num_free:
@@ -231,9 +239,9 @@ class _FactorizationEvidence(Evidence):
             self.certificate_fields["lower"] = -self.certificate_fields["curvature_tolerance"]
             return CurvatureSign.FLAT
 
-        # It is negative. Double the shift until a factor exists, with which its direction can be found.
+        # The curvature is negative. Double the shift until a factorization exists, which then yields the direction.
         shift = 2 * flat_shift
-        while shift <= _MAX_SHIFT:  # false for NaN too
+        while shift <= _MAX_SHIFT:
             factor = model.factorize_shifted(shift)
             if factor is not None:
                 self._factor = factor
@@ -242,12 +250,7 @@ class _FactorizationEvidence(Evidence):
         return Finding(Verdict.INCONCLUSIVE, "the Hessian could not be factorized")
 
     def _record_hessian_fields(self) -> None:
-        """Record the Hessian's eigenvalues and errors in the user's units, and estimate the errors of the value.
-
-        The results go into `self.certificate_fields`, the fields of the certificate: `rayleigh` estimates the least
-        eigenvalue within `residual`, `largest` is the norm, and `spread` the width of the spectrum. This also sets
-        `_rounding_rise` and `_value_noise`.
-        """
+        """Record the Hessian's eigenvalues and errors in the user's units, and estimate the errors of the value."""
         model = self.model
         fields = self.certificate_fields
         eps = self.problem.rounding
@@ -263,20 +266,12 @@ class _FactorizationEvidence(Evidence):
         self._rounding_rise = 0.5 * float(np.abs(hessian.diagonal()) @ (30 * eps * sizes) ** 2)
         self._value_noise = self.problem.objective.noise(model.x) + 10 * eps * abs(model.value)
 
-        # Of a large Hessian only a bound on its norm is known: the largest absolute row sum. A small one is
-        # diagonalized along the constraints.
-        norm = max_absolute_row_sum(hessian)
-        fields.update(rayleigh=norm, residual=2 * norm, largest=norm, method="factorization")
+        # The largest absolute row sum bounds all eigenvalues. A small Hessian gets exact eigenvalues instead.
+        norm_bound = max_absolute_row_sum(hessian)
+        fields.update(rayleigh=norm_bound, residual=2 * norm_bound, largest=norm_bound, method="factorization")
         if model.num_free <= MAX_DENSE_VARIABLES:
-            if model.num_active:
-                tangents, _ = np.linalg.qr(model.balanced_sizes[:, None] * model.tangent_basis)
-                hessian = tangents.T @ (hessian @ tangents)
-            eigenvalues = np.linalg.eigvalsh(dense(hessian))
-            fields["dimension"] = len(eigenvalues)
-            if len(eigenvalues):
-                norm = float(np.max(np.abs(eigenvalues)))
-                fields.update(rayleigh=float(eigenvalues[0]), largest=norm, spread=float(np.ptp(eigenvalues)))
-                fields.update(residual=model.num_free * eps * norm)
+            self._record_eigenvalues(hessian)
+        norm = fields["largest"]
 
         uses_differences = any(function.is_approximate for function in self.problem.functions)
         fields["gradient_error"] = float(np.linalg.norm(self.problem.objective.gradient_error(model.x)[model.is_free]))
@@ -284,29 +279,46 @@ class _FactorizationEvidence(Evidence):
         fields["curvature_tolerance"] = self.curvature_tolerance * norm + 3 * fields["product_error"]
         fields["gradient_scale"] = norm * max(float(np.linalg.norm(sizes)), 1)
 
-    def _prove_positive_definite(self) -> bool:
-        """Try to prove a positive lower bound on the curvature along the active constraints.
+    def _record_eigenvalues(self, hessian: Matrix) -> None:
+        """Diagonalize a small Hessian along the active constraints, and record the extreme eigenvalues."""
+        model = self.model
+        if model.num_active:
+            tangents, _ = np.linalg.qr(model.balanced_sizes[:, None] * model.tangent_basis)
+            hessian = tangents.T @ (hessian @ tangents)
+        eigenvalues = np.linalg.eigvalsh(dense(hessian))
+        self.certificate_fields["dimension"] = len(eigenvalues)
+        if not len(eigenvalues):
+            return
 
-        Return whether that worked. Inverse iteration estimates the least curvature, and a shifted factorization then
-        proves a fraction of that estimate. On success the factor, the bound and the direction of least curvature are
-        stored, and the bound is recorded for the certificate. `model.eigenvalue_error` is the error of the scaled
-        Hessian.
+        norm = float(np.max(np.abs(eigenvalues)))
+        self.certificate_fields.update(
+            rayleigh=float(eigenvalues[0]),
+            largest=norm,
+            spread=float(np.ptp(eigenvalues)),
+            residual=model.num_free * self.problem.rounding * norm,
+        )
+
+    def _prove_positive_definite(self) -> bool:
+        """Try to prove a positive lower bound on the curvature along the active constraints, and return the success.
+
+        Inverse iteration estimates the least curvature. A shifted factorization then proves a fraction of that
+        estimate. On success, the factorization, the bound and the direction of least curvature are stored.
         """
         model = self.model
-
-        # `factor` returns None unless the Hessian, with this tiny shift, is positive definite.
         factor = model.factorize_shifted(self.problem.rounding)
-        if factor is None:
+        if factor is None:  # The Hessian is not positive definite, even with this tiny shift.
             return False
 
-        # If inverse iteration cannot stay along the constraints, they leave no direction, and any bound holds.
+        # If inverse iteration leaves the constraints, no direction runs along them. At such a vertex any bound holds.
         direction, estimate = model.estimate_min_curvature(factor)
         is_vertex = bool(model.num_active) and np.linalg.norm(model.jacobian @ direction) > 1e-4
-        candidates = [1.0] if is_vertex else [estimate / 2, estimate / 50]
-        for bound in candidates:
-            if bound > 2 * model.eigenvalue_error and model.proves_curvature_above(bound):
-                break
-        else:
+
+        def can_prove(bound: float) -> bool:
+            return bound > 2 * model.eigenvalue_error and model.proves_curvature_above(bound)
+
+        candidate_bounds = [1.0] if is_vertex else [estimate / 2, estimate / 50]
+        bound = next(filter(can_prove, candidate_bounds), None)
+        if bound is None:
             return False
 
         self._factor = factor
@@ -326,21 +338,25 @@ class _FactorizationEvidence(Evidence):
         return True
 
     def _record_curvature_bound(self) -> None:
-        """Record the proved lower bound of the curvature in the user's units."""
+        """Record the proved lower bound on the curvature in the user's units, as the certificate's field `lower`."""
         model = self.model
-        facts = self.certificate_fields
+        fields = self.certificate_fields
+        if model.whitening_basis is None:
+            max_scale = np.max(model.scales)
+        else:
+            max_scale = np.linalg.norm(model.whitening_basis * model.scales)
+        fields["lower"] = self._proved_curvature / float(max_scale) ** 2
+
         v = self._lowest_direction
-        max_scale = (
-            np.max(model.scales)
-            if model.whitening_basis is None
-            else np.linalg.norm(model.whitening_basis * model.scales)
-        )
-        facts["lower"] = self._proved_curvature / float(max_scale) ** 2
-        if v is not None and model.num_free > MAX_DENSE_VARIABLES:
-            facts["rayleigh"] = float(v @ (model.hessian @ v) / np.sum(model.step_to_user_units(v) ** 2))
-        elif v is not None:  # the eigenvalues give a closer bound
-            error = facts["residual"] + model.eigenvalue_error * facts["largest"]
-            facts["lower"] = max(facts["lower"], facts["rayleigh"] - error)
+        if v is None:
+            return
+        if model.num_free > MAX_DENSE_VARIABLES:
+            # A large Hessian was not diagonalized, so the Rayleigh quotient of v estimates its least eigenvalue.
+            fields["rayleigh"] = float(v @ (model.hessian @ v) / np.sum(model.step_to_user_units(v) ** 2))
+        else:
+            # For a small Hessian, `rayleigh` is the least eigenvalue, which may give a closer bound.
+            error = fields["residual"] + model.eigenvalue_error * fields["largest"]
+            fields["lower"] = max(fields["lower"], fields["rayleigh"] - error)
 
     # ---- Newton's step -----------------------------------------------------------------------------
 
@@ -356,34 +372,36 @@ class _FactorizationEvidence(Evidence):
     def _has_significant_gain(self) -> bool:
         """Return whether Newton's step promises a decrease beyond the tolerance and the errors of value and gradient.
 
-        A gain beside a minimum of value 0 does not count, although it is large relative to the value.
+        Near a minimum of value 0, every decrease is large relative to the value. Such a decrease does not count.
         """
         model = self.model
         gain = self._newton_step.predicted_decrease
-        errors = (
-            self._rounding_rise + 3 * self._value_noise
-        )  # from rounding the point, and from evaluating the objective
+        errors = self._rounding_rise + 3 * self._value_noise
 
-        # The error e of a gradient by differences promises a spurious gain of the order eᵀH⁻¹e. Only the magnitudes of
-        # e are known, so it gets pseudorandom signs. The zeros are for the constraint rows of the KKT system.
+        # The error of the gradient promises a spurious gain. The cap keeps that gain from excusing any real gain.
         gradient_error = self.problem.objective.gradient_error(model.x)
         if gradient_error.any():
-            signs = np.sign(np.sin(1.0 + np.arange(len(gradient_error)) ** 2))
-            right_side = np.concatenate(
-                [model.gradient_to_model_units(gradient_error * signs), np.zeros(model.num_active)]
-            )
-            spurious_gain = 4 * abs(float(right_side @ self._factor.solve(right_side)))
+            max_spurious_gain = 100 * (self.tolerance * abs(model.value) + errors)
+            errors += min(self._estimate_spurious_gain(gradient_error), max_spurious_gain)
 
-            # Cap the spurious gain, so that it cannot excuse an arbitrarily large one.
-            errors += min(spurious_gain, 100 * (self.tolerance * abs(model.value) + errors))
+        is_negligible = is_gain_negligible(gain, model.value, self.tolerance, errors) or self._is_near_zero_minimum()
+        return not is_negligible
 
-        return not (is_gain_negligible(gain, model.value, self.tolerance, errors) or self._is_near_zero_minimum())
+    def _estimate_spurious_gain(self, gradient_error: np.ndarray) -> float:
+        """Estimate the decrease that Newton's step promises only because of the gradient's error e, as 4 eᵀH⁻¹e."""
+        # Only the magnitudes of e are known, so e gets pseudorandom signs.
+        signs = np.sign(np.sin(1.0 + np.arange(len(gradient_error)) ** 2))
+        scaled_error = self.model.gradient_to_model_units(gradient_error * signs)
+
+        # The KKT system also has a row for each active constraint.
+        right_side = np.concatenate([scaled_error, np.zeros(self.model.num_active)])
+        return 4 * abs(float(right_side @ self._factor.solve(right_side)))
 
     def _is_near_zero_minimum(self) -> bool:
         """Return whether the point is so close to a minimum of value 0 that it counts as being there.
 
         Near such a minimum, the gain of Newton's step is never small relative to the value. So the length of the step
-        decides instead. `model.scales` converts the model's scaled coordinates to the free variables.
+        decides instead.
         """
         model = self.model
         newton_step, _, gain = self._newton_step
@@ -402,21 +420,26 @@ class _FactorizationEvidence(Evidence):
         if self.problem.objective.gradient_error(model.x).any() and np.all(np.abs(newton_step) <= resolution):
             return True
 
-        # The last test needs a proved curvature, in coordinates that are not whitened.
         if not self._proved_curvature or model.whitening_basis is not None:
             return False
+        return self._is_sublevel_set_small(step_tolerance) and self._relative_hessian_change <= _MAX_CHANGE_BESIDE_ZERO
 
-        # All points at least as low as this one lie within these widths of the minimum. They must be small beside each
-        # variable's length, and the Hessian must hardly change along the step.
+    def _is_sublevel_set_small(self, relative_tolerance: float) -> bool:
+        """Return whether all points that the quadratic model puts below the current value are close to its minimum.
+
+        The width of this set along each variable is compared with the length scale of that variable. The test needs a
+        proved positive curvature, in coordinates that are not whitened.
+        """
+        model = self.model
+        newton_step, _, gain = self._newton_step
         widths = np.sqrt(2 * gain / self._proved_curvature) * model.scales
+
         x = model.x[model.is_free]
         step = newton_step[model.is_free]
-        is_nonzero_at_minimum = np.abs(x + step) > 0.3 * np.abs(step) + 100 * self.problem.rounding * np.linalg.norm(x)
-        lengths = length_scales(np.maximum(np.abs(x), np.abs(x + step)), 1 / model.scales, is_nonzero_at_minimum)
-        return (
-            bool(np.all(widths <= step_tolerance * lengths))
-            and self._relative_hessian_change <= _MAX_CHANGE_BESIDE_ZERO
-        )
+        minimum = x + step
+        is_nonzero_at_minimum = np.abs(minimum) > 0.3 * np.abs(step) + 100 * self.problem.rounding * np.linalg.norm(x)
+        lengths = length_scales(np.maximum(np.abs(x), np.abs(minimum)), 1 / model.scales, is_nonzero_at_minimum)
+        return bool(np.all(widths <= relative_tolerance * lengths))
 
     def check_remaining_decrease(self) -> Finding | None:
         """Return a finding if the value can still fall significantly, and None if the point is stationary.
@@ -427,31 +450,35 @@ class _FactorizationEvidence(Evidence):
         """
         model = self.model
         objective = self.problem.objective
-        newton_step, _, gain = self._newton_step
+        newton_step, _, predicted_gain = self._newton_step
         relative_length = float(np.max(np.abs(newton_step) / variable_sizes_of(model.x)))
         is_flat = not self._proved_curvature
 
-        def finds_lower_value() -> bool:
-            """Search along Newton's step. Record a lower point and its `decrease` in `certificate_fields`."""
-            return self._find_lower_value([newton_step / relative_length], self.tolerance)
+        def report_gain(gain: float) -> Finding:
+            return Finding(Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing")
 
-        # In a valley of zeros, the errors of differences promise a gain along the flat direction.
+        def search_along_step() -> Finding | None:
+            """Search along Newton's step, and report the measured decrease if there is one."""
+            has_lower_value = self._find_lower_value([newton_step / relative_length], self.tolerance)
+            return report_gain(self.certificate_fields["decrease"]) if has_lower_value else None
+
+        # In a flat valley of the value 0, the errors of finite differences promise a gain that does not exist.
         is_in_noise = is_flat and abs(model.value) < objective.noise(model.x)
         uses_differences = objective.gradient_error(model.x).any()
         if not self._has_significant_gain() or (is_in_noise and uses_differences):
             # Along a flat direction the gradient may gain far more than the shifted model promises.
             may_gain_more = is_flat and relative_length > 0 and not self.meets_lower_bound()
-            if not (may_gain_more and finds_lower_value()):
-                return None
-            gain = self.certificate_fields["decrease"]
-        elif uses_differences and is_flat and newton_step.any():
-            # An inexact slope over no curvature promises any gain. Only a measured one counts.
-            if not finds_lower_value():
-                reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
-                self.certificate_fields["obstacle"] = "kink"
-                return Finding(Verdict.INCONCLUSIVE, reason)
-            gain = self.certificate_fields["decrease"]
-        return Finding(Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing")
+            return search_along_step() if may_gain_more else None
+
+        # An inexact slope without curvature can promise any gain, so only a measured gain counts.
+        needs_measurement = uses_differences and is_flat and newton_step.any()
+        if not needs_measurement:
+            return report_gain(predicted_gain)
+        if finding := search_along_step():
+            return finding
+        reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
+        self.certificate_fields["obstacle"] = "kink"
+        return Finding(Verdict.INCONCLUSIVE, reason)
 
     def meets_lower_bound(self) -> bool:
         """Return whether the value after a short Newton step is within its errors of the declared lower bound.
@@ -496,17 +523,10 @@ class _FactorizationEvidence(Evidence):
     def _relative_hessian_change(self) -> float:
         """The change of the Hessian along Newton's step beyond its error, relative to the least curvature."""
         model = self.model
-        hessian_after = model.hessian_at(
-            self.problem.inside(model.x + self._step_with_rounding), self._newton_step.multipliers
-        )
-        return (
-            max(
-                max_absolute_row_sum(model.scale_matrix(hessian_after - model.unscaled_hessian))
-                - model.eigenvalue_error,
-                0,
-            )
-            / self._proved_curvature
-        )
+        end_of_step = self.problem.inside(model.x + self._step_with_rounding)
+        hessian_after = model.hessian_at(end_of_step, self._newton_step.multipliers)
+        change = max_absolute_row_sum(model.scale_matrix(hessian_after - model.unscaled_hessian))
+        return max(change - model.eigenvalue_error, 0) / self._proved_curvature
 
     def measure_hessian_change(self) -> tuple[float, float]:
         return self._relative_hessian_change, 0.0
@@ -523,10 +543,11 @@ class _FactorizationEvidence(Evidence):
             return Finding(Verdict.INCONCLUSIVE, reason)
         if finding.verdict is not Verdict.LOCAL_MINIMUM:
             return finding
-        self.certificate_fields["distance"] = 1.2 * float(
-            np.linalg.norm(self._step_with_rounding)
-        )  # Kantorovich's factor for h = ¼
-        return finding._replace(reason=self.vertex_reason) if self._lowest_direction is None else finding
+
+        kantorovich_factor = 1.2  # The distance to the minimum is at most this many Newton steps, for h = ¼.
+        self.certificate_fields["distance"] = kantorovich_factor * float(np.linalg.norm(self._step_with_rounding))
+        is_vertex = self._lowest_direction is None
+        return finding._replace(reason=self.vertex_reason) if is_vertex else finding
 
     def _rises_as_predicted(self) -> bool:
         """Return whether the Lagrangian rises as the quadratic model predicts, which it does not at a kink.
@@ -540,40 +561,50 @@ class _FactorizationEvidence(Evidence):
         must_stay_feasible = problem.constraints is not None and problem.constraints.kept.any()
         if self._lowest_direction is None or must_stay_feasible:
             return True
-        at_x = model.lagrangian(model.x)
+        lagrangian_at_x = model.lagrangian(model.x)
+        target_rises = self._choose_target_rises()
 
-        # Aim for rises well above the errors of the value. Near the value 0, the size of the terms that cancel in it is
-        # unknown, so much larger rises are tried too.
+        def matches_model(v: np.ndarray, rise: float) -> bool:
+            """Step along ±v until the model predicts this rise, and compare at the ends that are within the bounds."""
+            step = model.step_to_user_units(v) * np.sqrt(2 * rise / (v @ (model.hessian @ v)))
+            ends = [model.x + step, model.x - step]
+            points = [x for x in ends if np.all((x >= problem.lower) & (x <= problem.upper))]
+            return all(abs((model.lagrangian(x) - lagrangian_at_x) / rise - 1) <= _MAX_RISE_ERROR for x in points)
+
+        pseudorandom = np.cos(np.arange(model.num_free) ** 2.0)
+        if model.num_active:  # Inverse iteration makes the direction tangent to the constraints.
+            pseudorandom = model.inverse_iteration(self._factor, pseudorandom)
+        for direction in (self._lowest_direction, pseudorandom):
+            if not any(matches_model(direction, rise) for rise in target_rises):
+                return False
+        return True
+
+    def _choose_target_rises(self) -> list[float]:
+        """Return rises of the value that are well above its errors, at which the quadratic model can be tested."""
+        value_size = abs(self.model.value)
         measurable_rise = 1e3 * (self._value_noise + self._newton_step.predicted_decrease) + self._rounding_rise
-        min_rise = max(1e-9 * abs(model.value), measurable_rise, 1e-280)
-        is_near_zero = min_rise > 1e-8 * abs(model.value)
-        rises = [min_rise * factor for factor in (_RISE_FACTORS if is_near_zero else _RISE_FACTORS[:2])]
+        min_rise = max(1e-9 * value_size, measurable_rise, 1e-280)
+
+        # A value near 0 may be a difference of terms of unknown size, so much larger rises are tried too.
+        is_near_zero = min_rise > 1e-8 * value_size
+        factors = _RISE_FACTORS if is_near_zero else _RISE_FACTORS[:2]
+        rises = [min_rise * factor for factor in factors]
         if min_rise < 1e-24:
             rises.append(1e-12)
-
-        def matches(v: np.ndarray, rise: float) -> bool:
-            """Whether steps along ±v for which the model predicts this rise have it, unless they leave the bounds."""
-            change = model.step_to_user_units(v) * np.sqrt(2 * rise / (v @ (model.hessian @ v)))
-            points = [model.x + change, model.x - change]
-            points = [x for x in points if np.all((x >= problem.lower) & (x <= problem.upper))]
-            return all(abs((model.lagrangian(x) - at_x) / rise - 1) <= _MAX_RISE_ERROR for x in points)
-
-        generic = np.cos(np.arange(model.num_free) ** 2.0)
-        if model.num_active:
-            generic = model.inverse_iteration(self._factor, generic)  # now it runs along the constraints
-        return all(any(matches(v, rise) for rise in rises) for v in (self._lowest_direction, generic))
+        return rises
 
     def search_curvature_descent(self) -> CurvatureDescent:
         """Find a direction of negative curvature by inverse iteration, and search it for a lower value.
 
+        The curvature and any lower point are recorded in the fields of the certificate.
+
         Return the curvature in the user's units, whether a lower value was measured, and a "not stationary" finding if
-        Newton's step gains significantly too. The curvature and any lower point are recorded in
-        `self.certificate_fields`, the fields of the certificate.
+        Newton's step gains significantly too.
         """
         model = self.model
         fields = self.certificate_fields
 
-        # For a small Hessian, `rayleigh` is still the least eigenvalue. Less its errors, it bounds the curvature.
+        # For a small Hessian, `rayleigh` is the least eigenvalue. Subtracting its errors gives a lower bound.
         if model.num_free <= MAX_DENSE_VARIABLES:
             fields["lower"] = fields["rayleigh"] - fields["residual"] - fields["product_error"]
 
@@ -591,9 +622,8 @@ class _FactorizationEvidence(Evidence):
         has_lower_value = scaled_curvature < 0 and self._find_lower_value([direction, -direction], 0.0)
         if not self._has_significant_gain():
             return CurvatureDescent(curvature, has_lower_value)
-        reason = (
-            f"negative curvature, and the value can fall by {self._newton_step.predicted_decrease:.1e}: keep minimizing"
-        )
+        gain = self._newton_step.predicted_decrease
+        reason = f"negative curvature, and the value can fall by {gain:.1e}: keep minimizing"
         return CurvatureDescent(curvature, has_lower_value, Finding(Verdict.NOT_STATIONARY, reason))
 
     def _find_lower_value(self, directions: list[np.ndarray], tolerance: float) -> bool:
@@ -642,8 +672,7 @@ class _FactorizationEvidence(Evidence):
         if constraints is None:
             return x
 
-        # `model.constraint_residuals` are the distances of the active constraints from their limits, at the model's
-        # point.
+        # The limit of an active constraint is its value minus its residual.
         active_limits = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
         for _ in range(_MAX_CHORD_STEPS):
             residuals = constraints.function.values(x)[model.is_active] - active_limits
@@ -651,6 +680,6 @@ class _FactorizationEvidence(Evidence):
                 step, _ = model.newton_step(self._factor, residuals)
                 x = self.problem.inside(x + model.step_to_user_units(step))
 
-        # A violation is negligible beside the constraint's change when the variables move by their sizes.
+        # A violation counts as 0 if it is far below the constraint's typical change, |Jacobian| · sizes.
         max_violations = 1e-9 * (abs(model.constraint_jacobian) @ variable_sizes_of(x))
         return x if np.all(np.abs(constraints.excess(x)) <= max_violations) else None

@@ -51,19 +51,17 @@ class FreeVariables:
 
     def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
         """Convert the fields of a certificate from the free variables to all variables."""
-        certificate_fields = {
-            "value": self.value,
-            "gradient_norm": 0.0,
-            **certificate_fields,
-            "multipliers": self.multipliers,
-        }
-        if certificate_fields.get("step") is not None:
-            change = np.zeros_like(self.flat_point)
-            change[self.free_indices] = certificate_fields["step"] * np.asarray(certificate_fields["direction"])
-            change = np.clip(self.flat_point + change, self.lower, self.upper) - self.flat_point
-            length = float(np.linalg.norm(change))
-            certificate_fields |= {"step": length, "direction": trees.unflatten(change / length, self.full_point)}
-        return certificate_fields
+        defaults = {"value": self.value, "gradient_norm": 0.0}
+        fields: dict[str, Any] = {**defaults, **certificate_fields, "multipliers": self.multipliers}
+        if fields.get("step") is None:
+            return fields
+
+        # Extend the step to a lower point by zeros for the other variables, and clip it to the bounds.
+        full_step = np.zeros_like(self.flat_point)
+        full_step[self.free_indices] = fields["step"] * np.asarray(fields["direction"])
+        clipped_step = np.clip(self.flat_point + full_step, self.lower, self.upper) - self.flat_point
+        length = float(np.linalg.norm(clipped_step))
+        return fields | {"step": length, "direction": trees.unflatten(clipped_step / length, self.full_point)}
 
 
 class Restricted(Problem):

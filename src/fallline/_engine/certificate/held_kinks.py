@@ -27,16 +27,16 @@ class _WithSlacks(Problem):
     upper: np.ndarray
 
     def value(self, x: PyTree) -> Array:
-        """Return the objective. The slacks enter through 0 · |slack|, which makes each of them a kink of the trace."""
+        """Return the objective plus 0 · Σ |slack|, so that each bound and each constraint appears as a kink."""
         flat = jnp.where(self.lower == self.upper, self.lower, trees.flatten(x))
         point = trees.unflatten(flat, x)
+
+        # An upper limit is a lower limit of the negated quantity.
         slacks = [_distance_to_lower_limit(flat, self.lower), _distance_to_lower_limit(-flat, -self.upper)]
         if isinstance(self.inner, Constrained):
-            rows = self.inner.constraint(point)
-            slacks += [
-                _distance_to_lower_limit(rows, self.inner.least),
-                _distance_to_lower_limit(-rows, -self.inner.most),
-            ]
+            constraint_values = self.inner.constraint(point)
+            slacks.append(_distance_to_lower_limit(constraint_values, self.inner.least))
+            slacks.append(_distance_to_lower_limit(-constraint_values, -self.inner.most))
         return self.inner.value(point) + 0 * jnp.sum(jnp.abs(jnp.concatenate(slacks)))
 
 
@@ -82,22 +82,34 @@ def check_kinks_at_active_limits(
     if np.all(kinks.places >= first_slack):  # the point is on no kink of the functions themselves
         return finding, pieces.calls
 
-    situation = "the point is on kinks at active bounds or constraints"
-    hidden = pieces.find_hidden_kinks(kinks.places)
-    if hidden is None:
-        return Finding(Verdict.INCONCLUSIVE, f"{situation}, some of which cannot be tested"), pieces.calls
-
-    # Test both sides of the functions' kinks. The axes of fixed variables are left out, as symmetries are.
-    indices = np.concatenate([kinks.places, hidden])
+    # The axes of fixed variables are left out of the test, as symmetries are.
     fixed_axes = 1.0 * (np.flatnonzero(lower == upper)[:, None] == np.arange(len(flat_point)))
-    request = KinkSelection(
+    objection = _test_feasible_pieces(pieces, kinks.places, first_slack, fixed_axes)
+    return objection or finding, pieces.calls
+
+
+def _test_feasible_pieces(
+    pieces: AdjacentPieces, kink_indices: np.ndarray, first_slack: int, fixed_axes: np.ndarray
+) -> Finding | None:
+    """Test the feasible smooth pieces at a point. Return the finding of a piece that fails, or None.
+
+    `kink_indices` lists the gaps that are 0 at the point. The gaps from the index `first_slack` on are slacks of bounds
+    and constraints, of which only the positive side is feasible. The rows of `fixed_axes` are left out of the test.
+    """
+    situation = "the point is on kinks at active bounds or constraints"
+    hidden_indices = pieces.find_hidden_kinks(kink_indices)
+    if hidden_indices is None:
+        return Finding(Verdict.INCONCLUSIVE, f"{situation}, some of which cannot be tested")
+
+    indices = np.concatenate([kink_indices, hidden_indices])
+    selection = KinkSelection(
         two_sided_indices=indices[indices < first_slack],
         symmetry_directions=fixed_axes,
         positive_side_indices=indices[indices >= first_slack],
     )
-    outcome = pieces.find_worst_outcome(request)
+    outcome = pieces.find_worst_outcome(selection)
     if outcome.shape is PieceShape.FLAT:
-        finding = Finding(Verdict.SECOND_ORDER_STATIONARY, f"{situation}, beside which higher derivatives decide")
-    elif outcome.shape in (PieceShape.UNKNOWN, PieceShape.CURVES_DOWN):
-        finding = Finding(Verdict.INCONCLUSIVE, f"{situation}, and {outcome.reason}")
-    return finding, pieces.calls
+        return Finding(Verdict.SECOND_ORDER_STATIONARY, f"{situation}, beside which higher derivatives decide")
+    if outcome.shape in (PieceShape.UNKNOWN, PieceShape.CURVES_DOWN):
+        return Finding(Verdict.INCONCLUSIVE, f"{situation}, and {outcome.reason}")
+    return None

@@ -109,11 +109,11 @@ def evaluate_module_gradient(problem: TorchProblem, x: PyTree) -> GradientAtPoin
     flat = problem.flatten_point(x)
     value, gradient = model.gradient(flat, None, 0)
     return GradientAtPoint(
-        value,
-        gradient,
-        lambda change: model.loss(np.add(change, flat, out=change), None, 0),
-        model.machine_epsilon,
-        flat,
+        value=value,
+        gradient=gradient,
+        value_after_step=lambda change: model.loss(np.add(change, flat, out=change), None, 0),
+        machine_epsilon=model.machine_epsilon,
+        flat_point=flat,
     )
 
 
@@ -122,8 +122,7 @@ def certify_by_gradient_step(
 ) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
-    `first_order` has the value, the gradient and the machine epsilon (`machine_epsilon`) at `x`. Its
-    `value_after_step(change)` evaluates the loss at x + change.
+    `first_order` holds the value and the gradient at `x`, and evaluates the loss after a step.
 
     Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the `seconds`
     since `start_time` are over. Return None if the Hessian must decide.
@@ -133,18 +132,17 @@ def certify_by_gradient_step(
     calls = Calls(gradient=1)
 
     def conclude(verdict: Verdict, reason: str, gradient_scale: float = np.nan) -> Certificate:
-        elapsed = time.perf_counter() - start_time
         return Certificate(
-            verdict,
-            reason,
-            x,
-            value,
-            norm,
-            gradient_scale,
-            tolerance,
-            first_order.gradient.size,
+            verdict=verdict,
+            reason=reason,
+            x=x,
+            value=value,
+            gradient_norm=norm,
+            gradient_scale=gradient_scale,
+            tolerance=tolerance,
+            dimension=first_order.gradient.size,
             calls=calls,
-            seconds=elapsed,
+            seconds=time.perf_counter() - start_time,
         )
 
     if not np.isfinite(value):
@@ -152,16 +150,11 @@ def certify_by_gradient_step(
     if not np.isfinite(norm):
         return conclude(Verdict.INCONCLUSIVE, "the gradient is not finite here")
 
-    # Beside a minimum of value 0 every decrease is large relative to the value, so this test says nothing there. The
-    # sign of this case is that a short step uphill multiplies the value.
-    calls += Calls(value=1)
-    uphill_value = first_order.value_after_step(np.copysign(tolerance**0.5, first_order.gradient))
-    is_beside_zero = abs(value) <= tolerance**0.5 * abs(uphill_value)
-    if is_beside_zero:  # check again: so large a change of all weights can make the loss of a deep network explode
-        is_beside_zero = is_value_near_zero(value, first_order.flat_point, first_order.value_after_step, tolerance)
-        calls += Calls(value=1)
+    # Near a minimum of value 0 every decrease is large relative to the value, so this test says nothing there.
+    is_near_zero_minimum, probe_calls = _detect_zero_minimum(first_order, tolerance)
+    calls += probe_calls
     is_half_precision = first_order.machine_epsilon > 1e-4
-    if is_beside_zero and not is_half_precision:
+    if is_near_zero_minimum and not is_half_precision:
         return None
 
     relative_decrease = _FIRST_DECREASE
@@ -190,3 +183,19 @@ def certify_by_gradient_step(
         reason = "no step against the gradient lowers the value by more than 16 bits resolve: call module.float() first"
         return conclude(Verdict.INCONCLUSIVE, reason)
     return None
+
+
+def _detect_zero_minimum(first_order: GradientAtPoint, tolerance: float) -> tuple[bool, Calls]:
+    """Return whether the point is near a minimum of value 0, and the calls that were made.
+
+    Near such a minimum, a short step uphill multiplies the value by a large factor.
+    """
+    value = first_order.value
+    uphill_value = first_order.value_after_step(np.copysign(tolerance**0.5, first_order.gradient))
+    is_multiplied = abs(value) <= tolerance**0.5 * abs(uphill_value)
+    if not is_multiplied:
+        return False, Calls(value=1)
+
+    # A step in all weights can also make the loss of a deep network explode, so a second test must agree.
+    is_near_zero = is_value_near_zero(value, first_order.flat_point, first_order.value_after_step, tolerance)
+    return is_near_zero, Calls(value=2)

@@ -134,17 +134,17 @@ class _ModuleEvidence(Evidence):
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Find the sign of the least curvature by Lanczos' method. It is never proved to be positive.
 
-        `_run_lanczos` fills `certificate_fields` with the least Ritz value (`rayleigh`), a probabilistic lower bound on
-        the eigenvalues
-        (`lower`), and the curvature that counts as 0. Negative curvature leaves its direction in
-        `self.negative_curvature_direction`. Return a `Finding` if the sign stays unknown.
+        The direction of a negative curvature is stored in `self.negative_curvature_direction`.
+
+        Return the sign, or a `Finding` if the sign stays unknown.
         """
         with self._hessian_product() as product:
             ritz_weights = self._run_lanczos(product)
-            if not np.isfinite(self.certificate_fields["rayleigh"]):
+            least_ritz_value = self.certificate_fields["rayleigh"]
+            if not np.isfinite(least_ritz_value):
                 return Finding(Verdict.INCONCLUSIVE, "the Hessian is not finite here")
             tolerance = self.certificate_fields["curvature_tolerance"]
-            if self.certificate_fields["rayleigh"] < -tolerance:
+            if least_ritz_value < -tolerance:
                 # The Lanczos vectors were not stored, so a second pass from the same start builds the Ritz vector.
                 self.negative_curvature_direction = combination(product, self._draw_lanczos_start(), ritz_weights)
                 return CurvatureSign.NEGATIVE
@@ -225,21 +225,35 @@ class _ModuleEvidence(Evidence):
             weights = -self.gradient_norm * ritz_vectors @ (ritz_vectors[0] / curvatures)
             step = combination(product, self._compute_gradient(), weights)
 
-        # Measure the decrease at ever shorter multiples of the step. −gᵀ·step is the decrease of first order.
-        linear_decrease = -self.gradient_norm * float(weights[0])
+        gain = self._search_along_step(step, linear_decrease=-self.gradient_norm * float(weights[0]))
+        is_negligible = self._is_short_step_to_zero(step) or gain <= min_gain
+        return 0.0 if is_negligible else gain
+
+    def _search_along_step(self, step: np.ndarray, linear_decrease: float) -> float:
+        """Return the largest decrease at shrinking multiples of `step` that the gradient g explains.
+
+        `linear_decrease` is −gᵀ·step. A decrease of more than twice the linear prediction is due to negative curvature.
+        """
         gain = 0.0
         for length in 4.0 ** -np.arange(6):
             decrease = self._measure_decrease(step, float(length))
-            if decrease <= 2 * length * linear_decrease:  # more is due to negative curvature
+            if decrease <= 2 * length * linear_decrease:
                 gain = max(gain, decrease)
+        return gain
 
-        # Beside a minimum of value 0 every decrease is large relative to the value, so there a short step suffices.
-        point_size = max(self.flat_point.max(), -self.flat_point.min()) or 1  # unlike `abs`, this allocates no vector
+    def _is_short_step_to_zero(self, step: np.ndarray) -> bool:
+        """Return whether Newton's `step` is short, and the point is near a minimum of value 0.
+
+        Near such a minimum every decrease is large relative to the value, so the length of the step decides instead.
+        """
+        point_size = max(self.flat_point.max(), -self.flat_point.min()) or 1  # Unlike `abs`, this allocates no vector.
         is_short = max(step.max(), -step.min()) <= self.tolerance**0.5 * min(point_size, 1)
-        is_beside_zero = is_value_near_zero(
-            self.value, self.flat_point, lambda v: self.value - self._measure_decrease(v, 1.0), self.tolerance
-        )
-        return 0.0 if gain <= min_gain or (is_short and is_beside_zero) else gain
+
+        def value_after(change: np.ndarray) -> float:
+            return self.value - self._measure_decrease(change, 1.0)
+
+        is_near_zero = is_value_near_zero(self.value, self.flat_point, value_after, self.tolerance)
+        return is_short and is_near_zero
 
     def _run_lanczos(self, product: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
         """Run Lanczos' method until the sign of the least eigenvalue is clear, and record its bounds.
@@ -328,9 +342,7 @@ class _ModuleEvidence(Evidence):
         if not decrease > 100 * self.model.machine_epsilon * abs(self.value):
             return CurvatureDescent(curvature, has_lower_value=False)
 
-        self.certificate_fields.update(
-            direction=self.model.split_by_name(v), step=step, decrease=decrease
-        )  # `split_by_name` splits v by parameter
+        self.certificate_fields.update(direction=self.model.split_by_name(v), step=step, decrease=decrease)
         gradient_explains_half = decrease < -2 * slope * step
         if gradient_explains_half or self.check_remaining_decrease():
             reason = "negative curvature, but the value falls because of the gradient: keep minimizing"

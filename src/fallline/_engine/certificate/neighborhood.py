@@ -58,20 +58,17 @@ class Neighborhood:
         self._known_jacobian = jacobian
         self._values: dict[bytes, float] = {}  # a cache of the objective, by the bytes of the point
 
-        # Snap `x` to the bounds that it is close to. The way into the box is +1 at a lower bound, −1 at an upper one,
-        # and 0 for a free or a fixed variable.
+        # The inward sign is +1 near a lower bound, −1 near an upper bound, and 0 for a free or a fixed variable.
         snapped_x, _ = snap_to_nearby_bounds(problem, x)
         self.inward_signs = 1.0 * (snapped_x == problem.lower) - (snapped_x == problem.upper)
 
-        # A variable at 0 or at a bound has no meaningful magnitude, and takes `variable_sizes_of(x)`, which is at least
-        # 1.
-        has_own_length = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
-        self.length_scales = np.minimum(
-            np.where(has_own_length, np.abs(x), variable_sizes_of(x)), problem.upper - problem.lower
-        )
+        # A variable at 0 or at a bound has no meaningful magnitude, so it gets a default size of at least 1.
+        has_own_size = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
+        sizes = np.where(has_own_size, np.abs(x), variable_sizes_of(x))
+        self.length_scales = np.minimum(sizes, problem.upper - problem.lower)
 
         self.relative_rounding_error = _SUM_ERROR_IN_EPSILONS * problem.rounding
-        self.value_rounding_error = self.relative_rounding_error * abs(value)  # the rounding error of the value
+        self.value_rounding_error = self.relative_rounding_error * abs(value)
         self.kink_offset_error = 0.0  # a search sets it: the decrease that comes only from `x` just missing its kinks
 
     def draw_direction(self, random: np.random.Generator) -> np.ndarray:
@@ -151,28 +148,23 @@ class Neighborhood:
         gradient and the remaining distance to the constraints explain.
         """
         change = self.value_change_at(point)
-        allowed = (
-            _CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
-            + self.value_rounding_error
-            + self.kink_offset_error
-        )
-        if not change < -allowed:  # this spares the costlier terms below
+        tolerated_decrease = _CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
+        min_decrease = tolerated_decrease + self.value_rounding_error + self.kink_offset_error
+        if not change < -min_decrease:  # The costlier terms below could only raise the threshold.
             return False
 
-        # A solver ends slightly inside of its constraints, and the way to them gains λᵀ(c(point) − c(x)), which does
-        # not count. `constraint_values` is c(x), and `constraint_rounding_errors` its rounding error.
+        # A solver ends slightly inside of the constraints c. Moving onto them gains λᵀ(c(point) − c(x)), which does not
+        # count.
         constraints = self.problem.constraints
         if constraints is not None:
-            row_changes = constraints.function.values(point) - self.constraint_values
-            allowed += (
-                max(float(self._multipliers @ row_changes), 0)
-                + np.abs(self._multipliers) @ self.constraint_rounding_errors
-            )
+            constraint_changes = constraints.function.values(point) - self.constraint_values
+            gain_from_constraints = max(float(self._multipliers @ constraint_changes), 0)
+            min_decrease += gain_from_constraints + np.abs(self._multipliers) @ self.constraint_rounding_errors
 
         # The certificate has accepted a small gradient, which explains a decrease in proportion to the distance.
         remaining_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
-        allowed += 2 * remaining_slope * np.linalg.norm(point - self.x)
-        return bool(change < -allowed - self.value_noise)
+        min_decrease += 2 * remaining_slope * np.linalg.norm(point - self.x)
+        return bool(change < -min_decrease - self.value_noise)
 
     @functools.cached_property
     def value_noise(self) -> float:
@@ -194,10 +186,7 @@ class FeasibleRay:
     def feasible_point(self, distance: float) -> np.ndarray | None:
         """Return the ray's point at a distance, moved back onto the constraints. Return None if that fails.
 
-        The chord method repeats least-norm corrections with the Jacobian at the ray's origin (`_chord_solver`). That
-        solver
-        works on variables divided by `_variable_weights` and on constraints divided by `_typical_constraint_changes`,
-        their typical changes.
+        The chord method repeats least-norm corrections, with the scaled Jacobian of the ray's origin.
         """
         neighborhood = self.neighborhood
         point = self.point_in_bounds(distance)
@@ -216,10 +205,8 @@ class FeasibleRay:
             is_correctable = np.isfinite(violation).all() and is_met[~neighborhood.is_constraint_active].all()
             if not is_correctable or self._chord_solver is None:
                 return None
-            correction = self._chord_solver(
-                violation[neighborhood.is_constraint_active]
-                / self._typical_constraint_changes[neighborhood.is_constraint_active]
-            )
+            is_active = neighborhood.is_constraint_active
+            correction = self._chord_solver(violation[is_active] / self._typical_constraint_changes[is_active])
             point = neighborhood.problem.inside(point - self._variable_weights * correction)  # clipped to the bounds
         return None
 

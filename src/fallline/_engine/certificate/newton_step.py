@@ -97,9 +97,10 @@ def take_newton_step(
 ) -> tuple[NewtonStep, Calls]:
     """Take Newton's step from `x` toward the nearest stationary point, orthogonal to the rows of `deflated_rows`.
 
-    `spectrum` is that of the Hessian at `x`. If it has no eigendecomposition, conjugate gradients find the step.
-    `gradient_noise` is the rounding error of the gradient. It can change the step by noise / λ_min, so the Hessian's
-    change is measured over this distance too. Return the step with what it proves, and the calls that were made.
+    `spectrum` describes the Hessian at `x`. Without an eigendecomposition, conjugate gradients find the step.
+    `gradient_noise` is the rounding error of the gradient, which can lengthen the step by noise / λ_min.
+
+    Return the step with its measurements, and the calls that were made.
     """
     if spectrum.eigendecomposition is None:
         return _newton_by_products(problem, x, gradient, spectrum, deflated_rows, gradient_noise, random)
@@ -107,14 +108,14 @@ def take_newton_step(
     is_positive_definite = spectrum.lower > 0  # `lower` is a lower bound on λ_min
 
     # Leave out the nearly flat directions, along which the step would be rounding error only.
-    eigenvalues, vectors = spectrum.eigendecomposition
+    eigenvalues, eigenvectors = spectrum.eigendecomposition
     cutoff = 0 if is_positive_definite else np.sqrt(np.finfo(dtype).eps) * spectrum.largest
     is_curved = np.abs(eigenvalues) > cutoff
+    curvatures = np.abs(eigenvalues[is_curved])
+    vectors = eigenvectors[:, is_curved]
 
     # A variable is determined if it has no part in the flat directions.
-    is_determined = np.linalg.norm(vectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART
-    curvatures = np.abs(eigenvalues[is_curved])
-    vectors = vectors[:, is_curved]
+    is_determined = np.linalg.norm(eigenvectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART
 
     # The Newton decrement ‖H^(−1/2) g‖ before and after the step shows how quickly the method contracts.
     slopes = vectors.T @ np.asarray(gradient, np.float64)
@@ -133,9 +134,7 @@ def take_newton_step(
         longest_step = (step + (step_error if step_error @ step >= 0 else -step_error)).astype(dtype)
         hessian_change, change_calls = _measure_hessian_change(problem, x, longest_step, curvatures, vectors, random)
         calls += change_calls
-        # The theorem bounds the distance in the norm of H; this converts it to the Euclidean norm.
-        max_length = np.linalg.norm(np.sqrt(curvatures) * (vectors.T @ longest_step)) / np.sqrt(curvatures[0])
-        distance = _kantorovich_factor(hessian_change) * max(max_length, float(np.linalg.norm(longest_step)))
+        distance = _bound_distance_to_minimum(longest_step, curvatures, vectors, hessian_change)
 
     # The ellipsoid of the points that are at least as low has the half-widths decrement · √(H⁻¹)ᵢᵢ.
     inverse_diagonal = vectors**2 @ (1 / np.maximum(curvatures, _MIN_RELATIVE_CURVATURE * spectrum.largest))
@@ -151,6 +150,19 @@ def take_newton_step(
         is_determined=is_determined,
     )
     return result, calls
+
+
+def _bound_distance_to_minimum(
+    step: np.ndarray, eigenvalues: np.ndarray, eigenvectors: np.ndarray, hessian_change: float
+) -> float:
+    """Bound the Euclidean distance to a minimum by Kantorovich's theorem, from Newton's `step`.
+
+    The Hessian H has these positive, ascending `eigenvalues`. `hessian_change` is its relative change along the step.
+    """
+    # The theorem bounds the distance in the norm of H. Dividing by √λ_min gives a Euclidean bound.
+    length_in_hessian_norm = np.linalg.norm(np.sqrt(eigenvalues) * (eigenvectors.T @ step))
+    max_length = length_in_hessian_norm / np.sqrt(eigenvalues[0])
+    return _kantorovich_factor(hessian_change) * max(max_length, float(np.linalg.norm(step)))
 
 
 def _divide_norms(numerator: float | np.floating, denominator: float | np.floating) -> float:
@@ -177,9 +189,8 @@ def _measure_hessian_change(
 ) -> tuple[float, Calls]:
     """Return the relative change ‖Wᵀ H(x + step) W − I‖ of the Hessian, and the calls that were made.
 
-    W = V Λ^(−1/2) whitens the Hessian at `x`, which has these `eigenvalues` Λ and the eigenvectors V as the columns of
-    `eigenvectors`. The norm is exact for a small Hessian, and estimated by subspace iteration for a large one.
-    `hessian_times_rows` multiplies each of the given rows by H(x + step).
+    W = V Λ^(−1/2) whitens the Hessian at `x`, whose `eigenvalues` are Λ and whose `eigenvectors` are the columns of V.
+    The norm is exact for a small Hessian, and estimated by subspace iteration for a large Hessian.
     """
     n = len(eigenvectors)
     dtype = step.dtype
@@ -190,22 +201,35 @@ def _measure_hessian_change(
         norm = float(np.linalg.norm(change, 2)) if np.isfinite(change).all() else np.inf
         return norm, Calls(hvp=n)
 
+    return _estimate_whitened_change(problem, x, step, whitening, random)
+
+
+def _estimate_whitened_change(
+    problem: Problem, x: PyTree, step: np.ndarray, whitening: np.ndarray, random: np.random.Generator
+) -> tuple[float, Calls]:
+    """Estimate ‖Wᵀ H(x + step) W − I‖ for the matrix W = `whitening`, by up to two steps of subspace iteration.
+
+    Return the estimate and the calls that were made.
+    """
+    n, rank = whitening.shape
     norm = 0.0
     calls = Calls()
-    subspace = random.standard_normal((_NUM_PROBE_VECTORS, len(eigenvalues)))  # as rows
+    rows = random.standard_normal((_NUM_PROBE_VECTORS, rank))
     for _ in range(2):
-        subspace = np.linalg.qr(subspace.T)[0].T
-        padded = np.zeros((_NUM_PROBE_VECTORS, n), dtype)  # always the same shape, for one compilation
-        padded[: len(subspace)] = subspace @ whitening.T
-        products = np.asarray(hessian_times_rows(problem, x, step, padded), np.float64)[: len(subspace)]
+        orthonormal_columns, _ = np.linalg.qr(rows.T)
+        basis = orthonormal_columns.T
+        padded = np.zeros((_NUM_PROBE_VECTORS, n), step.dtype)  # A fixed shape needs only one compilation.
+        padded[: len(basis)] = basis @ whitening.T
+        products = np.asarray(hessian_times_rows(problem, x, step, padded), np.float64)[: len(basis)]
         calls += Calls(hvp=_NUM_PROBE_VECTORS)
 
-        # Apply Wᵀ H W − I to the orthonormal rows. The largest singular value of the result estimates its norm.
-        subspace = products @ whitening - subspace
-        if not np.isfinite(subspace).all():
+        # Apply Wᵀ H W − I to the basis. The largest singular value of the result estimates the norm.
+        rows = products @ whitening - basis
+        if not np.isfinite(rows).all():
             return np.inf, calls
-        norm = float(np.sqrt(np.linalg.eigvalsh(subspace @ subspace.T)[-1].clip(0)))
-        # The first estimate is at least a sixth of the norm, so one this small cannot exceed the limit.
+        norm = float(np.sqrt(np.linalg.eigvalsh(rows @ rows.T)[-1].clip(0)))
+
+        # The first estimate is at least a sixth of the norm. So after such a small estimate, the norm is acceptable.
         if norm < MAX_HESSIAN_CHANGE / 10:
             break
     return norm, calls
@@ -275,10 +299,9 @@ def _newton_by_products(
 def _norm_of_hessian_change(
     problem: Problem, x: PyTree, step: np.ndarray, deflated_rows: np.ndarray, v: np.ndarray
 ) -> tuple[float, Calls]:
-    """Estimate ‖H(x + step) − H(x)‖ by the power method from the vector `v`. Return it with the calls that were made.
+    """Estimate ‖H(x + step) − H(x)‖ by the power method from the vector `v`, orthogonal to `deflated_rows`.
 
-    `projected_hessian_product` multiplies by the Hessian at a shifted point, and projects out the rows of
-    `deflated_rows`.
+    Return the estimate and the calls that were made.
     """
     no_step = np.zeros(v.size, deflated_rows.dtype)
     norm = 0.0

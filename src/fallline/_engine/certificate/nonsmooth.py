@@ -102,16 +102,7 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
                 f"{situation}, and one piece falls to first order, but the objective may jump"
             )
 
-        # Record the best trial step along the direction.
-        decreases = examination.measure_decreases(direction[None], examination.trial_steps)[0]
-        best = int(np.argmax(decreases))
-        advice = examination.describe_endless_descent() or "continue with fallline.landscape.polish"
-        reason = f"{situation}, and the value falls to first order: {advice}"
-        if decreases[best] > 0:
-            reason += examination.record_descent(
-                DescentStep(direction, float(examination.trial_steps[best]), float(decreases[best]))
-            )
-        return Finding(Verdict.NOT_STATIONARY, reason, is_measured)
+        return Finding(Verdict.NOT_STATIONARY, _record_kink_descent(examination, direction, situation), is_measured)
 
     if not _piece_has_same_value(examination, conditions):
         reason = "the point is close to kinks, but the value can still fall on the way to them: rescale small variables"
@@ -124,6 +115,21 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
     examination.hessian = None
     examination.reason_suffix = f", and the value rises across the kinks at this point ({_describe_kinks(kinks)})"
     return None
+
+
+def _record_kink_descent(examination: Examination, direction: np.ndarray, situation: str) -> str:
+    """Record the best trial step along a `direction` of first-order descent, and return the reason for the verdict.
+
+    The reason begins with `situation`, a phrase that names the kinks at the point.
+    """
+    (decreases,) = examination.measure_decreases(direction[None], examination.trial_steps)
+    best = int(np.argmax(decreases))
+    advice = examination.describe_endless_descent() or "continue with fallline.landscape.polish"
+    reason = f"{situation}, and the value falls to first order: {advice}"
+    if decreases[best] > 0:
+        descent = DescentStep(direction, step=float(examination.trial_steps[best]), decrease=float(decreases[best]))
+        reason += examination.record_descent(descent)
+    return reason
 
 
 def _compute_kink_conditions(examination: Examination, kinks: Kinks, derivative_tolerance: float) -> KinkConditions:
@@ -140,10 +146,7 @@ def _find_descent_across_kinks(
 ) -> tuple[KinkConditions, np.ndarray | None, bool]:
     """Look for a direction of first-order descent at the kinks, if need be with a stricter tolerance for slopes.
 
-    `kink_conditions` were computed with slopes up to `derivative_tolerance` counting as 0. Their
-    `find_first_order_descent` is a falling direction or None, `rest` the gradient along the kinks, `flat` the sides of
-    kinks without slope, and `limits` the jumps of the slope across the kinks. `unclear` says why they do not apply, if
-    so.
+    `kink_conditions` are the first-order conditions, in which slopes up to `derivative_tolerance` count as 0.
 
     Return the conditions that hold, the direction or None, and whether a significant decrease was measured along it.
     """
@@ -156,17 +159,16 @@ def _find_descent_across_kinks(
 
     # A slope across a kink that is small for the largest curvature may still lower the value by much. The slope along
     # the kinks is left to Newton's step, so the stricter tolerance stays above it.
-    slope_along = float(np.linalg.norm(kink_conditions.rest))
-    significant_slope = float(
-        np.sqrt(2 * examination.hessian_norm * examination.settings.tolerance * abs(examination.value))
-    )
-    strict_zero_slope = max(significant_slope, examination.gradient_noise, 1.01 * slope_along)
+    slope_along_kinks = float(np.linalg.norm(kink_conditions.rest))
+    tolerance = examination.settings.tolerance
+    significant_slope = float(np.sqrt(2 * examination.hessian_norm * tolerance * abs(examination.value)))
+    strict_zero_slope = max(significant_slope, examination.gradient_noise, 1.01 * slope_along_kinks)
 
     # Compute the conditions again only if the new tolerance could change their outcome.
-    changes_test = strict_zero_slope < derivative_tolerance or slope_along > derivative_tolerance
-    is_borderline = (
-        bool(kink_conditions.flat) or kink_conditions.descent is not None or (kink_conditions.limits <= 0).any()
-    )
+    changes_test = strict_zero_slope < derivative_tolerance or slope_along_kinks > derivative_tolerance
+    has_flat_side = bool(kink_conditions.flat)
+    has_nonconvex_kink = (kink_conditions.limits <= 0).any()  # A limit is the jump of the slope across a kink.
+    is_borderline = has_flat_side or kink_conditions.descent is not None or has_nonconvex_kink
     if changes_test and is_borderline:
         strict = _compute_kink_conditions(examination, kinks, strict_zero_slope)
         if not strict.unclear:
@@ -181,27 +183,31 @@ def _find_descent_across_kinks(
 
 
 def _piece_has_same_value(examination: Examination, kink_conditions: KinkConditions) -> bool:
-    """Whether the piece has the value of the objective. In small units a kink at a short distance may still be far."""
-    value, _, _ = shifted_value_and_gradient(
-        kink_conditions.piece, examination.point, np.zeros(examination.n, examination.dtype)
-    )
+    """Return whether the smooth piece along the kinks has the objective's value at the point, up to the tolerance.
+
+    The values differ if the point only seems to be on the kinks, because its variables are very small.
+    """
+    no_shift = np.zeros(examination.n, examination.dtype)
+    value, _, _ = shifted_value_and_gradient(kink_conditions.piece, examination.point, no_shift)
+    piece_value = float(value)
     examination.calls += Calls(gradient=1)
-    # Beside a minimum of 0 nothing is relative to the value, and a variable at 0 has the errors of the whole point.
-    is_beside_zero = abs(float(value)) <= examination.settings.tolerance * abs(examination.value)
-    sizes = np.full(examination.n, examination.point_norm) if is_beside_zero else np.abs(examination.flat_point)
-    terms = float(np.abs(kink_conditions.limits) @ np.abs(kink_conditions.normals) @ sizes)
-    errors = max(_GAP_ERROR, 30 * examination.machine_epsilon) * terms + examination.machine_epsilon**2
-    return bool(
-        is_gain_negligible(examination.value - float(value), examination.value, examination.settings.tolerance, errors)
-    )
+    tolerance = examination.settings.tolerance
+
+    # Near a minimum of value 0, even a variable at 0 has the rounding error of the whole point.
+    is_near_zero = abs(piece_value) <= tolerance * abs(examination.value)
+    sizes = np.full(examination.n, examination.point_norm) if is_near_zero else np.abs(examination.flat_point)
+
+    # Each kink adds a term of the size |jump of the slope| · |normal|ᵀ sizes, which has rounding errors.
+    size_of_terms = float(np.abs(kink_conditions.limits) @ np.abs(kink_conditions.normals) @ sizes)
+    errors = max(_GAP_ERROR, 30 * examination.machine_epsilon) * size_of_terms + examination.machine_epsilon**2
+    return bool(is_gain_negligible(examination.value - piece_value, examination.value, tolerance, errors))
 
 
 def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding:
     """Return the verdict where the gradient is not zero: not stationary, unless a kink blocks the steps against it.
 
-    `kinks.on` counts the kinks at the point, and `kinks.point_scale` is the distance to the nearest one.
-    `examination.point_scale` is the size of the point. Where a kink blocks the descent, the gradient proves nothing,
-    and a search over values decides.
+    Where a kink blocks the descent, the gradient proves nothing, and a search over values decides. `kinks.on` counts
+    the kinks at the point, and `kinks.radius` is the distance to the nearest other kink.
     """
     downhill = -examination.gradient / examination.gradient_norm
     kink_names = _describe_kinks(kinks)
@@ -292,11 +298,10 @@ def _are_pieces_cheap_to_test(examination: Examination, kinks: int) -> bool:
 
 
 def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, symmetries: np.ndarray) -> PieceOutcome:
-    """Test the smooth pieces that the first-order conditions do not cover, apart from the directions of `symmetries`.
+    """Test the smooth pieces that the first-order conditions do not cover, and return the worst outcome.
 
-    Those conditions cover a continuous kink if the value rises on both of its sides. Such a kink is called held, and
-    the pieces on both sides of every other (free) kink must be tested. Kinks are given by their indices (`places`).
-    Return the outcome of the worst piece.
+    The conditions cover a continuous kink if the value rises on both of its sides. Such a kink is called held. Every
+    other kink is called free, and the pieces on both of its sides are tested. The rows of `symmetries` are left out.
     """
     conditions = examination.kink_conditions
     assert examination.kinks.places is not None
@@ -305,15 +310,7 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
         return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has kinks that cannot be tested")
     all_kinks = np.concatenate([examination.kinks.places, hidden])
 
-    # A kink's multiplier lies between 0 and its limit. Its distances from the two are the slopes on the two sides.
-    smaller_slopes = np.minimum(conditions.multipliers, conditions.limits - conditions.multipliers)
-    zero_slope = (
-        examination.settings.tolerance
-        * examination.hessian_norm
-        * min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
-    )
-    is_held = smaller_slopes * np.linalg.norm(conditions.normals, axis=1) > _WEAK_DERIVATIVE_FRACTION * zero_slope
-    is_held[[kink for kink, _ in conditions.flat]] = False  # these have a side without slope
+    is_held = _mark_held_kinks(examination, conditions)
     held = np.asarray(conditions.piece.places)[: len(is_held)][is_held]  # `places` is padded
     free = np.setdiff1d(all_kinks, held)
 
@@ -322,16 +319,27 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
     is_quicker = _are_pieces_cheap_to_test(examination, len(all_kinks)) and (may_jump or len(free) > 0)
     if conditions.unclear or is_quicker:
         return pieces.find_worst_outcome(KinkSelection(all_kinks, symmetries))
-    if may_jump and not are_switches_continuous(
-        examination.full_objective, examination.point, examination.kinks.clearance
-    ):
+    objective = examination.full_objective
+    if may_jump and not are_switches_continuous(objective, examination.point, examination.kinks.clearance):
         return pieces.find_worst_outcome(KinkSelection(all_kinks, symmetries))
 
     if not len(free):
         return PieceOutcome(PieceShape.RISES)
-    return pieces.find_worst_outcome(
-        KinkSelection(free, symmetries, held_indices=held, held_multipliers=conditions.multipliers[is_held])
-    )
+    selection = KinkSelection(free, symmetries, held_indices=held, held_multipliers=conditions.multipliers[is_held])
+    return pieces.find_worst_outcome(selection)
+
+
+def _mark_held_kinks(examination: Examination, conditions: KinkConditions) -> np.ndarray:
+    """Return a mask of the kinks on both sides of which the value rises with a clear slope."""
+    # A kink's multiplier λ lies between 0 and a limit μ. The slopes on its two sides are λ and μ − λ.
+    smaller_slopes = np.minimum(conditions.multipliers, conditions.limits - conditions.multipliers)
+    point_size = min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
+    zero_slope = examination.settings.tolerance * examination.hessian_norm * point_size
+    is_held = smaller_slopes * np.linalg.norm(conditions.normals, axis=1) > _WEAK_DERIVATIVE_FRACTION * zero_slope
+
+    kinks_with_flat_side = [kink for kink, _ in conditions.flat]
+    is_held[kinks_with_flat_side] = False
+    return is_held
 
 
 def _is_first_change_a_decrease(examination: Examination, direction: np.ndarray) -> bool:
@@ -352,9 +360,8 @@ def check_saddle_on_kinks(examination: Examination, direction: np.ndarray) -> Fi
     """
     if examination.kink_conditions is None or examination.kinks.places is None:
         return None
-    has_independent_normals = len(row_basis(examination.kink_conditions.normals, _RANK_TOLERANCE)) == len(
-        examination.kinks.places
-    )
+    rank = len(row_basis(examination.kink_conditions.normals, _RANK_TOLERANCE))
+    has_independent_normals = rank == len(examination.kinks.places)
     if has_independent_normals and "comparison" not in examination.kinks.on:
         return None
     if _is_first_change_a_decrease(examination, direction) or _is_first_change_a_decrease(examination, -direction):
@@ -435,10 +442,8 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
 def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum) -> np.ndarray:
     """Return, as rows, the directions in which duplicate units of a ReLU network can redistribute their weights.
 
-    The candidates are the eigenvectors in `spectrum` without curvature. `find_rotation_directions` picks those that
-    leave the
-    value as it is. There are no rows for any other problem. If there are some, this is noted in
-    `examination.reason_suffix`, for the certificate's reason.
+    The candidates are the eigenvectors in `spectrum` without curvature. Only the directions that leave the value
+    unchanged are kept, and the certificate's reason mentions them. Any other problem gets no rows.
     """
     no_directions = np.zeros((0, examination.n))
     if not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:

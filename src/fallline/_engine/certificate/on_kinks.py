@@ -88,9 +88,8 @@ def _restate_for_problem(
 ) -> Certificate:
     """Return the certificate of the smooth piece, restated for the user's `problem` with its kinks.
 
-    The reason mentions the kinks, and the value, the lower bound and the infeasibility become the problem's own.
-    `model` is the piece's quadratic model at the point. `face` describes the kinks that hold the point, with the
-    multipliers of the user's constraints and the `value_rounding_error` error of the value.
+    The reason mentions the kinks. The value, the lower bound and the infeasibility become those of `problem`. `model`
+    is the piece's quadratic model at the point, and `face` describes the kinks that hold the point.
     """
     verdict = certificate.verdict
     reason = certificate.reason
@@ -245,10 +244,8 @@ def _holds_after_newton_step(relaxation: Relaxation, model: ActiveSetModel, face
     step, _ = model.newton_step(factor)
     change = model.step_to_user_units(step)
 
-    is_within_kink_accuracy = np.all(
-        np.abs(change) <= max(1e-9, 30 * problem.rounding) * rounding_length_scales(model.x)
-    )
-    if is_within_kink_accuracy:
+    kink_accuracy = max(1e-9, 30 * problem.rounding) * rounding_length_scales(model.x)
+    if np.all(np.abs(change) <= kink_accuracy):
         return True
 
     minimum = problem.inside(model.x + change)

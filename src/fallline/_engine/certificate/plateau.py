@@ -48,11 +48,13 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
     value = problem.objective.uncounted_value(x)
 
     # Probe both ways along one random direction, but always away from the bounds that `x` is at.
-    inward = np.select([x <= problem.lower, x >= problem.upper], [1, -1], 0)
+    inward_signs = np.select([x <= problem.lower, x >= problem.upper], [1, -1], default=0)
     lengths = np.random.default_rng(0).uniform(0.5, 1, len(x)) * variable_sizes_of(x)
-    directions = [np.where(inward, inward, sign) * lengths for sign in (1, -1)]
+    directions = [np.where(inward_signs != 0, inward_signs, sign) * lengths for sign in (1, -1)]
+
+    # `changes` has a column for each direction and a row for each distance. The shortest distance comes last.
     values = [[problem.objective.value(problem.inside(x + t * v)) for v in directions] for t in _JUMP_DISTANCES]
-    changes = np.array(values) - value  # shape (distances, 2 directions), with the shortest distance last
+    changes = np.array(values) - value
 
     nearest_changes = np.abs(changes[-1])
     is_same_at_all_distances = np.ptp(changes, axis=0) < 0.1 * nearest_changes
@@ -62,8 +64,7 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
         reason = f"the objective jumps by {height:.2g} at this point; global_minimize needs no slope"
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, obstacle=None)
 
-    # A column of zeros means that the value does not change in that direction at any distance.
-    is_constant_on_one_side = not changes.any(axis=0).all()
+    is_constant_on_one_side = (changes == 0).all(axis=0).any()
     return _mark_plateau(certificate) if is_constant_on_one_side else certificate
 
 
@@ -140,7 +141,6 @@ def _check_asymptote(problem: HostProblem, x: np.ndarray, value: float, certific
     if changes[lowest] < -_MIN_ASYMPTOTE_DECREASE * abs(value):
         return with_lower_point(inconclusive, problem, points[lowest] - x, -float(changes[lowest]))
 
-    rises_slightly = (changes > _NOISE_EPSILONS * problem.rounding * abs(value)) & (
-        changes < _MIN_ASYMPTOTE_DECREASE * abs(value)
-    )
+    is_above_noise = changes > _NOISE_EPSILONS * problem.rounding * abs(value)
+    rises_slightly = is_above_noise & (changes < _MIN_ASYMPTOTE_DECREASE * abs(value))
     return inconclusive if np.count_nonzero(rises_slightly) >= _LEVEL_DECADES else certificate

@@ -20,9 +20,9 @@ _RUIZ_SWEEPS = 12  # of Ruiz's method; each halves the logarithm of the remainin
 
 
 def find_equilibrating_units(hessian: np.ndarray) -> np.ndarray:
-    """Units d ≥ 1 with which each row of diag(d) H diag(d) has about the same largest entry (Ruiz 2001).
+    """Find units d ≥ 1 with which all rows of diag(d) H diag(d) have about the same largest entry (Ruiz 2001).
 
-    They are powers of two, so that scaling by them rounds nothing. A variable without any curvature keeps the unit 1.
+    The units are powers of two, so that scaling by them rounds nothing. A variable without curvature keeps the unit 1.
     """
     max_exponent = np.finfo(hessian.dtype).maxexp * 3 // 8
     magnitudes = np.abs(hessian.astype(np.float64))
@@ -30,8 +30,13 @@ def find_equilibrating_units(hessian: np.ndarray) -> np.ndarray:
     units = np.ones(len(magnitudes))
     if not (has_curvature.any() and np.isfinite(magnitudes).all()):
         return units
+
+    # Each sweep divides a unit by the square root of the largest entry in its row of the scaled matrix.
     for _ in range(_RUIZ_SWEEPS):
-        units[has_curvature] /= np.sqrt((units * np.max(magnitudes * units, axis=1))[has_curvature])
+        row_maxima = units * np.max(magnitudes * units, axis=1)
+        units[has_curvature] /= np.sqrt(row_maxima[has_curvature])
+
+    # Make the smallest unit 1, and round all units to powers of two.
     exponents = np.round(np.log2(units / units[has_curvature].min()))
     return np.where(has_curvature, 2.0 ** np.clip(exponents, 0, max_exponent), 1)
 
@@ -85,10 +90,12 @@ def convert_fields_to_user_units(
 ) -> dict[str, Any]:
     """Convert the fields of a certificate for the variables u = x / units back to the user's variables x.
 
-    `scaled_fields` has the fields from the test in u. `unscaled_fields` has those from the test in x, which fill in the
-    rest.
-    `eigenvector` is the direction of the least curvature in u, if one was computed. `template` is a point with the
-    pytree structure of x. All units are at least 1.
+    **Arguments:**
+    - `scaled_fields`: the fields from the test in u.
+    - `unscaled_fields`: the fields from the test in x, which fill in the rest.
+    - `units`: the unit of each variable, which is at least 1.
+    - `eigenvector`: the direction of least curvature in u, if it was computed.
+    - `template`: a point with the pytree structure of x.
     """
     # The lower point and the distance of the plain test are reset to None.
     fields = {**unscaled_fields, **dict.fromkeys(("direction", "step", "decrease", "distance"))}

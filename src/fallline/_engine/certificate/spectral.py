@@ -85,17 +85,12 @@ def certify_by_spectrum(
     reduced: ConstraintSurface | FreeVariables | None = None
     if isinstance(problem, Constrained):
         reduced = ConstraintSurface(problem, point, lower, upper)
-        if (
-            reduced.max_relative_violation > tolerance
-        ):  # the largest relative violation, which the sentence `violation_text` describes
-            fields |= {
-                "value": reduced.value,
-                "gradient_norm": float("nan"),
-                "infeasibility": reduced.max_relative_violation,
-            }
-            return SpectralCertificate(
-                Certificate(Verdict.NOT_STATIONARY, reduced.violation_text, x, dimension=len(reduced.start), **fields)
-            )
+        violation = reduced.max_relative_violation
+        if violation > tolerance:
+            fields |= {"value": reduced.value, "gradient_norm": float("nan"), "infeasibility": violation}
+            reason = reduced.violation_text
+            infeasible = Certificate(Verdict.NOT_STATIONARY, reason, x, dimension=len(reduced.start), **fields)
+            return SpectralCertificate(infeasible)
     elif lower is not None:
         reduced = FreeVariables(problem, point, lower, upper)
     n = trees.flat_size(point if reduced is None else reduced.start)
@@ -121,9 +116,8 @@ def certify_by_spectrum(
         fields = reduced.to_user_variables(fields)
     if isinstance(reduced, ConstraintSurface):
         fields["infeasibility"] = reduced.max_relative_violation
-        reason += (
-            f"; {reduced.dependent_constraints_note}" if reduced.dependent_constraints_note else ""
-        )  # names equations that depend on each other
+        if reduced.dependent_constraints_note:
+            reason += f"; {reduced.dependent_constraints_note}"
     certificate = Certificate(
         verdict, reason, x, calls=examined.calls, seconds=time.perf_counter() - start_time, **fields
     )
@@ -195,20 +189,20 @@ def _examine_reduced(
 ) -> _ExaminationResult:
     """Test the problem along the active bounds and constraints, without its symmetry, which may lead out of them."""
     if not reduced.start.size:
-        return _ExaminationResult(
-            Finding(Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint"), {}
-        )
+        reason = "every variable is fixed by an active bound or constraint"
+        return _ExaminationResult(Finding(Verdict.LOCAL_MINIMUM, reason), certificate_fields={})
 
-    subject = ExaminedProblem(
+    examined = ExaminedProblem(
         reduced.problem, reduced.start, machine_epsilon, bound_distance=reduced.bound_distance, has_named_arrays=False
     )
     if isinstance(reduced, ConstraintSurface):
-        subject = dataclasses.replace(
-            subject, is_unconstrained=False, user_unit=1 / reduced.length_unit, variable_sizes=reduced.sizes
+        examined = dataclasses.replace(
+            examined, is_unconstrained=False, user_unit=1 / reduced.length_unit, variable_sizes=reduced.sizes
         )
     else:
-        subject = dataclasses.replace(subject, is_unconstrained=bool(np.isinf(reduced.bound_distance).all()))
-    return _examine_in_both_units(subject, settings)
+        has_no_bounds = bool(np.isinf(reduced.bound_distance).all())
+        examined = dataclasses.replace(examined, is_unconstrained=has_no_bounds)
+    return _examine_in_both_units(examined, settings)
 
 
 def _examine_unconstrained(
@@ -256,8 +250,8 @@ def _examine_unconstrained(
 def _examine_in_both_units(examined_problem: ExaminedProblem, settings: ExaminationSettings) -> _ExaminationResult:
     """Test a point in the user's units and, if a stiff variable may hide another there, in units of equal curvature.
 
-    Return the finding with the other fields of its certificate (`facts`), all in the user's units. A verdict is
-    "decided" if it is a minimum or a strict saddle.
+    Return the finding and the other fields of its certificate, all in the user's units. A verdict is called decided if
+    it is a minimum or a strict saddle.
     """
     exam, finding = _examine_in_user_units(examined_problem, settings)
     hessian = _hessian_for_units(exam, finding)
@@ -298,14 +292,14 @@ def _examine_in_user_units(
     """Run the tests once. Raise an `InputError` if the function has a value but no derivatives."""
     point = examined_problem.point
     problem = examined_problem.problem
-    if (
-        settings.uses_dense_hessian
-    ):  # units of 1 give it the form of a rescaled problem, so that both share compiled programs
+    if settings.uses_dense_hessian:
+        # Units of 1 give the problem the form of a rescaled problem, so that both share their compiled programs.
         problem = Rescaled(problem, np.ones(trees.flat_size(point), trees.real_dtype(point)))
     try:
         exam = Examination(dataclasses.replace(examined_problem, problem=problem), settings)
         return exam, _judge_until_stopped(exam)
     except (TypeError, ValueError, NotImplementedError) as error:
+        # If JAX cannot trace a Hessian–vector product, report that as the cause.
         if not isinstance(error, InputError):
             call_or_raise_input_error(
                 "problem", problem.label, lambda: jax.eval_shape(lambda x: problem.hvp(x, x), point)
@@ -327,12 +321,10 @@ def _hessian_for_units(examination: Examination, finding: Finding) -> np.ndarray
 def _rescale_examined_problem(
     examined_problem: ExaminedProblem, examination: Examination, hessian: np.ndarray, units: np.ndarray
 ) -> ExaminedProblem:
-    """Return the subject (a problem and its point) in the variables u = x / units.
+    """Return a problem and its point in the variables u = x / units.
 
-    `examination` is its finished examination in x, and `hessian` the Hessian from there. All lengths and symmetry
-    tangents are
-    divided by the units. The scaled Hessian is passed on, except on kinks (where `examination.kink_conditions` is set):
-    there it belongs to one smooth piece, and not to the objective.
+    `examination` is the finished examination in x, and `hessian` is the Hessian from there. The scaled Hessian is
+    passed on, unless the point is on kinks. There the Hessian belongs to one smooth piece, and not to the objective.
     """
     tangents = examined_problem.symmetry_tangents
     return dataclasses.replace(

@@ -141,27 +141,30 @@ def estimate_hessian_norm(problem: Problem, x: PyTree, random: np.random.Generat
 
 
 def dense_hessian(problem: Problem, x: PyTree, report_progress: ProgressCallback) -> tuple[np.ndarray, Calls]:
-    """The whole Hessian, computed in blocks of rows."""
+    """Compute the whole Hessian in blocks of rows. Return the matrix and the calls that were made."""
     n = trees.flat_size(x)
     dtype = trees.real_dtype(x)
-    block = min(n, _HESSIAN_ROWS_PER_BLOCK)
-    matrix = np.empty((n, n), dtype)
+    block_size = min(n, _HESSIAN_ROWS_PER_BLOCK)
+    hessian = np.empty((n, n), dtype)
     no_shift = np.zeros(n, dtype)
-    first_rows = [min(first, n - block) for first in range(0, n, block)]  # the last block may overlap the one before
-    for done, first in enumerate(first_rows):
-        if done:
-            report_progress(done * block, n)
-        matrix[first : first + block] = hessian_times_rows(problem, x, no_shift, np.eye(block, n, first, dtype))
-    return matrix, Calls(hvp=block * len(first_rows))
+
+    # All blocks have the same size, so the last block may overlap the block before it.
+    block_starts = [min(start, n - block_size) for start in range(0, n, block_size)]
+    for num_finished, start in enumerate(block_starts):
+        if num_finished > 0:
+            report_progress(num_finished * block_size, n)
+        identity_rows = np.eye(block_size, n, k=start, dtype=dtype)
+        hessian[start : start + block_size] = hessian_times_rows(problem, x, no_shift, identity_rows)
+    return hessian, Calls(hvp=block_size * len(block_starts))
 
 
 def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[Spectrum, float]:
-    """Diagonalize the computed Hessian `raw_hessian` orthogonal to the rows of `deflated_rows`, which are orthonormal.
+    """Diagonalize the computed Hessian, orthogonal to the orthonormal rows of `deflated_rows`.
 
-    `raw_hessian` may be slightly asymmetric from rounding. Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors
-    t in
-    the span of `deflated_rows`. The spectrum's `rayleigh` is the least eigenvalue, and its `lower` is that value minus
-    the rounding error of the matrix.
+    `raw_hessian` may be slightly asymmetric from rounding. The spectrum's `rayleigh` is the least eigenvalue, and its
+    `lower` is that eigenvalue minus the rounding error of the matrix.
+
+    Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors t in the span of `deflated_rows`.
     """
     eps = np.finfo(raw_hessian.dtype).eps
     raw_hessian = raw_hessian.astype(np.float64)

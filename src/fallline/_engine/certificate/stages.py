@@ -127,9 +127,10 @@ class _SpectralEvidence(Evidence):
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Find the sign of the least curvature, without the directions of symmetries and those across kinks.
 
-        `_set_deflated_rows(rows, count)` stores the orthonormal rows that are left out, `count` of which belong to
-        symmetries. If no direction remains, `vertex_reason` is set to the explanation for the certificate. Return a
-        `Finding` if the sign cannot be determined.
+        The directions that are left out are stored in `self._deflated_rows`. If no direction remains,
+        `self.vertex_reason` is set to the explanation for the certificate.
+
+        Return the sign, or a `Finding` if the sign cannot be determined.
         """
         exam = self.examination
         exam.certificate_fields.update(failure_probability=exam.settings.failure_probability)
@@ -144,22 +145,20 @@ class _SpectralEvidence(Evidence):
 
         # On kinks, also leave out their normals, and the weights of network units that are all 0 (`asleep`).
         if exam.kink_conditions is not None:
-            self._set_deflated_rows(
-                _orthonormal_basis([tangents, exam.kink_conditions.normals, exam.kink_conditions.asleep]), len(tangents)
-            )
+            rows = _orthonormal_basis([tangents, exam.kink_conditions.normals, exam.kink_conditions.asleep])
+            self._set_deflated_rows(rows, len(tangents))
             if len(self._deflated_rows) == exam.n:
                 self.has_symmetry = False
                 self.vertex_reason = "the value rises across kinks in all directions"
                 return CurvatureSign.NO_DIRECTION
 
-        # The result is a spectrum with the curvature along the left-out rows, or None if further symmetries take up all
-        # directions.
         result = self._lanczos_spectrum() if exam.hessian is None else self._dense_spectrum(exam.hessian)
-        if result is None:
+        if result is None:  # Further symmetries take up all remaining directions.
             self.has_symmetry = True
             self.vertex_reason = "every direction is a symmetry, or the value rises across a kink"
             return CurvatureSign.NO_DIRECTION
-        return self._classify_spectrum(*result)
+        spectrum, tangent_curvature = result
+        return self._classify_spectrum(spectrum, tangent_curvature)
 
     def _classify_spectrum(self, spectrum: Spectrum, tangent_curvature: float) -> CurvatureSign | Finding:
         """Record a spectrum, and return the sign of its least eigenvalue, or a finding if that is unknown.
@@ -285,10 +284,8 @@ class _SpectralEvidence(Evidence):
     def check_remaining_decrease(self) -> Finding | None:
         """Return a finding if Newton's step or a flat direction gains significantly, or if rounding hides that.
 
-        `newton.predicted_decrease` is the decrease that the step promises, and `newton.value_after_step` the objective
-        at its end.
-        `self._why_gain_is_negligible` is set to the reason why the gain is negligible, or to None if it counts.
-        `report_remaining_gain` builds the finding "not stationary".
+        The reason why the gain is negligible is stored in `self._why_gain_is_negligible`, which is None if the gain
+        counts.
         """
         exam = self.examination
         newton = self._newton_step
@@ -354,37 +351,31 @@ class _SpectralEvidence(Evidence):
         return self._newton_step.hessian_change, self._newton_step.contraction
 
     def confirm_by_values(self, finding: Finding) -> Finding:
-        """Return the finding, unless a nearby kink, an adjacent smooth piece, or a lower value contradicts it.
-
-        `check_adjacent_pieces` tests the pieces that meet at a point on kinks, and returns a finding only if one
-        objects. `confirm_by_value_search` makes the final search for lower values around the point.
-        """
+        """Return the finding, unless a nearby kink, an adjacent smooth piece, or a lower value contradicts it."""
         exam = self.examination
+        newton_step = self._cached_newton_step
 
         # The Hessian predicts the minimum only up to the nearest kink.
         is_local_minimum = finding.verdict in (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY)
-        if (
-            is_local_minimum
-            and self._cached_newton_step is not None
-            and self._cached_newton_step.distance_to_minimum > self._kink_distance
-        ):
+        if is_local_minimum and newton_step is not None and newton_step.distance_to_minimum > self._kink_distance:
             reason = (
                 f"all curvature is positive{self.confidence_text}, "
                 "but there is a kink closer than the predicted minimum"
             )
             return Finding(Verdict.INCONCLUSIVE, reason)
 
+        # At a point on kinks, a smooth piece beside the kinks may object to the finding.
         objection = None
         if finding.verdict is not Verdict.GLOBAL_MINIMUM:
             objection = nonsmooth.check_adjacent_pieces(exam, exam.settings.curvature_tolerance, self._deflated_rows)
         if objection is not None:
             if objection.verdict is not Verdict.SECOND_ORDER_STATIONARY:
                 return objection
-            if finding.verdict is not objection.verdict:  # a flat piece weakens a minimum
-                return confirm_by_value_search(exam, objection.verdict, objection.reason, None, self._deflated_rows)
-        return confirm_by_value_search(
-            exam, finding.verdict, finding.reason, self._cached_newton_step, self._deflated_rows
-        )
+            if finding.verdict is not objection.verdict:  # A flat piece weakens the verdict of a minimum.
+                return confirm_by_value_search(
+                    exam, objection.verdict, objection.reason, newton_step=None, deflated_rows=self._deflated_rows
+                )
+        return confirm_by_value_search(exam, finding.verdict, finding.reason, newton_step, self._deflated_rows)
 
 
 def hessian_if_cheap(examination: Examination) -> np.ndarray | None:

@@ -57,15 +57,14 @@ def is_gradient_large(examination: Examination) -> bool:
     """Whether the norm of the gradient alone shows that the point is not stationary."""
     if examination.examined.is_rescaled:
         return False
-    if examination.hessian_norm > 0 and _is_gain_unmeasurable(
-        examination, examination.gradient_norm**2 / (2 * examination.hessian_norm)
-    ):
+    gradient_norm = examination.gradient_norm
+    hessian_norm = examination.hessian_norm
+
+    # A step against the gradient gains at least ‖g‖² / 2‖H‖. A gain that cannot be measured shows nothing.
+    if hessian_norm > 0 and _is_gain_unmeasurable(examination, gradient_norm**2 / (2 * hessian_norm)):
         return False
-    return (
-        examination.gradient_norm
-        > examination.settings.tolerance * examination.hessian_norm * examination.point_scale
-        + examination.derivative_errors.gradient
-    )
+    max_stationary_norm = examination.settings.tolerance * hessian_norm * examination.point_scale
+    return gradient_norm > max_stationary_norm + examination.derivative_errors.gradient
 
 
 def is_newton_step_short(examination: Examination, newton: NewtonStep) -> bool:
@@ -90,31 +89,32 @@ def explain_negligible_gain(
     if is_gain_negligible(newton.predicted_decrease, examination.value, examination.settings.tolerance, spurious_gain):
         return NegligibleGainReason.VALUE
 
-    # A short step counts only if the function is quadratic within it, so that a second step would be far shorter. The
-    # exception is a flat minimum with the value 0, as that of x⁴, which is not quadratic at any distance.
-    is_quadratic = newton.contraction <= _MAX_CONTRACTION
-    is_convex = (
-        examination.spectrum is None
-        or examination.spectrum.rayleigh >= -examination.certificate_fields["curvature_tolerance"]
-    )
-    is_flat_zero = (
-        is_convex
-        and newton.curvature_fades
-        and newton.predicted_decrease >= _MIN_GAIN_BESIDE_ZERO * abs(examination.value)
-    )
-    may_be_short = (is_quadratic or is_flat_zero) and not has_scale
-    if may_be_short and _is_short_near_zero_minimum(
-        examination, newton, np.maximum(np.abs(newton.step), newton.valley_widths)
-    ):
-        return NegligibleGainReason.STEP
+    if not has_scale and _is_short_step_conclusive(examination, newton):
+        uncertainty = np.maximum(np.abs(newton.step), newton.valley_widths)
+        if _is_short_near_zero_minimum(examination, newton, uncertainty):
+            return NegligibleGainReason.STEP
 
-    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k rounding errors. That rise, or the
-    # measured noise of the value, would undo the gain.
-    if newton.predicted_decrease <= examination.rise_from_rounding(
-        30
-    ) and examination.value - newton.value_after_step <= examination.rise_from_rounding(3):
+    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k rounding errors.
+    measured_decrease = examination.value - newton.value_after_step
+    is_prediction_tiny = newton.predicted_decrease <= examination.rise_from_rounding(30)
+    if is_prediction_tiny and measured_decrease <= examination.rise_from_rounding(3):
         return NegligibleGainReason.ROUNDING
-    return NegligibleGainReason.ROUNDING if newton.predicted_decrease <= 3 * examination.value_noise else None
+    is_lost_in_noise = newton.predicted_decrease <= 3 * examination.value_noise
+    return NegligibleGainReason.ROUNDING if is_lost_in_noise else None
+
+
+def _is_short_step_conclusive(examination: Examination, newton: NewtonStep) -> bool:
+    """Return whether a short Newton step would show that the point is close to a minimum.
+
+    That is so if the function is nearly quadratic, so that a second step would be far shorter. It is also so near a
+    flat minimum of value 0, such as that of x⁴, which is not quadratic at any distance.
+    """
+    if newton.contraction <= _MAX_CONTRACTION:
+        return True
+    spectrum = examination.spectrum
+    is_convex = spectrum is None or spectrum.rayleigh >= -examination.certificate_fields["curvature_tolerance"]
+    falls_toward_zero = newton.predicted_decrease >= _MIN_GAIN_BESIDE_ZERO * abs(examination.value)
+    return is_convex and newton.curvature_fades and falls_toward_zero
 
 
 def _is_short_near_zero_minimum(examination: Examination, newton: NewtonStep, step: np.ndarray) -> bool:
@@ -144,19 +144,21 @@ def _length_scales(examination: Examination, newton: NewtonStep) -> np.ndarray:
 
 
 def report_remaining_gain(examination: Examination, gain: float) -> Finding:
-    """Return "not stationary" for a point from which the value can still fall by a significant `gain`."""
-    allowed = max(examination.settings.tolerance * abs(examination.value), examination.rise_from_rounding(3))
-    # The norm at which a gradient of this direction would count as zero.
-    gradient_scale = examination.gradient_norm * min(np.sqrt(allowed / gain), 1) / examination.settings.tolerance
-    examination.certificate_fields.update(
-        gradient_scale=min(float(gradient_scale), examination.certificate_fields["gradient_scale"])
-    )
+    """Return "not stationary" for a point from which the value can still fall by a significant `gain`.
+
+    This also lowers the certificate's `gradient_scale`, so that the gradient exceeds tolerance · scale.
+    """
+    tolerance = examination.settings.tolerance
+    fields = examination.certificate_fields
+
+    # The gain grows with the square of the gradient. This gives the norm at which the gain would be negligible.
+    negligible_gain = max(tolerance * abs(examination.value), examination.rise_from_rounding(3))
+    negligible_norm = examination.gradient_norm * min(np.sqrt(negligible_gain / gain), 1)
+    fields.update(gradient_scale=min(float(negligible_norm / tolerance), fields["gradient_scale"]))
+
     reason = f"the gradient is small for the largest curvature, but the value can still fall by {gain:.1e}"
-    return Finding(
-        Verdict.NOT_STATIONARY,
-        f"{reason}: {examination.describe_endless_descent() or 'keep minimizing'}",
-        rests_on_values=True,
-    )
+    advice = examination.describe_endless_descent() or "keep minimizing"
+    return Finding(Verdict.NOT_STATIONARY, f"{reason}: {advice}", rests_on_values=True)
 
 
 def find_first_order_descent(
@@ -220,21 +222,26 @@ def _flat_directions(examination: Examination, newton: NewtonStep) -> list[np.nd
 
 
 def _end_of_first_order(decreases: np.ndarray, min_decrease: float) -> int | None:
-    """Of the decreases at doubling steps, return the index up to which they grow linearly.
+    """Return the last index up to which the `decreases` at doubling steps grow linearly.
 
-    The growth starts at the first change above `min_decrease`. Return None if that is a rise, or is not linear.
+    The growth starts at the first change above `min_decrease`. Return None if that change is a rise, or if the growth
+    is not linear there.
     """
     min_growth, max_growth = _LINEAR_GROWTH_RANGE
 
     def has_doubled(i: int) -> bool:
-        return 0 < i < len(decreases) and min_growth * decreases[i - 1] < decreases[i] < max_growth * decreases[i - 1]
+        if not 0 < i < len(decreases):
+            return False
+        return min_growth * decreases[i - 1] < decreases[i] < max_growth * decreases[i - 1]
 
-    index = int(np.argmax(np.abs(decreases) > min_decrease))
-    if not (decreases[index] > min_decrease and (has_doubled(index) or has_doubled(index + 1))):
+    first = int(np.argmax(np.abs(decreases) > min_decrease))
+    starts_linearly = decreases[first] > min_decrease and (has_doubled(first) or has_doubled(first + 1))
+    if not starts_linearly:
         return None
-    while has_doubled(index + 1):
-        index += 1
-    return index
+    last = first
+    while has_doubled(last + 1):
+        last += 1
+    return last
 
 
 def describe_falling_variable(examination: Examination) -> str:
@@ -247,9 +254,9 @@ def describe_falling_variable(examination: Examination) -> str:
         return ""
     lengths = 0.1 * np.maximum(np.abs(examination.flat_point), examination.examined.user_unit)
     downhill_steps = np.diag(-np.sign(examination.gradient) * lengths)
-    decreases = np.nan_to_num(
-        examination.measure_decreases(downhill_steps, _PATH_FRACTIONS), neginf=0
-    )  # a row for each variable
+
+    # `decreases` has a row for each variable, and a column for each fraction of the way.
+    decreases = np.nan_to_num(examination.measure_decreases(downhill_steps, _PATH_FRACTIONS), neginf=0)
     total_decreases = decreases[:, -1]
 
     is_measurable = total_decreases > 1e3 * examination.machine_epsilon * abs(examination.value)

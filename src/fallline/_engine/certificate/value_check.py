@@ -107,8 +107,8 @@ def check_module_by_values(
         rows = Numerical(lambda flat: np.asarray(traced.constraint(unflatten(flat))), lower, upper)
         least = np.asarray(traced.least, np.float64)
 
-        # The last argument says that no constraint has `keep_feasible`.
-        constraints = Constraints(rows, least, np.asarray(traced.most, np.float64), np.zeros(len(least), bool))
+        most = np.asarray(traced.most, np.float64)
+        constraints = Constraints(rows, least, most, kept=np.zeros(len(least), bool))
     objective = Scalar(Numerical(value, lower, upper, jacobian=gradient, is_scalar=True))
     with np.errstate(all="ignore"):
         problem = HostProblem(objective, lower, upper, prepared.x, constraints)
@@ -142,9 +142,9 @@ def _draw_two_directions(
 def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     """Return whether several bounds are active, and higher-order terms outweigh the slopes on a ray that leaves them.
 
-    Second differences are then no evidence of a minimum, as for x² + y² − 3·min(x, y)². The same holds where the
-    value's `value_rounding_error` error would hide such terms, as in single precision. Only small problems with finite
-    differences are tested. `neighborhood.inward_signs` is nonzero for the variables at bounds.
+    Second differences are then no evidence of a minimum, as for x² + y² − 3·min(x, y)². The answer is also True if the
+    value's rounding error would hide such terms, as in single precision. Only small problems with finite differences
+    are tested.
     """
     neighborhood = ray.neighborhood
     is_corner = np.count_nonzero(neighborhood.inward_signs) > 1

@@ -80,10 +80,13 @@ def search_rays_for_descent(
 ) -> tuple[DescentStep | None, Calls]:
     """Search rays from `x` for one on which the first significant change of the value is a decrease.
 
-    `value` is the objective at `x`, and `point_scale` the norm of `x`. The unit vectors `directions` are searched in
-    both
-    directions, and `directional_derivatives` has the derivative along each. Changes up to `min_decrease` count as
-    rounding errors. Return the lowest point on such rays or None, and the calls that were made.
+    **Arguments:**
+    - `value`, `point_scale`: the objective at `x`, and the norm of `x`.
+    - `directions`: unit vectors, as rows. Each gives a forward and a backward ray.
+    - `directional_derivatives`: the slope along each of the `directions`.
+    - `min_decrease`: changes up to this size count as rounding errors.
+
+    Return the step to the lowest point on such rays or None, and the calls that were made.
     """
     # The distances grow by factors of 8, from near the rounding error of the point to beyond its norm.
     num_distances = int(np.log2(0.25 / float(np.finfo(directions.dtype).eps)) / 3)
@@ -110,9 +113,8 @@ def search_rays_for_descent(
     # Take the lowest point on the rays that fall first. Even rays run forward, and odd ones backward.
     ray, distance_index = np.unravel_index(np.argmin(np.where(falls_first[:, None], changes, np.inf)), changes.shape)
     sign = 1 if ray % 2 == 0 else -1
-    return DescentStep(
-        directions[ray // 2], sign * float(distances[distance_index]), -float(changes[ray, distance_index])
-    ), calls
+    step = sign * float(distances[distance_index])
+    return DescentStep(directions[ray // 2], step=step, decrease=-float(changes[ray, distance_index])), calls
 
 
 def find_endless_descent(
@@ -143,10 +145,9 @@ def find_endless_descent(
 
     steepest = sorted(candidates, key=lambda candidate: candidate[0])[:_MAX_ARRAY_GROUPS]
     for _, norm, group, direction in steepest:
-        steps = (norm * (_GROWTH_FACTORS - 1)).astype(gradient.dtype)  # `_GROWTH_FACTORS` holds the factors
-        values = np.asarray(evaluate_along_rays(problem, x, direction[None].astype(gradient.dtype), steps), np.float64)[
-            0
-        ]
+        steps = (norm * (_GROWTH_FACTORS - 1)).astype(gradient.dtype)
+        rays = direction[None].astype(gradient.dtype)
+        (values,) = np.asarray(evaluate_along_rays(problem, x, rays, steps), np.float64)
         calls += Calls(value=len(steps))
 
         # A loss that is 0 from some point on, such as a hinge, passes no tiny positive values.
@@ -179,9 +180,7 @@ def search_zero_weights_for_descent(
         v[indices] = random.standard_normal(len(indices))
         for iteration in range(_SPHERE_STEPS):
             v /= np.linalg.norm(v)
-            trial_value, gradient, _ = shifted_value_and_gradient(
-                problem, x, (distance * v).astype(dtype)
-            )  # at x + distance · v
+            trial_value, gradient, _ = shifted_value_and_gradient(problem, x, (distance * v).astype(dtype))
             if float(trial_value) < best_value:
                 best_direction = v.copy()
                 best_value = float(trial_value)

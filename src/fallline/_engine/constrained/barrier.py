@@ -62,16 +62,15 @@ _DIVERGENCE_THRESHOLD = 1e30  # iterates and shifts beyond this count as infinit
 def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
     """Run the filter interior-point method from `x` or from a checkpoint, and return the constraints' multipliers.
 
-    The `monitor` records the iterates, including the final point, and may end the run at its limits. Its
-    `restart_state` holds the arrays of a checkpoint, or is None. The method starts again if it ends where its scaling
-    no longer fits, and once if it ends infeasible.
+    The `monitor` records the iterates, including the final point, and may end the run at its limits. The method is
+    restarted if its first attempt ends infeasible, or if the scaling of the problem no longer fits at the final point.
     """
-    state = monitor.restart_state
-    first_attempt = 0 if state is None else int(state["attempt"])
+    saved_state = monitor.restart_state
+    first_attempt = 0 if saved_state is None else int(saved_state["attempt"])
     multipliers = np.zeros(0)
     for attempt in range(first_attempt, _MAX_RESTARTS + 1):
-        if state is not None and attempt == first_attempt:
-            run = _BarrierMethod.resume(problem, state, monitor)
+        if saved_state is not None and attempt == first_attempt:
+            run = _BarrierMethod.resume(problem, saved_state, monitor)
         else:
             run = _BarrierMethod.start_at(problem, x, monitor, attempt)
         is_infeasible = run.solve()
@@ -79,10 +78,13 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
         if monitor.has_ended:
             return multipliers
 
-        # An infeasible end may be a maximum or a saddle of the violation, so try again from a random point nearby.
         if is_infeasible and attempt == 0:
-            x = problem.inside(x + 1e-2 * variable_sizes_of(x) * np.random.default_rng(0).standard_normal(len(x)))
-        elif not run.slack_problem.is_scaling_stale(x, _MAX_SCALING_ERROR):  # the scaling still fits at x
+            # The point may be a maximum or a saddle of the violation, so try again from a random point nearby.
+            offset = 1e-2 * variable_sizes_of(x) * np.random.default_rng(0).standard_normal(len(x))
+            x = problem.inside(x + offset)
+            continue
+        needs_new_scaling = run.slack_problem.is_scaling_stale(x, _MAX_SCALING_ERROR)
+        if not needs_new_scaling:
             break
 
     # Newton's method on the active constraints gives the last digits.
@@ -146,52 +148,65 @@ class _BarrierMethod:
         self.monitor = monitor
         self.multipliers = np.zeros(len(current.violation))
         self.bound_multipliers = 1.0 * slack_problem.is_bounded
-        self.filter: list[tuple[float, float]] = []  # pairs of θ and φ
-        self.restored_violations: list[float] = []  # after the last restorations
-        self.past_barriers: list[tuple[float, np.ndarray]] = []  # barriers, each with Σ at its end
+
+        # Each entry of the filter is a pair (norm of the violation, value of the barrier function).
+        self.filter: list[tuple[float, float]] = []
+
+        # This list records the violation after each of the latest restoration phases.
+        self.restored_violations: list[float] = []
+
+        # Each entry is an earlier barrier parameter, with the last Hessian of the barrier term for that parameter.
+        self.past_barriers: list[tuple[float, np.ndarray]] = []
         self._factor: Factor | None = None
 
     @staticmethod
     def start_at(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor, attempt: int) -> _BarrierMethod:
-        """Begin a run at `x`, with the initial values of Wächter and Biegler. `attempt` counts the earlier runs.
+        """Begin a run at `x`, with the initial values of Wächter and Biegler.
 
-        The problem is scaled at `x` and gets its slacks, and the point is moved strictly inside its bounds. The
-        `monitor` records the start, and may end the run at once.
+        The problem is scaled and gets slack variables, and the point is moved strictly inside its bounds. `attempt` is
+        the number of earlier runs. The `monitor` records the start, and may end the run at once.
         """
         slack_problem = SlackProblem(problem, choose_scaling(problem, x))
-        point = slack_problem.with_derivatives(slack_problem.evaluate(slack_problem.initial_variables(x)))
-        violation = max(1.0, point.violation_norm)  # `violation_norm` is θ, the 1-norm of the violation
+        variables = slack_problem.initial_variables(x)
+        point = slack_problem.with_derivatives(slack_problem.evaluate(variables))
+        violation_scale = max(1.0, point.violation_norm)
         controls = _BarrierControls(
             attempt=attempt,
             barrier=0.1 if slack_problem.num_bounds else 0.0,
-            max_violation=1e4 * violation,
-            small_violation=1e-4 * violation,
+            max_violation=1e4 * violation_scale,
+            small_violation=1e-4 * violation_scale,
         )
         run = _BarrierMethod(slack_problem, point, controls, monitor)
 
-        # Report only the first attempt's start, before which the monitor's step is negative. The start of a later
-        # attempt is no iteration, but the monitor must see if it is not finite.
-        must_report = monitor.step < 0 or not point.is_finite
-        has_ended = must_report and run._report_iteration()
-        if not has_ended:
-            run._estimate_multipliers()
+        # A restart does not count as an iteration, so its start is reported only if the point is not finite.
+        is_history_empty = monitor.step < 0
+        if is_history_empty or not point.is_finite:
+            has_ended = run._report_iteration()
+            if has_ended:
+                return run
+        run._estimate_multipliers()
         return run
 
     @staticmethod
     def resume(problem: HostProblem, state: NamedArrays, monitor: IterationMonitor) -> _BarrierMethod:
-        """Rebuild a run from the arrays of its `_restart_state`."""
-        slack_problem = SlackProblem(problem, Scaling(state["sizes"], float(state["objective"]), state["rows"]))
-        point = slack_problem.with_derivatives(SlackPoint(state["v"], float(state["value"]), state["violation"]))
-        problem.objective.calls["gradient"] -= 1  # it was counted before the checkpoint
-        controls = _BarrierControls(
-            **{field.name: state[field.name].item() for field in dataclasses.fields(_BarrierControls)}
-        )
-        run = _BarrierMethod(slack_problem, point, controls, monitor)
+        """Rebuild a run from the arrays that `_restart_state` has stored in a checkpoint."""
+        scaling = Scaling(sizes=state["sizes"], objective=float(state["objective"]), rows=state["rows"])
+        slack_problem = SlackProblem(problem, scaling)
+
+        # The derivatives are computed again. The checkpoint has already counted this gradient.
+        saved_point = SlackPoint(v=state["v"], value=float(state["value"]), violation=state["violation"])
+        point = slack_problem.with_derivatives(saved_point)
+        problem.objective.calls["gradient"] -= 1
+
+        saved_controls = {field.name: state[field.name].item() for field in dataclasses.fields(_BarrierControls)}
+        run = _BarrierMethod(slack_problem, point, _BarrierControls(**saved_controls), monitor)
         run.multipliers = state["multipliers"]
         run.bound_multipliers = state["bound_multipliers"]
         run.filter = list(map(tuple, state["filter"]))
         run.restored_violations = list(state["restored_violations"])
-        run.past_barriers = [(float(barrier), state[f"earlier/{i}"]) for i, barrier in enumerate(state["barriers"])]
+        for i, barrier in enumerate(state["barriers"]):
+            barrier_hessian = state[f"earlier/{i}"]
+            run.past_barriers.append((float(barrier), barrier_hessian))
         return run
 
     def _restart_state(self) -> dict[str, np.ndarray | float]:
@@ -219,55 +234,67 @@ class _BarrierMethod:
     # ---- the iteration: Algorithm A ----------------------------------------------------------------
 
     def solve(self) -> bool:
-        """Iterate until the last barrier problem is solved or the monitor ends the run (Wächter and Biegler).
+        """Run the main loop of Wächter and Biegler's method, which updates the iterate `self.current`.
 
-        Each iteration lowers the barrier parameter μ if it can, computes Newton's step, and searches along it. If that
-        fails, the restoration phase lowers the violation alone. `self.current` holds the iterate. Return True if the
-        run ends because the violation could not be lowered.
+        Each iteration lowers the barrier parameter if possible, computes Newton's step, and searches along the step.
+        If the search fails, a restoration phase lowers only the violation of the constraints.
+
+        Return True if the run ends because the violation could not be lowered.
         """
-        slack_problem = self.slack_problem
-        controls = self.controls
-        eps = slack_problem.problem.rounding
-        while (
-            not self.monitor.has_ended and np.max(np.abs(self.current.v)) < _DIVERGENCE_THRESHOLD
-        ):  # the monitor has the step limit
+        while not self.monitor.has_ended and self._is_below_divergence_threshold():
             self._lower_barrier()
-            if controls.is_settled:  # the barrier problem is solved, and μ cannot fall further
+            if self.controls.is_settled:  # The last barrier problem is solved.
                 break
 
-            # Compute Newton's step. Without a factorization the run ends, after an attempt to restore feasibility.
-            point = self.current
-            solve = self._factorize_with_inertia_shift()
-            if solve is None:
+            solve_newton_system = self._factorize_with_inertia_shift()
+            if solve_newton_system is None:
                 return self._restore_feasibility() is not _RestorationOutcome.SUCCEEDED
-            gradient = point.gradient + slack_problem.barrier_gradient(point.v, controls.barrier)
-            step = solve(gradient + slack_problem.constraint_gradient(point, self.multipliers), point.violation)
-            self._adapt_dual_regularization(step)
 
-            infeasibility = slack_problem.infeasibility(point)
-            value_error = 10 * eps * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
-
-            # This test also sets `is_settled`.
-            is_near_solution = self._test_convergence(step, gradient, infeasibility, value_error)
-            is_stagnant = self._update_violation_stagnation(infeasibility)
-            if not is_stagnant and self._line_search(solve, step, gradient, value_error):
-                # `_report_iteration` records the new point, and returns True if the run ends. Otherwise offer a
-                # checkpoint.
-                if not self._report_iteration():
-                    self.monitor.mark_restart_point(self._restart_state)
-                continue
-
-            # No step was taken. Unless only rounding errors are left, the restoration phase lowers the violation.
-            if is_near_solution or infeasibility <= max(1e-9, 100 * eps):
-                controls.is_settled = True
-            else:
+            has_moved, needs_restoration = self._try_newton_step(solve_newton_system)
+            if needs_restoration:
                 restoration = self._restore_feasibility()
                 if restoration is not _RestorationOutcome.SUCCEEDED:
                     return restoration is _RestorationOutcome.FAILED
                 if self._is_cycling():
                     return True
-            self._report_iteration()
+
+            has_ended = self._report_iteration()
+            if has_moved and not has_ended:
+                self.monitor.mark_restart_point(self._restart_state)
         return False
+
+    def _is_below_divergence_threshold(self) -> bool:
+        """Return whether all variables and slacks of the iterate are small enough to count as finite."""
+        return bool(np.max(np.abs(self.current.v)) < _DIVERGENCE_THRESHOLD)
+
+    def _try_newton_step(self, solve_newton_system: _NewtonSolver) -> tuple[bool, bool]:
+        """Compute Newton's step for the barrier problem, test for convergence, and search along the step.
+
+        Return two flags: whether the iterate has moved, and whether a restoration phase must lower the violation.
+        """
+        slack_problem = self.slack_problem
+        point = self.current
+        eps = slack_problem.problem.rounding
+
+        gradient = point.gradient + slack_problem.barrier_gradient(point.v, self.controls.barrier)
+        lagrangian_gradient = gradient + slack_problem.constraint_gradient(point, self.multipliers)
+        step = solve_newton_system(lagrangian_gradient, point.violation)
+        self._adapt_dual_regularization(step)
+
+        infeasibility = slack_problem.infeasibility(point)
+        value_noise = 10 * eps * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
+        is_near_solution = self._test_convergence(step, gradient, infeasibility, value_noise)
+        is_stagnant = self._update_violation_stagnation(infeasibility)
+        has_moved = not is_stagnant and self._line_search(solve_newton_system, step, gradient, value_noise)
+
+        # If no step helps and only rounding errors are left, the barrier problem counts as solved.
+        needs_restoration = False
+        if not has_moved:
+            if is_near_solution or infeasibility <= max(1e-9, 100 * eps):
+                self.controls.is_settled = True
+            else:
+                needs_restoration = True
+        return has_moved, needs_restoration
 
     def _update_violation_stagnation(self, infeasibility: float) -> bool:
         """Count the iterations since the violation fell by a tenth or was tiny. Return whether they are too many."""
@@ -280,10 +307,12 @@ class _BarrierMethod:
         return controls.waiting > _MAX_STAGNANT_STEPS
 
     def _lower_barrier(self) -> None:
-        """Lower the barrier parameter μ for as long as the current point solves the barrier problem of μ.
+        """Lower the barrier parameter μ for as long as the current point solves the barrier problem for μ.
 
-        It does if its optimality error is at most 10μ, or if the last iteration has set `is_settled`. Each update is μ
-        ← min(0.2μ, μ^1.5), down to the final barrier (κ_ε, κ_μ and θ_μ of Wächter and Biegler).
+        The problem counts as solved if the optimality error is at most 10μ, or if the last iteration has set
+        `is_settled`. The update of Wächter and Biegler is
+
+            μ ← max(final barrier, min(0.2μ, μ^1.5)).
         """
         controls = self.controls
         final_barrier = self._final_barrier()
@@ -343,30 +372,39 @@ class _BarrierMethod:
     def _test_convergence(
         self, step: _NewtonStep, gradient: np.ndarray, infeasibility: float, value_noise: float
     ) -> bool:
-        """Set `controls.is_settled` if the current barrier problem is solved.
+        """Test whether the current barrier problem is solved, and store the answer in `controls.is_settled`.
 
-        Return whether the point is near its solution. `step` is Newton's step, `gradient` that of the barrier function,
-        `infeasibility` the largest relative violation, and `value_noise` the error of the value. Near means within a
-        tenth of a certificate's tolerance.
+        **Arguments:**
+        - `step`: Newton's step.
+        - `gradient`: the gradient of the barrier function.
+        - `infeasibility`: the largest relative violation of a constraint.
+        - `value_noise`: the error of the objective's value.
+
+        Return whether the point passes a looser test, which says that the point is near the solution.
         """
         point = self.current
         controls = self.controls
         eps = self.slack_problem.problem.rounding
-        gain = abs(gradient @ step.v) + np.abs(self.multipliers * point.violation).sum()  # that the step promises
+        predicted_gain = abs(gradient @ step.v) + np.abs(self.multipliers * point.violation).sum()
         value_scale = max(abs(point.value), 1e-16)
 
-        has_small_gain = gain <= 1e-7 * max(value_scale, 1e-6) + 100 * value_noise
-        is_near = has_small_gain and infeasibility <= max(1e-7, 100 * eps)
+        # After several iterations in a row near the solution, no more digits are expected.
+        has_small_gain = predicted_gain <= 1e-7 * max(value_scale, 1e-6) + 100 * value_noise
+        is_near_solution = has_small_gain and infeasibility <= max(1e-7, 100 * eps)
+        if is_near_solution:
+            controls.patience -= 1
+        else:
+            controls.patience = _FINAL_ITERATIONS
 
-        # `patience` counts down the consecutive iterations near the solution. At 0, no more digits are expected.
-        controls.patience = controls.patience - 1 if is_near else _FINAL_ITERATIONS
+        has_negligible_gain = predicted_gain <= 1e-13 * value_scale + value_noise + 0.1 * controls.barrier
+        is_solved = has_negligible_gain and infeasibility <= max(1e-11, controls.barrier)
 
-        has_no_gain = gain <= 1e-13 * value_scale + value_noise + 0.1 * controls.barrier
-        is_solved = has_no_gain and infeasibility <= max(1e-11, controls.barrier)
+        # A step at the level of rounding errors also ends the problem (Wächter and Biegler, section 3.9).
         relative_step = np.max(np.abs(step.v) / (1 + np.abs(point.v)))
-        has_tiny_step = relative_step <= 10 * eps and infeasibility <= 1e-7  # Wächter and Biegler, section 3.9
+        has_tiny_step = relative_step <= 10 * eps and infeasibility <= 1e-7
+
         controls.is_settled = bool(is_solved or has_tiny_step or controls.patience == 0)
-        return bool(is_near)
+        return bool(is_near_solution)
 
     def _is_cycling(self) -> bool:
         """Record the end of a restoration, and return whether the last four have led to the same violation."""
@@ -378,33 +416,43 @@ class _BarrierMethod:
     # ---- Newton's system ---------------------------------------------------------------------------
 
     def _factorize(self, kkt: Matrix, diagonal: np.ndarray, dual_regularization: float) -> _NewtonSolver | None:
-        """Factorize the Newton system [[H + D, Jᵀ], [J, −δ·I]]. Return its solver, or None if its inertia is wrong.
+        """Factorize the Newton system [[H + D, Jᵀ], [J, −δ·I]], after eliminating the slack variables.
 
-        `kkt` is [[H, Jᵀ], [J, 0]] for the n variables alone, and δ is the `dual_regularization`. `diagonal` holds D for
-        the variables and then for the slacks, which are eliminated from the system. The inertia is right if there is
-        one negative eigenvalue for each constraint, as at a minimum.
+        **Arguments:**
+        - `kkt`: the matrix [[H, Jᵀ], [J, 0]] of the Hessian H and the constraints' Jacobian J, without the slacks.
+        - `diagonal`: the diagonal of D, first for the n variables and then for the slacks.
+        - `dual_regularization`: the number δ.
+
+        Return a function that solves the system. Return None if the system lacks the inertia of a minimum, which is
+        one negative eigenvalue for each constraint.
         """
         n = self.slack_problem.n
         inequalities = self.slack_problem.inequality_indices
-        is_free = self.slack_problem.scaling.sizes > 0  # a fixed variable has the size 0
+        is_free = self.slack_problem.scaling.sizes > 0  # A fixed variable has the size 0.
+        variable_diagonal = np.where(is_free, diagonal[:n], 1)
         slack_diagonal = diagonal[n:]
 
-        # A slack's equation is D·Δs − Δλ = −gradient. Substituting Δs adds −1/D to its constraint's diagonal.
+        # The step Δs of a slack and the step Δλ of its multiplier satisfy D·Δs − Δλ = −gradient. Substituting Δs adds
+        # −1/D to the diagonal entry of the slack's constraint.
         dual_diagonal = np.full(len(self.multipliers), -dual_regularization)
         dual_diagonal[inequalities] -= 1 / slack_diagonal
-        kkt_system = plus_diagonal(kkt, np.concatenate([np.where(is_free, diagonal[:n], 1), dual_diagonal]))
-        factor = Factor(kkt_system, before=self._factor)  # reuses the last factor's sparse ordering
+
+        reduced_matrix = plus_diagonal(kkt, np.concatenate([variable_diagonal, dual_diagonal]))
+        factor = Factor(reduced_matrix, before=self._factor)  # The last factor supplies its sparse ordering.
         self._factor = factor
         if not factor.has_inertia(negative=len(dual_diagonal)):
             return None
 
         def solve(gradient: np.ndarray, violation: np.ndarray) -> _NewtonStep:
             """Return Newton's step of v = (x, slacks) and of the multipliers, for this gradient and violation."""
+            slack_gradient = gradient[n:]
             right_side = -np.concatenate([gradient[:n], violation])
-            right_side[n + inequalities] -= gradient[n:] / slack_diagonal
+            right_side[n + inequalities] -= slack_gradient / slack_diagonal
             solution = factor.refined(right_side)
-            slack_step = (solution[n + inequalities] - gradient[n:]) / slack_diagonal
-            return _NewtonStep(np.concatenate([solution[:n] * is_free, slack_step]), solution[n:])
+
+            variable_step = solution[:n] * is_free
+            slack_step = (solution[n + inequalities] - slack_gradient) / slack_diagonal
+            return _NewtonStep(v=np.concatenate([variable_step, slack_step]), multipliers=solution[n:])
 
         return solve
 
@@ -467,39 +515,32 @@ class _BarrierMethod:
     def _line_search(
         self, solve_newton_system: _NewtonSolver, step: _NewtonStep, gradient: np.ndarray, value_noise: float
     ) -> bool:
-        """Backtrack along Newton's `step`, and move to the first point that the filter accepts.
+        """Backtrack along Newton's step, and move to the first point that the filter accepts.
 
-        Return whether there is one. `solve_newton_system` is the solver of the Newton system, for second-order
-        corrections.
-        `gradient` is that of the barrier function φ, and `value_noise` the error of the value. A point's
-        `violation_norm` is θ, the 1-norm of its violation.
+        `gradient` is the gradient of the barrier function, and `value_noise` is the error of the objective's value.
+        `solve_newton_system` is needed for second-order corrections.
+
+        Return whether the iterate has moved.
         """
         point = self.current
         slope = float(gradient @ step.v)
         if not np.isfinite(slope):
             return False
-        value_noise += 10 * _EPS * abs(self._barrier_value(point))
-
-        # The longest fraction stays within the bounds. The shortest is α^min of Wächter and Biegler, with γ_α = 0.05:
-        # no shorter step could gain the filter's margins.
+        barrier_noise = value_noise + 10 * _EPS * abs(self._barrier_value(point))
         max_fraction = self._max_step_fraction(step)
-        margin = (
-            min(_VIOLATION_MARGIN, _VALUE_MARGIN * point.violation_norm / -slope) if slope < 0 else _VIOLATION_MARGIN
-        )
-        min_fraction = min(max(0.05 * margin, 1e-10), max_fraction)
+        min_fraction = min(self._min_step_fraction(slope), max_fraction)
 
         def accepts_correction(trial: SlackPoint) -> bool:
-            return self._passes_filter(trial, max_fraction, slope, value_noise)
+            return self._passes_filter(trial, max_fraction, slope, barrier_noise)
 
         fraction = max_fraction
         while fraction >= min_fraction and fraction > 0:
             trial = self.slack_problem.evaluate(point.v + fraction * step.v)
-
-            # `_accept_trial` moves to the trial point, unless its derivatives are not finite.
-            if self._passes_filter(trial, fraction, slope, value_noise) and self._accept_trial(trial, step, fraction):
+            is_acceptable = self._passes_filter(trial, fraction, slope, barrier_noise)
+            if is_acceptable and self._accept_trial(trial, step, fraction):
                 return True
 
-            # A full step that raises the violation may have failed by the curvature of the constraints.
+            # If the longest step raises the violation, the cause may be the curvature of the constraints.
             needs_correction = fraction == max_fraction and point.violation_norm <= trial.violation_norm < np.inf
             if needs_correction and self._try_second_order_corrections(
                 solve_newton_system, gradient, trial, fraction, accepts_correction
@@ -508,41 +549,50 @@ class _BarrierMethod:
             fraction /= 2
         return False
 
+    def _min_step_fraction(self, slope: float) -> float:
+        """Return the fraction of a step below which the filter's margins are out of reach.
+
+        `slope` is the derivative of the barrier function along the step. The result is α^min of Wächter and Biegler.
+        """
+        margin = _VIOLATION_MARGIN
+        if slope < 0:
+            margin = min(margin, _VALUE_MARGIN * self.current.violation_norm / -slope)
+        return max(0.05 * margin, 1e-10)
+
     def _passes_filter(
         self, trial: SlackPoint, fraction: float, directional_derivative: float, value_noise: float
     ) -> bool:
-        """Return whether a trial point lowers the barrier function φ or the violation θ enough to be accepted.
+        """Return whether a trial point lowers the barrier function or the violation enough to be accepted.
 
-        The point is at this `fraction` of a step along which φ has the derivative `directional_derivative`.
-        `value_noise` is the error of φ,
-        and a point's `violation_norm` is its θ. The filter lists pairs (θ, φ) that no later point may exceed in both.
-        Accepting a point by the last test below adds the current point's pair to it.
+        The filter is a list of pairs (violation, barrier value). No later point may be worse than a pair in both.
+
+        **Arguments:**
+        - `fraction`: the fraction of the step that leads to `trial`.
+        - `directional_derivative`: the derivative of the barrier function along the whole step.
+        - `value_noise`: the error of the barrier function.
         """
         point = self.current
         trial_value = self._barrier_value(trial)
         if not (np.isfinite(trial_value) and trial.violation_norm <= self.controls.max_violation):
             return False
-        is_dominated = any(
-            trial.violation_norm >= violation and trial_value >= value + value_noise for violation, value in self.filter
-        )
-        if is_dominated:
-            return False
+        for entry_violation, entry_value in self.filter:
+            if trial.violation_norm >= entry_violation and trial_value >= entry_value + value_noise:
+                return False
 
-        # The switching condition of Wächter and Biegler, with s_φ = 2.3 and s_θ = 1.1: from a nearly feasible point, a
-        # step that promises enough descent must meet Armijo's condition.
+        # From a nearly feasible point, a step that promises enough descent must meet Armijo's condition. This is the
+        # switching condition of Wächter and Biegler, with their exponents.
         promises_descent = (
             directional_derivative < 0
             and fraction * np.float64(-directional_derivative) ** 2.3 > np.float64(point.violation_norm) ** 1.1
         )
         if promises_descent and point.violation_norm <= self.controls.small_violation:
-            return (
-                trial_value
-                <= self._barrier_value(point) + _ARMIJO_FRACTION * fraction * directional_derivative + value_noise
-            )
+            armijo_bound = self._barrier_value(point) + _ARMIJO_FRACTION * fraction * directional_derivative
+            return trial_value <= armijo_bound + value_noise
 
-        # Otherwise either θ or φ must fall by a margin.
+        # Any other step must lower the violation or the value by a margin. The current point then enters the filter.
         max_violation, max_value = self._filter_entry(point)
-        allowed_rise = value_noise * (trial.violation_norm <= 1e-12)  # only a feasible point is excused its errors
+        is_trial_feasible = trial.violation_norm <= 1e-12
+        allowed_rise = value_noise * is_trial_feasible
         if trial.violation_norm <= max_violation or trial_value <= max_value + allowed_rise:
             self.filter.append((max_violation, max_value))
             return True
@@ -562,11 +612,17 @@ class _BarrierMethod:
         fraction: float,
         is_acceptable: Callable[[SlackPoint], bool],
     ) -> bool:
-        """Try second-order corrections of a rejected full step, and move to the first acceptable one.
+        """Try second-order corrections of a rejected step, and move to the first acceptable point.
 
-        Return whether any was. The step has led to `trial`, at this `fraction` of its length. Each correction solves
-        the same Newton system (`solve_newton_system`) for the accumulated violation, as in section 2.4 of Wächter and
-        Biegler. `gradient` is that of the barrier function, and `is_acceptable` is the filter's test.
+        Each correction solves the same Newton system again, for the violation that the trials have accumulated
+        (Wächter and Biegler, section 2.4).
+
+        **Arguments:**
+        - `gradient`: the gradient of the barrier function.
+        - `trial`: the rejected point.
+        - `fraction`: the fraction of Newton's step that has led to `trial`.
+
+        Return whether the iterate has moved.
         """
         point = self.current
         violation = point.violation
@@ -588,51 +644,55 @@ class _BarrierMethod:
     def _accept_trial(self, trial: SlackPoint, step: _NewtonStep, fraction: float) -> bool:
         """Move to the point `trial`, which is at this `fraction` of Newton's `step`, and update all multipliers.
 
-        Return True, or return False and change nothing if the derivatives there are not finite.
+        Return whether the iterate has moved. Nothing changes if the derivatives at `trial` are not finite.
         """
-        trial = self.slack_problem.with_derivatives(trial)
-        if not trial.is_finite:
+        new_point = self.slack_problem.with_derivatives(trial)
+        if not new_point.is_finite:
             return False
 
-        # The bound multipliers z take their own Newton step for z · distance = μ, shortened to keep them positive. They
-        # have a row for the lower and one for the upper bounds.
+        # The bound multipliers z take a Newton step for z · distance = μ, which is shortened to keep z positive. The
+        # arrays have one row for the lower bounds and one row for the upper bounds.
         barrier = self.controls.barrier
         z = self.bound_multipliers
         distances = self.slack_problem.distances_to_bounds(self.current.v)
-        z_step = barrier / distances - z * (1 + np.stack([step.v, -step.v]) / distances)
-        z = z + _fraction_to_boundary(z, z_step, barrier) * z_step
+        distance_changes = np.stack([step.v, -step.v])
+        z_step = barrier / distances - z * (1 + distance_changes / distances)
+        new_z = z + _fraction_to_boundary(z, z_step, barrier) * z_step
 
-        # Keep them within a factor of their values on the central path.
-        central_z = barrier / self.slack_problem.distances_to_bounds(trial.v)
-        self.bound_multipliers = np.clip(z, central_z / _MULTIPLIER_RANGE, central_z * _MULTIPLIER_RANGE)
+        # Keep z within a fixed factor of its value on the central path.
+        central_z = barrier / self.slack_problem.distances_to_bounds(new_point.v)
+        self.bound_multipliers = np.clip(new_z, central_z / _MULTIPLIER_RANGE, central_z * _MULTIPLIER_RANGE)
 
-        self.current = trial
+        self.current = new_point
         self.multipliers = self.multipliers + fraction * step.multipliers
-        if not np.max(np.abs(self.multipliers)) < 1e14:  # no digit of the gradient would be left beside them
+
+        # Huge multipliers would leave no digit of the objective's gradient in the Lagrangian's gradient.
+        has_moderate_multipliers = np.max(np.abs(self.multipliers)) < 1e14
+        if not has_moderate_multipliers:
             self._estimate_multipliers()
         return True
 
     # ---- where no step is accepted -----------------------------------------------------------------
 
     def _restore_feasibility(self) -> _RestorationOutcome:
-        """Run the restoration phase: lower the violation alone, to a tenth if possible, by Levenberg–Marquardt.
+        """Run the restoration phase, which lowers the violation of the constraints by Levenberg–Marquardt steps.
 
-        It moves `self.current`, and succeeds if the violation's 1-norm (`violation_norm`) falls by at least 10%. The
-        filter and the multipliers are then renewed for the main iteration. The outcome is ENDED if the monitor stops
-        the run.
+        The phase moves `self.current`, and aims at a tenth of the violation's norm.
+
+        Return SUCCEEDED if the norm has fallen by at least 10%, ENDED if the monitor stops the run, and else FAILED.
         """
         start = self.current
 
-        # The filter bars a return to the point at which the main iteration has failed.
+        # The filter forbids a return to the point at which the main iteration has failed.
         self.filter.append(self._filter_entry(start))
 
         damping = 1e-4
         num_slow_steps = 0
         for _ in range(_MAX_RESTORATION_STEPS):
             trial = self._restoration_step(damping)
-            if trial is None:  # the step did not lower the violation
+            if trial is None:  # The step did not lower the violation.
                 damping *= 10
-                if damping > 1e10:  # the steps are lost in rounding errors
+                if damping > 1e10:  # The steps are lost in rounding errors.
                     break
                 continue
 
@@ -642,51 +702,61 @@ class _BarrierMethod:
             damping = max(damping / 10, 1e-14)
             if trial.violation_norm <= 0.1 * start.violation_norm or num_slow_steps > 4:
                 break
-            if self._report_iteration():
+            has_ended = self._report_iteration()
+            if has_ended:
                 return _RestorationOutcome.ENDED
 
-        point = self.current
-        if not point.violation_norm <= 0.9 * start.violation_norm:  # κ_resto of Wächter and Biegler
-            return _RestorationOutcome.FAILED
+        if self.current.violation_norm <= 0.9 * start.violation_norm:
+            self._reset_after_restoration()
+            return _RestorationOutcome.SUCCEEDED
+        return _RestorationOutcome.FAILED
 
-        # Drop the filter's entries that dominate the new point, and estimate the multipliers anew.
+    def _reset_after_restoration(self) -> None:
+        """Adapt the filter and all multipliers to the point that the restoration phase has found."""
+        point = self.current
+
+        # Drop the filter's entries that would reject the point.
         barrier_value = self._barrier_value(point)
         self.filter = [
             (violation, value)
             for violation, value in self.filter
             if point.violation_norm < violation or barrier_value < value
         ]
-        self.bound_multipliers = np.minimum(
-            self.controls.barrier / self.slack_problem.distances_to_bounds(point.v), 1e3
-        )
+
+        # The bound multipliers get their values on the central path, up to a limit.
+        distances = self.slack_problem.distances_to_bounds(point.v)
+        self.bound_multipliers = np.minimum(self.controls.barrier / distances, 1e3)
         self._estimate_multipliers()
-        return _RestorationOutcome.SUCCEEDED
 
     def _restoration_step(self, damping: float) -> SlackPoint | None:
-        """Take a damped Gauss–Newton step for the constraints' violation h from the current point.
+        """Take a damped Gauss–Newton step that lowers the violation of the constraints.
 
-        The step d minimizes ‖h + J d‖² + dᵀD d for a diagonal D ≥ `damping`, and stays strictly inside the bounds.
-        Return its end with the derivatives there, or None unless that is finite and has a smaller violation.
+        With the violation h, its Jacobian J, and a diagonal matrix D ≥ `damping`, the step d minimizes
+
+            ‖h + J d‖² + dᵀD d.
+
+        Return the new point with its derivatives. Return None if the point is not finite or the violation is not lower.
         """
         slack_problem = self.slack_problem
         point = self.current
         to_lower, to_upper = slack_problem.distances_to_bounds(point.v)
-        gradient = slack_problem.constraint_gradient(point, point.violation)  # of half the squared violation
+        gradient = slack_problem.constraint_gradient(point, point.violation)  # Jᵀh
 
         # A variable that is pushed toward a near bound is damped more (Coleman and Li 1996).
         diagonal = damping + np.abs(gradient) / np.where(gradient > 0, to_lower, to_upper)
 
-        # With no Hessian, no gradient and a dual regularization of 1, the Newton system is this least-squares problem.
-        solve = self._factorize_without_hessian(diagonal, 1.0)
+        # The least-squares problem is the Newton system with a zero Hessian, a zero gradient and this regularization.
+        solve = self._factorize_without_hessian(diagonal, dual_regularization=1.0)
         zeros = np.zeros_like(gradient)
         step = zeros if solve is None else solve(zeros, point.violation).v
+        interior_step = np.clip(step, -0.99 * to_lower, 0.99 * to_upper)
 
-        trial = slack_problem.evaluate(point.v + np.clip(step, -0.99 * to_lower, 0.99 * to_upper))
+        trial = slack_problem.evaluate(point.v + interior_step)
         is_lower = np.linalg.norm(trial.violation) < np.linalg.norm(point.violation)
         if not (is_lower and np.isfinite(self._barrier_value(trial))):
             return None
-        trial = slack_problem.with_derivatives(trial)
-        return trial if trial.is_finite else None
+        new_point = slack_problem.with_derivatives(trial)
+        return new_point if new_point.is_finite else None
 
     # ---- the end -----------------------------------------------------------------------------------
 
@@ -715,21 +785,22 @@ class _BarrierMethod:
         return x, slack_problem.unscale_multipliers(multipliers)
 
     def _find_active_bounds(self) -> np.ndarray:
-        """Return masks of the active lower and upper bounds of v, as two rows.
+        """Return two rows of masks: the active lower bounds and the active upper bounds of v = (x, slacks).
 
-        As μ falls, Σ grows in proportion at an active bound, and shrinks at an inactive one (Tapia's indicators).
+        As the barrier parameter μ falls, the curvature of the barrier term grows like 1/μ at an active bound, and
+        shrinks at an inactive bound (Tapia's indicators).
         """
         v = self.current.v
         barrier = self.controls.barrier
         distances = self.slack_problem.distances_to_bounds(v)
-        is_active = (distances <= 1e-10 * (1 + np.abs(v))) & (self.bound_multipliers > distances)
+        is_touching = (distances <= 1e-10 * (1 + np.abs(v))) & (self.bound_multipliers > distances)
 
-        much_larger = [(past, hessian) for past, hessian in self.past_barriers if past >= 1e3 * barrier]
-        if much_larger:
-            past_barrier, past_hessian = much_larger[-1]
-            has_grown = self._barrier_hessian() > np.sqrt(past_barrier / barrier) * past_hessian
-            is_active |= has_grown & (distances <= 1e-3)
-        return is_active
+        # Compare the curvature with the curvature for the latest barrier parameter that was much larger.
+        for past_barrier, past_curvature in reversed(self.past_barriers):
+            if past_barrier >= 1e3 * barrier:
+                has_grown = self._barrier_hessian() > np.sqrt(past_barrier / barrier) * past_curvature
+                return is_touching | (has_grown & (distances <= 1e-3))
+        return is_touching
 
 
 def _fraction_to_boundary(distances: np.ndarray, changes: np.ndarray, barrier: float) -> float:

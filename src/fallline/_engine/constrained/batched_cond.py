@@ -24,15 +24,15 @@ _MAX_GROUPS = 32  # into which a batch is divided; the members of one group take
 
 
 def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _Result, *arguments: PyTree) -> _Result:
-    """Return `costly(*arguments)` if `is_needed`, and else `usual`, a pytree of arrays with the same shapes.
+    """Return `costly(*arguments)` if `is_needed`, and otherwise `usual`, a pytree of arrays with the same shapes.
 
-    Under `vmap`, `jax.lax.cond` would compute `costly` for the whole batch. Here a custom batching rule gathers the
-    members that need it, and computes them a few at a time. `costly` must get all traced arrays as arguments, and the
-    result has no derivative in reverse mode.
+    Under `vmap`, `jax.lax.cond` would compute `costly` for the whole batch. A custom batching rule computes `costly`
+    only for the members of the batch that need it.
+
+    `costly` must get all traced arrays as arguments. The result has no derivative in reverse mode.
     """
-    program, constants = constants_to_inputs(
-        jax.make_jaxpr(costly)(*arguments)
-    )  # `evaluate_jaxpr` takes the constants as first inputs
+    # Trace `costly` once. The constants that it captures become the first inputs of the program.
+    program, constants = constants_to_inputs(jax.make_jaxpr(costly)(*arguments))
     structure = jax.tree.structure(usual)
 
     @jax.jit
@@ -56,22 +56,24 @@ def _branch_in_batch(
     usual_result: PyTree,
     arguments: PyTree,
 ) -> tuple[PyTree, PyTree]:
-    """Apply `rarely` to a batch: overwrite `usual_result` with `costly_branch(*arguments)` for members that need it.
+    """Overwrite `usual_result` with `costly_branch(*arguments)` for the members of a batch where `is_needed`.
 
-    This is a rule for `custom_vmap`. `batch_size` is the length of the batch axis. `in_batched` has three pytrees of
-    flags,
-    for `is_needed`, `usual_result` and `arguments`, which say whether each leaf has that axis. The members are computed
-    in groups of a fixed size, until none is waiting. Return the results, and flags that all of them are batched.
+    This is a batching rule for `custom_vmap`, whose flags `in_batched` say which inputs have a batch axis. The members
+    are computed in groups of a fixed size, until no member is waiting.
+
+    Return the results, and flags which say that all results have a batch axis.
     """
+    condition_is_batched, usual_is_batched, arguments_are_batched = in_batched
 
     def add_batch_axis(array: Array, is_batched: bool) -> Array:
         return jnp.asarray(array) if is_batched else jnp.broadcast_to(array, (batch_size, *jnp.shape(array)))
 
     def compute_member(index: Array) -> PyTree:
-        def select(array: Array, is_batched: bool) -> Array:
-            return jnp.asarray(array)[index] if is_batched else array  # shared data are not copied
+        return costly_branch(*_select_member(arguments, arguments_are_batched, index))
 
-        return costly_branch(*jax.tree.map(select, arguments, in_batched[2]))
+    def has_waiting_member(state: tuple[Array, PyTree]) -> Array:
+        is_waiting, _ = state
+        return jnp.any(is_waiting)
 
     def compute_group(state: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
         """Compute the next group of waiting members, and store their results."""
@@ -80,13 +82,23 @@ def _branch_in_batch(
         group_size = math.ceil(batch_size / _MAX_GROUPS)
         group = jnp.flatnonzero(is_waiting, size=group_size, fill_value=jnp.argmax(is_waiting))
         group_results = jax.vmap(compute_member)(group)
-        is_waiting = is_waiting.at[group].set(False)
-        return is_waiting, jax.tree.map(lambda old, new: old.at[group].set(new), results, group_results)
+        is_still_waiting = is_waiting.at[group].set(False)
+        return is_still_waiting, jax.tree.map(lambda old, new: old.at[group].set(new), results, group_results)
 
-    is_waiting, results = jax.tree.map(add_batch_axis, (is_needed, usual_result), tuple(in_batched[:2]))
+    is_waiting = add_batch_axis(is_needed, condition_is_batched)
+    results = jax.tree.map(add_batch_axis, usual_result, usual_is_batched)
     if batch_size > 0:
-        _, results = jax.lax.while_loop(lambda state: jnp.any(state[0]), compute_group, (is_waiting, results))
+        _, results = jax.lax.while_loop(has_waiting_member, compute_group, (is_waiting, results))
     return results, jax.tree.map(lambda _: True, results)
+
+
+def _select_member(batch: PyTree, has_batch_axis: PyTree, index: Array) -> PyTree:
+    """Return one member of a batch. Arrays without a batch axis are shared, and are returned as they are."""
+
+    def select(array: Array, is_batched: bool) -> Array:
+        return jnp.asarray(array)[index] if is_batched else array
+
+    return jax.tree.map(select, batch, has_batch_axis)
 
 
 def step_where(is_needed: Bool[Array, ""], step: Callable[..., _Result], state: _Result, *parts: PyTree) -> _Result:

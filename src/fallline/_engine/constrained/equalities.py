@@ -82,10 +82,11 @@ class Equations(Solver):
         InteriorPoint().check(problem, x)
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> EquationsState:
-        """Initialize the two methods at `x`: first the exact augmented Lagrangian, and second the interior point.
+        """Initialize the two methods that this solver runs in turn.
 
-        The second is initialized only if this solver `falls_back` to it. The state reports the point and the measures
-        of the first. It also keeps the initial value and the norm of `x`, as scales for the test of convergence.
+        The `first` method is the exact augmented Lagrangian, whose point and metrics the state reports. The `second`
+        method is an optional interior-point fallback. The initial value and the norm of `x` are kept as scales for the
+        test of convergence.
         """
         first = init_solver_state(exact_augmented_lagrangian(), problem, x, None)
         second = init_solver_state(InteriorPoint(), problem, x, None) if self.falls_back else None
@@ -132,17 +133,25 @@ def _is_step_short(new_state: AugmentedLagrangianState, state: EquationsState) -
 
 
 def _is_solved(new_state: AugmentedLagrangianState, system: System, residual: Array, state: EquationsState) -> Array:
-    """Whether one more step would change value and equations by rounding errors only, whatever their units are."""
-    flat = trees.flatten(new_state.x)
+    """Return whether the equations hold and one more Newton step would gain nothing, both up to rounding errors.
+
+    `system` is the KKT system of the step from `state` to `new_state`. `residual` holds the gradient of the Lagrangian,
+    followed by the violations of the equations. The test does not depend on the user's units.
+    """
+    flat_x = trees.flatten(new_state.x)
+    n = flat_x.size
     eps = jnp.finfo(residual.dtype).eps
-    gradient, violation = residual[: flat.size], residual[flat.size :]
-    step = jnp.linalg.solve(system.matrix, residual)[: flat.size]
-    size = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(state.first_value)) / new_state.units[0]
-    lengths = jnp.maximum(jnp.abs(flat), jnp.abs(trees.flatten(state.x)))
-    is_feasible = jnp.all(jnp.abs(violation) <= 100 * eps * jnp.abs(system.jacobian) @ lengths)
-    return is_feasible & (
-        (jnp.abs(jnp.vdot(gradient, step)) <= eps * size) | jnp.all(jnp.abs(step) <= 10 * eps * lengths)
-    )
+    gradient, violation = residual[:n], residual[n:]
+    step = jnp.linalg.solve(system.matrix, residual)[:n]
+
+    # The system measures the objective in the first of the state's units.
+    value_scale = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(state.first_value)) / new_state.units[0]
+    variable_sizes = jnp.maximum(jnp.abs(flat_x), jnp.abs(trees.flatten(state.x)))
+
+    is_feasible = jnp.all(jnp.abs(violation) <= 100 * eps * jnp.abs(system.jacobian) @ variable_sizes)
+    has_negligible_gain = jnp.abs(jnp.vdot(gradient, step)) <= eps * value_scale
+    has_negligible_step = jnp.all(jnp.abs(step) <= 10 * eps * variable_sizes)
+    return is_feasible & (has_negligible_gain | has_negligible_step)
 
 
 def _interior_point_step(problem: Constrained, state: EquationsState) -> EquationsState:

@@ -30,6 +30,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, ArrayLike, Bool, Float, Int, PyTree
 
 from ...core.algorithms.solver import Solver, State
@@ -194,17 +195,19 @@ class InteriorPoint(Solver):
     # ---- the problem of x and its slacks -----------------------------------------------------------
 
     def bounds(self, problem: Constrained, flat_point: Array) -> tuple[Array, Array]:
-        """Return the lower and the upper bounds of v, for the flat point x."""
+        """Return the lower and the upper bounds of v = (x, slacks). A slack has the limits of its inequality."""
+        dtype = flat_point.dtype
         infinite = jnp.full_like(flat_point, jnp.inf)
-        lower = -infinite if self.lower is None else self.lower
-        upper = infinite if self.upper is None else self.upper
+        x_lower = -infinite if self.lower is None else self.lower
+        x_upper = infinite if self.upper is None else self.upper
+
         inequalities = jnp.asarray(problem.inequalities, jnp.int32)
-        slack_lower, slack_upper = (
-            jnp.asarray(limit, flat_point.dtype)[inequalities] for limit in (problem.least, problem.most)
-        )
-        return jnp.concatenate([lower, slack_lower]).astype(flat_point.dtype), jnp.concatenate(
-            [upper, slack_upper]
-        ).astype(flat_point.dtype)
+        slack_lower = jnp.asarray(problem.least, dtype)[inequalities]
+        slack_upper = jnp.asarray(problem.most, dtype)[inequalities]
+
+        lower = jnp.concatenate([x_lower, slack_lower]).astype(dtype)
+        upper = jnp.concatenate([x_upper, slack_upper]).astype(dtype)
+        return lower, upper
 
     def _evaluate(self, problem: Constrained, v: Array, template: PyTree) -> Point:
         """Compute f, h and their first derivatives at v. `template` is a point with the structure of x."""
@@ -289,25 +292,17 @@ class InteriorPoint(Solver):
         return step_where(~state.done, InteriorPoint.advance, state, self, problem)
 
     def advance(self, problem: Constrained, state: InteriorPointState) -> InteriorPointState:
-        """Take one trust-region step, lower the barrier parameter if its problem is solved, and test for convergence.
+        """Take one trust-region step, update the barrier parameter, and test for convergence.
 
-        In the state, `here` is the current point and its `place` the vector v = (x, slacks). `forces` are the bound
-        multipliers, `weights` scale the violations to the size 1, and `penalty` is their factor in the merit function.
-        A rejected step changes the radius but not the point.
+        `state.here` is the current point, and `state.forces` are the bound multipliers. A rejected step changes only
+        the radius.
         """
         n = trees.flat_size(state.x)
         bounds = _Bounds(*self.bounds(problem, trees.flatten(state.x)))
         model = self._build_model(problem, state, bounds.distances(state.here.place), bounds.is_free)
         trial = self._try_step(problem, state, model, bounds)
         is_settled, lowers_barrier, barrier = _update_barrier(state, trial, model.scale, bounds)
-
-        # The run ends if the barrier problem is solved and the barrier cannot fall, after a step that is short and
-        # inside the radius, or whose gain is lost in rounding. A step at the radius may hide a large gradient, and a
-        # long one may land on a saddle.
-        is_short = ~trial.on_boundary & (
-            jnp.linalg.norm(trial.change) <= SHORT_RELATIVE_STEP * jnp.linalg.norm(trial.point.place)
-        )
-        would_end = is_settled & ~lowers_barrier & (trial.is_unmeasurable | is_short)
+        would_end = _is_last_step(trial, is_settled, lowers_barrier)
 
         point, multipliers, bound_multipliers = select_tree(
             trial.is_accepted,
@@ -315,28 +310,19 @@ class InteriorPoint(Solver):
             (state.here, state.multipliers, state.forces),
         )
 
-        # A penalty or weights that were measured at a far start make real progress look like rounding errors. So before
-        # the run ends they are measured again, and if they were far off it goes on with the new ones.
+        # Before the run ends, the scaling of the merit function is measured again. If it was far off, the run goes on.
         weights = _violation_weights(
             problem, point.place[:n], _constraint_values(problem, point), point.jacobian[:, :n]
         )
         lagrangian_scale = _value_scale(state) + jnp.linalg.norm(multipliers / weights)
-        has_stale_penalty = (lagrangian_scale > 0) & (state.penalty > _MAX_SCALING_ERROR * lagrangian_scale)
-        has_stale_weights = jnp.any(weights > _MAX_SCALING_ERROR * state.weights)
-        renews = would_end & (has_stale_penalty | has_stale_weights) & (state.renewals < _MAX_RESCALINGS)
-        done = would_end & ~renews
+        rescales = would_end & _has_stale_scaling(state, weights, lagrangian_scale) & (state.renewals < _MAX_RESCALINGS)
+        done = would_end & ~rescales
 
-        # With a collapsed radius, steps predict only rounding errors, whatever the gradient is. If the point is not
-        # stationary, the final radius is set to exactly 0 to report that the method has given up.
-        dual_residual = (
-            jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0) / model.scale
-        )
-        is_stuck = trial.on_boundary & ~_is_stationary(
-            dual_residual, model.scale, _value_scale(state), lagrangian_scale
-        )
-        final_radius = jnp.where(is_stuck, 0, jnp.maximum(trial.radius, jnp.finfo(trial.radius.dtype).tiny))
+        dual_residual = jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0)
+        is_stationary = _is_stationary(dual_residual / model.scale, model.scale, _value_scale(state), lagrangian_scale)
+        final_radius = _choose_final_radius(trial, is_stationary)
 
-        state = dataclasses.replace(
+        new_state = dataclasses.replace(
             state,
             calls=state.calls + Calls(gradient=1, constraint=3, hvp=n, value=2),
             here=point,
@@ -344,19 +330,21 @@ class InteriorPoint(Solver):
             forces=bound_multipliers,
             radius=jnp.where(done, final_radius, trial.radius),
             barrier=barrier,
-            penalty=jnp.where(lowers_barrier | renews, 0, trial.penalty),
+            penalty=jnp.where(lowers_barrier | rescales, 0, trial.penalty),
             weights=jnp.where(would_end, weights, state.weights),
-            renewals=state.renewals + renews,
+            renewals=state.renewals + rescales,
             done=done,
         )
-        return self._with_metrics(problem, state)
+        return self._with_metrics(problem, new_state)
 
     def _try_step(
         self, problem: Constrained, state: InteriorPointState, model: BarrierModel, bounds: _Bounds
     ) -> _Trial:
-        """Compute a step, test it by the merit φ + ν‖h‖ (barrier function and violation), and choose a radius."""
+        """Compute a trust-region step, accept or reject it by a merit function, and choose the next radius.
+
+        The merit function is the barrier function plus `penalty` times the norm of the constraints' violation.
+        """
         point = state.here
-        n = trees.flat_size(state.x)
 
         # Shorten the step so that it does not quite reach the bounds.
         step = _composite_step(model, state.radius)
@@ -366,31 +354,14 @@ class InteriorPoint(Solver):
         fraction = _fraction_to_boundary(distances, change, margin)
         slope, penalty, predicted = _predict_merit_reduction(model, step, fraction, state.penalty, _value_scale(state))
 
-        def merit(v: Array, value: Array, violation: Array) -> Array:
-            distances = bounds.distances(v)
-            logarithms = jnp.where(jnp.isfinite(distances), jnp.log(distances), 0)
-            return value - state.barrier * jnp.sum(logarithms) + penalty * jnp.linalg.norm(violation)
-
-        def evaluate_merit(v: Array) -> tuple[Array, Array]:
-            """Return the merit at v, and the weighted violation there."""
-            value = jnp.asarray(problem.value(trees.unflatten(v[:n], state.x)), v.dtype)
-            violation = problem.violation(v, state.x) * state.weights
-            return merit(v, value, violation), violation
-
-        # If the step gains much less than predicted, try a second-order correction for the constraints' curvature.
-        current_merit = merit(point.place, point.value, model.violation)
+        # Evaluate the end of the step, where a second-order correction may help.
+        merit = _MeritFunction(problem, state, bounds, penalty)
+        current_merit = merit.combine(point.place, point.value, model.violation)
         plain_v = point.place + fraction * change
-        plain_merit, violation = evaluate_merit(plain_v)
-        corrected_v = plain_v - step.pseudoinverse @ violation / model.scale
-        corrected_merit, _ = evaluate_merit(corrected_v)
-        is_poor = ~((current_merit - plain_merit) >= 0.25 * predicted)
-        uses_correction = is_poor & (corrected_merit < jnp.where(jnp.isfinite(plain_merit), plain_merit, jnp.inf))
-        new_v = jnp.where(uses_correction, corrected_v, plain_v)
-        new_merit = jnp.where(uses_correction, corrected_merit, plain_merit)
+        new_v, new_merit = _correct_poor_step(merit, plain_v, step.pseudoinverse, model.scale, current_merit, predicted)
 
-        # Accept or reject it. The weighted violations have size 1, so their errors count by the penalty.
-        eps = jnp.finfo(point.place.dtype).eps
-        merit_error = 10 * eps * (_value_scale(state) + state.barrier * bounds.is_free.size + penalty)
+        # Compare the actual reduction of the merit with the predicted reduction.
+        merit_error = merit.rounding_error()
         is_unmeasurable = ~(predicted > merit_error)
         ratio = jnp.where(is_unmeasurable, 1, (current_merit - new_merit) / predicted)
         new_point = self._evaluate(problem, new_v, state.x)
@@ -400,12 +371,14 @@ class InteriorPoint(Solver):
         )
         is_accepted = has_derivatives & is_better
 
+        # For the next radius, a rejected step counts with the ratio −1.
         length = fraction * jnp.linalg.norm(step.change)
-        ratio = jnp.where(is_accepted, ratio, -1)
-        radius = next_radius(step.radius, length, step.on_boundary, ratio, fraction * slope, new_merit - current_merit)
-        new_distances = bounds.distances(new_v)
+        counted_ratio = jnp.where(is_accepted, ratio, -1)
+        radius = next_radius(
+            step.radius, length, step.on_boundary, counted_ratio, fraction * slope, new_merit - current_merit
+        )
         bound_multipliers = _next_bound_multipliers(
-            state.forces, state.barrier, distances, new_distances, change, margin
+            state.forces, state.barrier, distances, bounds.distances(new_v), change, margin
         )
         return _Trial(
             point=new_point,
@@ -425,58 +398,153 @@ class InteriorPoint(Solver):
     ) -> BarrierModel:
         """Build the quadratic model of the barrier problem at the current point, scaled to curvatures of about 1.
 
-        The coordinates are v = (x, slacks). `distances` has a row for their lower and one for their upper bounds, as
-        have the bound multipliers `state.forces`. `is_free` marks the coordinates that are not fixed. The constraints
-        are scaled by `state.weights`.
+        **Arguments:**
+        - `distances`: two rows with the distances of v = (x, slacks) to its lower and to its upper bounds.
+        - `is_free`: the mask of the coordinates of v that are not fixed.
         """
         point = state.here
-        eps = jnp.finfo(point.place.dtype).eps
+        bound_multipliers = state.forces
         gradient = point.gradient - state.barrier / distances[0] + state.barrier / distances[1]
-        hessian = problem.lagrangian_hessian(state.x, state.multipliers).astype(gradient.dtype)
-        hessian = jnp.pad(hessian, (0, gradient.size - len(hessian)))  # the slacks have no curvature of their own
-        barrier_curvature = jnp.sum(state.forces / distances, axis=0)  # in its primal-dual form
-        hessian = hessian + jnp.diag(barrier_curvature)
 
-        # A coordinate without curvature is expected to move by its own size at most.
+        # The Lagrangian is linear in the slacks. The barrier term adds its curvature in primal-dual form.
+        x_hessian = problem.lagrangian_hessian(state.x, state.multipliers).astype(gradient.dtype)
+        num_slacks = gradient.size - len(x_hessian)
+        hessian = jnp.pad(x_hessian, (0, num_slacks)) + jnp.diag(jnp.sum(bound_multipliers / distances, axis=0))
+
         sizes = _coordinate_sizes(problem, point.place, state.weights)
-        curvature = jnp.maximum(jnp.abs(jnp.diagonal(hessian)), jnp.abs(gradient) / sizes)
-        scale = jnp.sqrt(jnp.maximum(curvature, eps * jnp.max(curvature)))
-        scale = jnp.where(is_free & (scale > 0), scale, 1)
+        scale = _choose_model_scale(hessian, gradient, sizes, is_free, jnp.finfo(point.place.dtype).eps)
 
         # A fixed coordinate gets unit curvature and no derivatives, so that no step moves it.
-        hessian = jnp.where(jnp.outer(is_free, is_free), hessian / jnp.outer(scale, scale), jnp.eye(scale.size))
-        gradient = jnp.where(is_free, gradient / scale, 0)
-        jacobian = jnp.where(is_free, point.jacobian / scale, 0) * state.weights[:, None]
-        size = jnp.maximum(jnp.linalg.norm(scale * sizes), jnp.linalg.norm(gradient))
-        return BarrierModel(hessian, jacobian, gradient, state.weights * point.violation, scale, size)
+        scaled_hessian = jnp.where(jnp.outer(is_free, is_free), hessian / jnp.outer(scale, scale), jnp.eye(scale.size))
+        scaled_gradient = jnp.where(is_free, gradient / scale, 0)
+        scaled_jacobian = jnp.where(is_free, point.jacobian / scale, 0) * state.weights[:, None]
+        scaled_point_norm = jnp.maximum(jnp.linalg.norm(scale * sizes), jnp.linalg.norm(scaled_gradient))
+        return BarrierModel(
+            hessian=scaled_hessian,
+            jacobian=scaled_jacobian,
+            gradient=scaled_gradient,
+            violation=state.weights * point.violation,
+            scale=scale,
+            scaled_point_norm=scaled_point_norm,
+        )
+
+
+def _choose_model_scale(
+    hessian: Array, gradient: Array, sizes: Array, is_free: Array, eps: float | np.floating
+) -> Array:
+    """Return the square root of each coordinate's curvature, or 1 for a coordinate that is fixed.
+
+    A small curvature is raised so that a Newton step would move the coordinate by at most its entry of `sizes`.
+    """
+    curvature = jnp.maximum(jnp.abs(jnp.diagonal(hessian)), jnp.abs(gradient) / sizes)
+    scale = jnp.sqrt(jnp.maximum(curvature, eps * jnp.max(curvature)))
+    return jnp.where(is_free & (scale > 0), scale, 1)
+
+
+class _MeritFunction(NamedTuple):
+    """The merit function f(x) − μ Σ log(distance to a bound) + penalty · ‖weighted violation‖ of one iteration."""
+
+    problem: Constrained
+    state: InteriorPointState
+    bounds: _Bounds
+    penalty: Array
+
+    def combine(self, v: Array, value: Array, violation: Array) -> Array:
+        """Return the merit at v = (x, slacks), from the objective's value and the weighted violation there."""
+        distances = self.bounds.distances(v)
+        logarithms = jnp.where(jnp.isfinite(distances), jnp.log(distances), 0)
+        return value - self.state.barrier * jnp.sum(logarithms) + self.penalty * jnp.linalg.norm(violation)
+
+    def evaluate(self, v: Array) -> tuple[Array, Array]:
+        """Return the merit at v = (x, slacks), and the weighted violation there."""
+        template = self.state.x
+        x = trees.unflatten(v[: trees.flat_size(template)], template)
+        value = jnp.asarray(self.problem.value(x), v.dtype)
+        violation = self.problem.violation(v, template) * self.state.weights
+        return self.combine(v, value, violation), violation
+
+    def rounding_error(self) -> Array:
+        """Estimate the merit's rounding error from the sizes of its three terms. Weighted constraints have size 1."""
+        eps = jnp.finfo(self.state.here.place.dtype).eps
+        return 10 * eps * (_value_scale(self.state) + self.state.barrier * self.bounds.is_free.size + self.penalty)
+
+
+def _correct_poor_step(
+    merit: _MeritFunction, v: Array, pseudoinverse: Array, scale: Array, current_merit: Array, predicted: Array
+) -> tuple[Array, Array]:
+    """Apply a second-order correction to the trial point `v`, if the merit falls much less than `predicted`.
+
+    The correction moves back toward the curved constraints. It uses the `pseudoinverse` of the constraints' Jacobian
+    in the variables times `scale`, and is kept only if it lowers the merit.
+
+    Return the chosen point and its merit.
+    """
+    plain_merit, violation = merit.evaluate(v)
+    corrected_v = v - pseudoinverse @ violation / scale
+    corrected_merit, _ = merit.evaluate(corrected_v)
+
+    is_good = (current_merit - plain_merit) >= 0.25 * predicted
+    uses_correction = ~is_good & (corrected_merit < jnp.where(jnp.isfinite(plain_merit), plain_merit, jnp.inf))
+    return jnp.where(uses_correction, corrected_v, v), jnp.where(uses_correction, corrected_merit, plain_merit)
+
+
+def _is_last_step(trial: _Trial, is_settled: Array, lowers_barrier: Array) -> Array:
+    """Return whether a trial step solves the last barrier problem, and is short or gains only rounding errors.
+
+    A step at the radius may hide a large gradient, and a long step may land on a saddle.
+    """
+    is_short = ~trial.on_boundary & (
+        jnp.linalg.norm(trial.change) <= SHORT_RELATIVE_STEP * jnp.linalg.norm(trial.point.place)
+    )
+    return is_settled & ~lowers_barrier & (trial.is_unmeasurable | is_short)
+
+
+def _has_stale_scaling(state: InteriorPointState, new_weights: Array, lagrangian_scale: Array) -> Array:
+    """Return whether the state's penalty or its weights of the violations are far from newly measured values.
+
+    A scaling that was measured at a distant start makes real progress look like rounding errors.
+    """
+    has_stale_penalty = (lagrangian_scale > 0) & (state.penalty > _MAX_SCALING_ERROR * lagrangian_scale)
+    has_stale_weights = jnp.any(new_weights > _MAX_SCALING_ERROR * state.weights)
+    return has_stale_penalty | has_stale_weights
+
+
+def _choose_final_radius(trial: _Trial, is_stationary: Array) -> Array:
+    """Return the radius with which a run ends. It is exactly 0 if the method has given up, and otherwise positive.
+
+    The method has given up if the radius has collapsed at a point that is not stationary.
+    """
+    is_stuck = trial.on_boundary & ~is_stationary
+    return jnp.where(is_stuck, 0, jnp.maximum(trial.radius, jnp.finfo(trial.radius.dtype).tiny))
 
 
 def _choose_first_barrier(
     problem: Constrained, point: Point, multipliers: Array, lower: Array, upper: Array, sizes: Array
 ) -> tuple[Array, Array]:
-    """Return the first barrier parameter μ, and the bound multipliers μ / distance that go with it.
+    """Choose the first barrier parameter μ and the first bound multipliers.
 
-    μ is a tenth of the Lagrangian's mean change on the way from the point to a bound, to first order, and 0 without
-    bounds. `point.place` is v = (x, slacks), with the bounds `lower` and `upper` and the typical magnitudes `sizes`.
-    The multipliers have a row for the lower and one for the upper bounds.
+    μ is a tenth of the mean of |derivative of the Lagrangian| · distance over all bounds, and is 0 without bounds.
+    `lower`, `upper` and `sizes` are the bounds and the typical magnitudes of v = (x, slacks).
+
+    Return μ and the multipliers μ / distance, with one row for the lower bounds and one row for the upper bounds.
     """
-    distances = jnp.stack([point.place - lower, upper - point.place])
-    free = lower < upper
-    has_bound = jnp.isfinite(distances) & free
-    derivatives = jnp.abs(point.gradient + multipliers @ point.jacobian)
+    v = point.place
+    distances = jnp.stack([v - lower, upper - v])
+    is_free = lower < upper
+    has_bound = jnp.isfinite(distances) & is_free
+    derivative_sizes = jnp.abs(point.gradient + multipliers @ point.jacobian)
+    total_change = jnp.sum(jnp.where(has_bound, derivative_sizes * distances, 0))
 
-    total_change = jnp.sum(jnp.where(has_bound, derivatives * distances, 0))
-
-    # A curved inequality, such as a ball, also limits the coordinates without bounds. They count with their sizes.
+    # An inequality, such as a ball, also limits the coordinates without bounds. Their sizes serve as distances.
     if problem.inequalities:
-        is_unbounded = free & ~jnp.any(has_bound, axis=0)
-        total_change += jnp.sum(jnp.where(is_unbounded, derivatives * sizes, 0))
+        is_unbounded = is_free & ~jnp.any(has_bound, axis=0)
+        total_change += jnp.sum(jnp.where(is_unbounded, derivative_sizes * sizes, 0))
 
     num_bounds = jnp.maximum(jnp.sum(has_bound), 1)
-    eps = jnp.finfo(point.place.dtype).eps
+    eps = jnp.finfo(v.dtype).eps
     min_barrier = eps**0.5 * jnp.maximum(jnp.abs(point.value), eps)
-    barrier = jnp.maximum(0.1 * total_change / num_bounds, min_barrier)
-    barrier = jnp.where(jnp.any(has_bound), barrier, 0)
+    positive_barrier = jnp.maximum(0.1 * total_change / num_bounds, min_barrier)
+    barrier = jnp.where(jnp.any(has_bound), positive_barrier, 0)
     return barrier, jnp.where(has_bound, barrier / distances, 0)
 
 
@@ -494,34 +562,36 @@ def _barrier_progress(state: InteriorPointState) -> Array:
 def _update_barrier(
     state: InteriorPointState, trial: _Trial, scale: Array, bounds: _Bounds
 ) -> tuple[Array, Array, Array]:
-    """Lower the barrier parameter μ if the trial point solves its problem, or if steps gain only rounding errors.
+    """Lower the barrier parameter μ if the current barrier problem is settled.
 
-    Return three arrays: whether either holds (the problem is settled), whether μ is lowered, and its new value. It is
-    not lowered once it has reached its minimum. `scale` holds the square roots of the model's curvatures, and
-    `trial.point.place` is v = (x, slacks).
+    The problem is settled if the trial point solves it, or if steps gain only rounding errors. `scale` holds the square
+    roots of the model's curvatures.
+
+    Return whether the problem is settled, whether μ is lowered, and the new μ.
     """
     barrier = state.barrier
     distances = bounds.distances(trial.point.place)
     has_bound = jnp.isfinite(distances)
     num_bounds = jnp.sum(has_bound)
 
-    # What can still be gained must be below the barrier's own effect. And for each bound multiplier z, the product z ·
-    # distance must be near μ.
+    # The remaining gain must be less than the effect of the barrier on the value, which is about μ for each bound.
     dual_residual = _dual_residual(trial.point, trial.multipliers, trial.bound_multipliers) / scale
-    remaining_gain = jnp.sum(jnp.where(bounds.is_free, dual_residual, 0) ** 2) / 2
-    remaining_gain += trial.penalty * jnp.linalg.norm(trial.point.violation * state.weights)
-    has_small_gain = remaining_gain <= jnp.maximum(barrier * num_bounds, trial.merit_error)
-    complementarity = trial.bound_multipliers * jnp.where(has_bound, distances, 0) - barrier
-    is_centered = jnp.max(jnp.where(has_bound, jnp.abs(complementarity), 0)) <= _COMPLEMENTARITY_FACTOR * barrier
+    gain_by_descent = jnp.sum(jnp.where(bounds.is_free, dual_residual, 0) ** 2) / 2
+    gain_by_feasibility = trial.penalty * jnp.linalg.norm(trial.point.violation * state.weights)
+    has_small_gain = gain_by_descent + gain_by_feasibility <= jnp.maximum(barrier * num_bounds, trial.merit_error)
+
+    # For each bound, the product multiplier · distance must be near μ.
+    centering_error = trial.bound_multipliers * jnp.where(has_bound, distances, 0) - barrier
+    is_centered = jnp.max(jnp.where(has_bound, jnp.abs(centering_error), 0)) <= _COMPLEMENTARITY_FACTOR * barrier
     is_settled = (trial.is_accepted & has_small_gain & is_centered) | trial.is_unmeasurable
 
-    # The smallest μ changes the value by only a rounding error. On the way there, μ falls ever faster.
+    # μ falls ever faster, until it changes the value by only a rounding error.
     eps = jnp.finfo(trial.point.place.dtype).eps
     value_error = 10 * eps * jnp.maximum(_value_scale(state), eps * jnp.abs(state.first_value))
     min_barrier = value_error / jnp.maximum(num_bounds, 1)
     is_lowered = is_settled & (barrier > min_barrier)
-    lower_barrier = jnp.maximum(jnp.minimum(_BARRIER_FACTOR, _barrier_progress(state)) * barrier, min_barrier)
-    return is_settled, is_lowered, jnp.where(is_lowered, lower_barrier, barrier)
+    smaller_barrier = jnp.maximum(jnp.minimum(_BARRIER_FACTOR, _barrier_progress(state)) * barrier, min_barrier)
+    return is_settled, is_lowered, jnp.where(is_lowered, smaller_barrier, barrier)
 
 
 def _fraction_to_boundary(distances: Array, change: Array, margin: Array) -> Array:
@@ -534,10 +604,10 @@ def _fraction_to_boundary(distances: Array, change: Array, margin: Array) -> Arr
 def _predict_merit_reduction(
     model: BarrierModel, step: CompositeStep, fraction: Array, penalty: Array, value_scale: Array
 ) -> _Prediction:
-    """Predict the reduction of the merit φ + ν‖h‖ for a fraction of a step.
+    """Predict by how much a `fraction` of a step lowers the merit function, and choose the merit's penalty.
 
-    The penalty ν is raised until a step toward the constraints counts as progress. If it is still 0, it becomes the
-    size of the objective, `value_scale`.
+    The merit function is the barrier function plus `penalty` times the norm of the violation. `value_scale` is the
+    typical magnitude of the objective.
     """
     slope = jnp.vdot(model.gradient, step.change)
     curvature = jnp.vdot(step.change, model.hessian @ step.change)
@@ -545,11 +615,15 @@ def _predict_merit_reduction(
     remaining_violation = jnp.linalg.norm(model.violation + fraction * model.jacobian @ step.change)
     violation_reduction = jnp.linalg.norm(model.violation) - remaining_violation
 
+    # Raise the penalty until a reduction of the violation outweighs a rise of the value, with a margin.
     usable_reduction = (1 - _PENALTY_MARGIN) * jnp.where(violation_reduction > 0, violation_reduction, jnp.inf)
     min_penalty = -value_reduction / usable_reduction
-    penalty = jnp.where(min_penalty > penalty, 2 * min_penalty, penalty)
-    penalty = jnp.where(penalty > 0, penalty, jnp.where(value_scale > 0, value_scale, 1))
-    return _Prediction(slope, penalty, value_reduction + penalty * violation_reduction)
+    raised_penalty = jnp.where(min_penalty > penalty, 2 * min_penalty, penalty)
+
+    # A penalty that is still 0 is replaced by the objective's magnitude.
+    new_penalty = jnp.where(raised_penalty > 0, raised_penalty, jnp.where(value_scale > 0, value_scale, 1))
+    merit_reduction = value_reduction + new_penalty * violation_reduction
+    return _Prediction(directional_derivative=slope, penalty=new_penalty, reduction=merit_reduction)
 
 
 def _dual_residual(point: Point, multipliers: Array, bound_multipliers: Array) -> Array:
@@ -607,75 +681,103 @@ def _move_strictly_inside(v: Array, lower: Array, upper: Array, sizes: Array) ->
 
 
 def _composite_step(model: BarrierModel, radius: Array) -> CompositeStep:
-    """Return the step that removes the linearized violation and minimizes the quadratic model, within the `radius`.
+    """Return the step that minimizes the quadratic model subject to the linearized constraints, within the `radius`.
 
-    Where the model is convex along the constraints, this is Newton's step of the KKT system, cut off at the radius. Two
-    Cholesky factorizations give it: of M = H + JᵀJ, and of the Schur complement J M⁻¹ Jᵀ. If one fails, Byrd and
-    Omojokun's step is taken instead. `rarely` computes that only for the members of a batch that need it.
+    Usually this is Newton's step of the KKT system, cut off at the radius. With the Hessian H and the Jacobian J, that
+    step needs the Cholesky factors of M = H + JᵀJ and of the Schur complement S = J M⁻¹ Jᵀ. If a factorization fails,
+    Byrd and Omojokun's step is taken instead.
     """
     hessian, jacobian, gradient, violation, _, _ = model
 
-    # Adding JᵀJ to H can make it positive definite, and only shifts the multipliers by the violation.
+    # Adding JᵀJ to H can make H positive definite, and only shifts the multipliers by the violation.
     factor = jax.scipy.linalg.cho_factor(hessian + jacobian.T @ jacobian, lower=True)
     solutions = jax.scipy.linalg.cho_solve(factor, jnp.concatenate([jacobian.T, gradient[:, None]], axis=1))
-    solved_normals, solved_gradient = solutions[:, :-1], solutions[:, -1]  # M⁻¹Jᵀ and M⁻¹g
+    solved_normals, solved_gradient = solutions[:, :-1], solutions[:, -1]  # M⁻¹Jᵀ and M⁻¹ gradient
+
     schur_factor = jax.scipy.linalg.cho_factor(jacobian @ solved_normals, lower=True)
     shifted_multipliers = jax.scipy.linalg.cho_solve(schur_factor, violation - jacobian @ solved_gradient)
-    change = -solved_gradient - solved_normals @ shifted_multipliers
-    pseudoinverse = jax.scipy.linalg.cho_solve(schur_factor, solved_normals.T).T  # M⁻¹Jᵀ (J M⁻¹ Jᵀ)⁻¹, for corrections
+    full_change = -solved_gradient - solved_normals @ shifted_multipliers
+    pseudoinverse = jax.scipy.linalg.cho_solve(schur_factor, solved_normals.T).T  # M⁻¹JᵀS⁻¹
 
-    length = jnp.linalg.norm(change)
-    change = change * jnp.minimum(1, radius / jnp.where(length > 0, length, 1))
+    length = jnp.linalg.norm(full_change)
     newton_step = CompositeStep(
-        change, shifted_multipliers - violation, pseudoinverse, radius, on_boundary=length > radius
+        change=full_change * jnp.minimum(1, radius / jnp.where(length > 0, length, 1)),
+        multipliers=shifted_multipliers - violation,
+        pseudoinverse=pseudoinverse,
+        radius=radius,
+        on_boundary=length > radius,
     )
 
-    # A failed factorization gives NaN. Without curvature, rounding errors may pass for a factor.
+    # A failed factorization gives NaN. If H is 0, rounding errors alone may let a factorization succeed.
     has_factors = jnp.isfinite(length) & jnp.all(jnp.isfinite(pseudoinverse)) & jnp.any(hessian != 0)
+
+    # `rarely` is a `cond` that computes the fallback only for the members of a batch that need it.
     return rarely(~has_factors, _byrd_omojokun_step, newton_step, model, radius)
 
 
 def _byrd_omojokun_step(model: BarrierModel, radius: Array) -> CompositeStep:
-    """Return Byrd and Omojokun's trust-region step, which needs neither a convex model nor independent constraints.
+    """Return Byrd and Omojokun's trust-region step, which allows for a nonconvex model and dependent constraints.
 
-    It is the sum of a normal step toward the linearized constraints, within a fraction of the `radius`, and a
-    tangential step that minimizes the quadratic model along them, within the rest. An infinite radius is replaced by
-    the size of the point.
+    The step has two parts. A normal step moves toward the linearized constraints, within a fraction of the `radius`. A
+    tangential step then minimizes the quadratic model along the constraints, within the rest of the radius.
     """
-    hessian, jacobian, gradient, violation, _, size = model
-    n = gradient.size
-    eps = jnp.finfo(gradient.dtype).eps
-    radius = jnp.where(jnp.isfinite(radius), radius, size)
+    finite_radius = jnp.where(jnp.isfinite(radius), radius, model.scaled_point_norm)
+    pseudoinverse, normal_basis = _invert_by_truncated_svd(model.jacobian, jnp.finfo(model.gradient.dtype).eps)
 
-    # The truncated SVD allows for constraints that depend on each other.
-    left, singular_values, right = jnp.linalg.svd(jacobian, full_matrices=False)
-    cutoff = n * eps * singular_values[0] if singular_values.size else 0
+    full_normal_step = -pseudoinverse @ model.violation
+    full_length = jnp.linalg.norm(full_normal_step)
+    fraction = jnp.minimum(1, _NORMAL_FRACTION * finite_radius / jnp.where(full_length > 0, full_length, 1))
+    normal_step = full_normal_step * fraction
+
+    tangential_step, shift = _solve_tangential_subproblem(model, normal_basis, normal_step, finite_radius)
+    change = normal_step + tangential_step
+
+    # The multipliers are the least-squares estimate at the end of the step.
+    multipliers = -pseudoinverse.T @ (model.gradient + model.hessian @ change)
+    on_boundary = (shift > 0) | (full_length > _NORMAL_FRACTION * finite_radius)
+    return CompositeStep(change, multipliers, pseudoinverse, finite_radius, on_boundary)
+
+
+def _invert_by_truncated_svd(matrix: Array, eps: float | np.floating) -> tuple[Array, Array]:
+    """Return the pseudoinverse of a matrix, and an orthonormal basis of its row space.
+
+    Singular values at the level of rounding errors count as 0. The basis has a row of zeros for each of them.
+    """
+    _, num_columns = matrix.shape
+    left_vectors, singular_values, right_vectors = jnp.linalg.svd(matrix, full_matrices=False)
+    cutoff = num_columns * eps * singular_values[0] if singular_values.size else 0
     is_nonzero = singular_values > cutoff
-    right = jnp.where(is_nonzero[:, None], right, 0)
+    row_basis = jnp.where(is_nonzero[:, None], right_vectors, 0)
     inverse_values = jnp.where(is_nonzero, 1 / jnp.where(is_nonzero, singular_values, 1), 0)
-    pseudoinverse = (right.T * inverse_values) @ left.T
+    return (row_basis.T * inverse_values) @ left_vectors.T, row_basis
 
-    normal_step = -pseudoinverse @ violation
-    normal_length = jnp.linalg.norm(normal_step)
-    normal_step *= jnp.minimum(1, _NORMAL_FRACTION * radius / jnp.where(normal_length > 0, normal_length, 1))
 
-    # Solve the trust-region subproblem in the tangent space. The normal space gets a large curvature and no gradient.
-    onto_normals = right.T @ right
+def _solve_tangential_subproblem(
+    model: BarrierModel, normal_basis: Array, normal_step: Array, radius: Array
+) -> tuple[Array, Array]:
+    """Minimize the quadratic model along the constraints, from the end of the normal step and within the radius.
+
+    The orthonormal rows of `normal_basis` span the normals of the constraints.
+
+    Return the tangential step, and the shift of the Hessian, which is positive if the radius limits the step.
+    """
+    hessian, gradient = model.hessian, model.gradient
+    n = gradient.size
+    onto_normals = normal_basis.T @ normal_basis
     onto_tangents = jnp.eye(n, dtype=gradient.dtype) - onto_normals
+
+    # The normal space gets a large curvature and no gradient, so that the step has no normal component.
     reduced_hessian = onto_tangents @ hessian @ onto_tangents + jnp.max(jnp.abs(hessian)) * onto_normals
-    eigenvalues, vectors = jnp.linalg.eigh(reduced_hessian)
-    eigenvalue_error = n * eps * jnp.max(jnp.abs(eigenvalues))
-    reduced_gradient = vectors.T @ (onto_tangents @ (gradient + hessian @ normal_step))
+    eigenvalues, eigenvectors = jnp.linalg.eigh(reduced_hessian)
+    eigenvalue_error = n * jnp.finfo(gradient.dtype).eps * jnp.max(jnp.abs(eigenvalues))
+
+    # Solve the trust-region subproblem in the eigenbasis.
+    reduced_gradient = eigenvectors.T @ (onto_tangents @ (gradient + hessian @ normal_step))
     remaining_radius = jnp.sqrt(radius**2 - jnp.sum(normal_step**2))
+    coordinates, shift = boundary_step(eigenvalues, reduced_gradient, remaining_radius, eigenvalue_error)
 
-    # `boundary_step` works in the eigenbasis. Its `shift` of the Hessian is positive if the radius limits the step.
-    tangential_step, shift = boundary_step(eigenvalues, reduced_gradient, remaining_radius, eigenvalue_error)
-
-    is_constant = (eigenvalue_error == 0) & jnp.all(reduced_gradient == 0)  # then only the constraints count
-    tangential_step = jnp.where(is_constant, 0, tangential_step)
+    # A constant model needs no tangential step.
+    is_constant = (eigenvalue_error == 0) & jnp.all(reduced_gradient == 0)
+    coordinates = jnp.where(is_constant, 0, coordinates)
     shift = jnp.where(is_constant, 0, shift)
-
-    change = normal_step + onto_tangents @ (vectors @ tangential_step)
-    multipliers = -pseudoinverse.T @ (gradient + hessian @ change)  # by least squares, at the step's end
-    on_boundary = (shift > 0) | (normal_length > _NORMAL_FRACTION * radius)
-    return CompositeStep(change, multipliers, pseudoinverse, radius, on_boundary)
+    return onto_tangents @ (eigenvectors @ coordinates), shift

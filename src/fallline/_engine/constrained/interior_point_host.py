@@ -32,8 +32,8 @@ def _compiled_step(problem: Problem, x: PyTree, method: InteriorPoint, state: In
 def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     """Run the compiled interior-point method one step at a time, from `x` or from the monitor's checkpoint.
 
-    The `monitor` records each iterate, and ends the run. Nothing is returned, not even multipliers: the point stays off
-    its bounds, so they would not show the active set.
+    The `monitor` records each iterate, and ends the run. No multipliers are returned, because the iterates stay off
+    their bounds and so the multipliers would not show the active set.
     """
     prepared = problem.traced()
     assert prepared is not None
@@ -41,27 +41,31 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
     start = problem.tree(x)
     state = jax.device_get(_compiled_init(prepared.problem, start, method))
 
-    def report(previous_calls: dict[str, int]) -> bool:
-        """Count the new calls and record the state. Return whether the monitor ends the run."""
-        problem.objective.calls.update(state.calls.as_dict())
-        problem.objective.calls.subtract(previous_calls)
-        point = problem.form.flatten(state.x).astype(np.float64)
-        scalars = {name: getattr(state, name) for name in _RECORDED_SCALARS}
-        return monitor(point, state.value, state.stationarity, state.infeasibility, done=state.done, **scalars)
-
     def restart_state() -> dict[str, np.ndarray]:
         """Return the state's arrays for a checkpoint, named by their positions in its pytree."""
         return {str(index): leaf for index, leaf in enumerate(jax.tree.leaves(state))}
 
-    # Report the start, or fill the structure of the initial state with the checkpoint's arrays.
     if monitor.restart_state is None:
-        report({})
+        _report_state(problem, monitor, state, previous_calls={})
     else:
+        # Fill the structure of the initial state with the checkpoint's arrays.
         structure = jax.tree.structure(state)
         state = structure.unflatten([monitor.restart_state[str(index)] for index in range(structure.num_leaves)])
 
-    while not monitor.has_ended:  # at its step limit at the latest
+    while not monitor.has_ended:
         previous_calls = state.calls.as_dict()
         state = jax.device_get(_compiled_step(prepared.problem, start, method, state))
-        if not report(previous_calls):
-            monitor.mark_restart_point(restart_state)  # offers a checkpoint
+        has_ended = _report_state(problem, monitor, state, previous_calls)
+        if not has_ended:
+            monitor.mark_restart_point(restart_state)
+
+
+def _report_state(
+    problem: HostProblem, monitor: IterationMonitor, state: InteriorPointState, previous_calls: dict[str, int]
+) -> bool:
+    """Count the calls since `previous_calls`, record the state, and return whether the monitor ends the run."""
+    problem.objective.calls.update(state.calls.as_dict())
+    problem.objective.calls.subtract(previous_calls)
+    point = problem.form.flatten(state.x).astype(np.float64)
+    scalars = {name: getattr(state, name) for name in _RECORDED_SCALARS}
+    return monitor(point, state.value, state.stationarity, state.infeasibility, done=state.done, **scalars)

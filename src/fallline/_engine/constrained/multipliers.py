@@ -25,9 +25,11 @@ def move_onto_nearby_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
 def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) -> np.ndarray:
     """Return the constraints' multipliers, of the right signs, that minimize the gradient of the Lagrangian at `x`.
 
-    They are the multipliers of the projection of −∇f onto the linearized feasible cone: min ½‖d + ∇f‖² over the
-    directions d that keep the bounds, and the constraints that are active within `tolerance`. The barrier method solves
-    this at any size, also where constraints repeat each other. Inactive constraints get 0.
+    They are the multipliers of the projection of −∇f onto the cone of feasible directions d:
+
+        min ½‖d + ∇f‖², subject to the active bounds and the linearized active constraints.
+
+    A constraint is active if it is within `tolerance` of a limit. An inactive constraint gets the multiplier 0.
     """
     constraints = problem.constraints
     assert constraints is not None
@@ -37,44 +39,61 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     multipliers = np.zeros(len(is_active))
 
     # Each entry of d is relative to the size of its variable.
-    gradient = np.nan_to_num(problem.objective.gradient(x) * variable_sizes_of(x), posinf=0, neginf=0)
-    normals = scaled(submatrix(jacobian, is_active, None), None, variable_sizes_of(x))
+    sizes = variable_sizes_of(x)
+    gradient = np.nan_to_num(problem.objective.gradient(x) * sizes, posinf=0, neginf=0)
+    normals = scaled(submatrix(jacobian, is_active, None), right=sizes)
     gradient_size = float(np.max(np.abs(gradient)))
     if not (is_active.any() and gradient_size and np.isfinite(entries(normals)).all()):
         return multipliers
 
-    # At a lower limit, d must not lower the constraint or the variable, and at an upper limit it must not raise it.
+    # d must not lower a constraint that is at its lower limit, nor raise a constraint that is at its upper limit.
     cone = Constraints(
         Linear(normals),
         least=np.where(at_lower, 0, -np.inf)[is_active],
         most=np.where(at_upper, 0, np.inf)[is_active],
         kept=np.zeros(normals.shape[0], bool),
     )
-    lower = np.where(x <= problem.lower, 0, -np.inf)
-    upper = np.where(x >= problem.upper, 0, np.inf)
-    origin = np.zeros(len(x))
-    projection = HostProblem(Scalar(_HalfSquaredDistance(-gradient / gradient_size)), lower, upper, origin, cone)
-
-    run = run_on_host("InteriorPoint", barrier_on_host, projection, origin, _MAX_STEPS, RunOptions(progress=False))
-    assert run.multipliers is not None
-    multipliers[is_active] = gradient_size * run.multipliers  # undoes the gradient's normalization
+    multipliers[is_active] = gradient_size * _find_projection_multipliers(-gradient / gradient_size, cone, problem, x)
     return multipliers
 
 
+def _find_projection_multipliers(
+    target: np.ndarray, cone: Constraints, problem: HostProblem, x: np.ndarray
+) -> np.ndarray:
+    """Project the direction `target` onto a cone by the barrier method, and return the multipliers of the `cone`.
+
+    The projection must also not point out of the `problem`'s bounds that are active at `x`.
+    """
+    origin = np.zeros(len(x))
+    projection = HostProblem(
+        objective=Scalar(_HalfSquaredDistance(target)),
+        lower=np.where(x <= problem.lower, 0, -np.inf),
+        upper=np.where(x >= problem.upper, 0, np.inf),
+        like=origin,
+        constraints=cone,
+    )
+    run = run_on_host("InteriorPoint", barrier_on_host, projection, origin, _MAX_STEPS, RunOptions(progress=False))
+    assert run.multipliers is not None
+    return run.multipliers
+
+
 def refine_multipliers(model: ActiveSetModel) -> np.ndarray | None:
-    """Return the multipliers after Newton's step; None if there is no such step, or if an inequality's changes sign."""
+    """Improve the constraints' multipliers by one Newton step on the active set.
+
+    Return None if there is no such step, or if the step changes the sign of an inequality's multiplier.
+    """
     constraints = model.problem.constraints
     assert constraints is not None
-    factor = (
-        model.factorize_shifted(model.problem.rounding)
-        if model.is_finite and model.num_free and model.num_active
-        else None
-    )
+    if not (model.is_finite and model.num_free and model.num_active):
+        return None
+    factor = model.factorize_shifted(model.problem.rounding)
     if factor is None:
         return None
-    refined = model.newton_step(factor)[1]
-    changes_sign = (constraints.least < constraints.most) & (refined * model.multipliers < 0)
-    return None if changes_sign.any() else refined
+
+    _, refined_multipliers = model.newton_step(factor)
+    is_inequality = constraints.least < constraints.most
+    changes_sign = is_inequality & (refined_multipliers * model.multipliers < 0)
+    return None if changes_sign.any() else refined_multipliers
 
 
 class _HalfSquaredDistance(Function):

@@ -51,35 +51,39 @@ class Scaling(NamedTuple):
 def choose_scaling(problem: HostProblem, x: np.ndarray) -> Scaling:
     """Choose the scaling of the variables, the objective and the constraints for a barrier run from `x`.
 
-    Each variable gets its size as its unit, at most the width of its bounds. In these units, the objective's largest
-    derivative becomes about 10, and that of each constraint about 1.
+    The unit of a variable is its size, but at most the width of its bounds. In these units, the largest derivative
+    becomes about 10 for the objective, and about 1 for each constraint.
     """
     constraints = problem.constraints
     assert constraints is not None
-    x = _move_off_bounds(problem, x)
-    sizes = np.minimum(variable_sizes_of(x), problem.upper - problem.lower)
+    start = _move_off_bounds(problem, x)
+    sizes = np.minimum(variable_sizes_of(start), problem.upper - problem.lower)
+    objective_change = _estimate_objective_change(problem, start, sizes)
 
-    value, gradient = problem.objective.first_order(x)
-    objective_change = float(np.max(np.abs(np.nan_to_num(gradient, posinf=0, neginf=0)) * sizes))
+    scaled_jacobian = scaled(constraints.function.jacobian(start), right=sizes)
+    largest_derivatives = np.nan_to_num(dense(abs(scaled_jacobian).max(axis=1)), posinf=0).ravel()
 
-    # At a stationary start, such as the unconstrained minimum, the gradient gives no scale. The value and its rise
-    # toward a pseudorandom point nearby stand in, unless a `keep_feasible` constraint forbids that point.
-    nearby = problem.inside(x + _PROBE_DISTANCE * sizes * np.cos(np.arange(len(x)) ** 2))
-    rise = problem.objective.value(nearby) - value if _meets_kept_constraints(problem, nearby) else 0.0
-    min_change = max(1e-6 * abs(value), abs(rise) if np.isfinite(rise) else 0.0) / len(x)
-    objective_change = max(objective_change, min_change) if np.isfinite(value) else 1.0
-
-    constraint_changes = abs(scaled(constraints.function.jacobian(x), None, sizes)).max(axis=1)
-    constraint_changes = np.nan_to_num(dense(constraint_changes), posinf=0).ravel()
-
-    # Scale a far violated constraint down further, so that no scaled violation starts above 100.
-    constraint_changes = np.fmax(constraint_changes, 1e-2 * np.abs(constraints.excess(x)))
-
+    # A constraint that is far from satisfied is scaled down further, so that no scaled violation starts above 100.
+    constraint_changes = np.fmax(largest_derivatives, 1e-2 * np.abs(constraints.excess(start)))
     return Scaling(
         sizes=sizes,
         objective=10 / objective_change if objective_change > 0 else 1.0,
         rows=1 / np.where(constraint_changes > 0, constraint_changes, 1),
     )
+
+
+def _estimate_objective_change(problem: HostProblem, x: np.ndarray, sizes: np.ndarray) -> float:
+    """Estimate the largest change of the objective when one variable moves from `x` by its entry of `sizes`."""
+    value, gradient = problem.objective.first_order(x)
+    linear_change = float(np.max(np.abs(np.nan_to_num(gradient, posinf=0, neginf=0)) * sizes))
+
+    # At a stationary point the gradient gives no scale. So the value itself, and its rise toward a pseudorandom point
+    # nearby, set a lower limit. A constraint with `keep_feasible` may forbid evaluating that point.
+    nearby = problem.inside(x + _PROBE_DISTANCE * sizes * np.cos(np.arange(len(x)) ** 2))
+    rise = problem.objective.value(nearby) - value if _meets_kept_constraints(problem, nearby) else 0.0
+    finite_rise = abs(rise) if np.isfinite(rise) else 0.0
+    min_change = max(1e-6 * abs(value), finite_rise) / len(x)
+    return max(linear_change, min_change) if np.isfinite(value) else 1.0
 
 
 def _meets_kept_constraints(problem: HostProblem, x: np.ndarray) -> bool:
@@ -109,28 +113,32 @@ class SlackProblem:
     """
 
     def __init__(self, problem: HostProblem, scaling: Scaling):
-        """Give each inequality of the problem a slack, and compute the bounds of the scaled variables v = (x, slacks).
+        """Give each inequality a slack variable, and compute the bounds of the scaled variables v = (x, slacks).
 
-        x is divided by `scaling.sizes`, which is 0 for a fixed variable. Each constraint, and so its slack, is
-        multiplied by its entry of `scaling.rows`. `least` and `most` are the constraints' limits.
+        x is divided by `scaling.sizes`, which is 0 for a fixed variable. Each constraint and its slack are multiplied
+        by an entry of `scaling.rows`.
         """
-        assert problem.constraints is not None
+        constraints = problem.constraints
+        assert constraints is not None
         self.problem = problem
-        self.constraints = problem.constraints
+        self.constraints = constraints
         self.scaling = scaling
         self.n = len(problem.lower)
         self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
-        self.inequality_indices = np.flatnonzero(self.constraints.least < self.constraints.most)
-        self._keep_feasible_slacks = np.flatnonzero(
-            self.constraints.kept[self.inequality_indices]
-        )  # the slacks with `keep_feasible`
 
-        lower = np.concatenate([problem.lower, self.constraints.least[self.inequality_indices]])
-        upper = np.concatenate([problem.upper, self.constraints.most[self.inequality_indices]])
+        inequalities = np.flatnonzero(constraints.least < constraints.most)
+        self.inequality_indices = inequalities
+        self._keep_feasible_slacks = np.flatnonzero(constraints.kept[inequalities])
 
-        # Both arrays have a row for the lower and one for the upper bounds. A fixed variable needs no barrier.
-        self.bounds = np.array([lower, upper]) / np.concatenate([self.units, 1 / scaling.rows[self.inequality_indices]])
-        self.is_bounded = np.isfinite(self.bounds) & (self.bounds[0] < self.bounds[1])
+        # A slack is bounded by the limits of its inequality.
+        lower = np.concatenate([problem.lower, constraints.least[inequalities]])
+        upper = np.concatenate([problem.upper, constraints.most[inequalities]])
+        slack_units = 1 / scaling.rows[inequalities]
+        self.bounds = np.array([lower, upper]) / np.concatenate([self.units, slack_units])
+
+        # Only the finite bounds of variables that are not fixed need a barrier.
+        scaled_lower, scaled_upper = self.bounds
+        self.is_bounded = np.isfinite(self.bounds) & (scaled_lower < scaled_upper)
         self.num_bounds = int(self.is_bounded.sum())
 
     def meets_kept_constraints(self, x: np.ndarray) -> bool:
@@ -168,32 +176,37 @@ class SlackProblem:
         return barrier * (1 / above - 1 / below + _BARRIER_DAMPING * (1.0 * self.is_bounded[0] - self.is_bounded[1]))
 
     def evaluate(self, v: np.ndarray) -> SlackPoint:
-        """Return the `SlackPoint` at v = (x, slacks), with the scaled objective and the constraints' scaled violations.
+        """Evaluate the scaled objective and the scaled violations of the constraints at v = (x, slacks).
 
-        The value is infinite if v is not finite, and beyond a `keep_feasible` constraint, where the objective is not
-        called. The returned v may have other slacks for such constraints, whose positions among the slacks are
-        `self._keep_feasible_slacks`.
+        The value is infinite if v is not finite, or if x violates a constraint with `keep_feasible`. The slacks of such
+        constraints may be changed in the returned point.
         """
         if not np.isfinite(v).all():
-            return SlackPoint(v, np.inf, np.full(len(self.scaling.rows), np.inf))
+            return SlackPoint(v, value=np.inf, violation=np.full(len(self.scaling.rows), np.inf))
         x = self.to_user_point(v)
         self.problem.objective.calls["constraint"] += 1
         constraint_values = self.constraints.function.values(x) * self.scaling.rows
-
-        # The slack of a `keep_feasible` constraint is reset to the constraint's value, so that the barrier on the slack
-        # keeps the constraint itself inside its limits.
         if self._keep_feasible_slacks.size:
-            indices = self.n + self._keep_feasible_slacks
-            exact_slacks = constraint_values[self.inequality_indices[self._keep_feasible_slacks]]
-            is_inside = (exact_slacks > self.bounds[0, indices]) & (exact_slacks < self.bounds[1, indices])
-            v = v.copy()
-            v[indices] = np.where(is_inside, exact_slacks, v[indices])
+            v = self._reset_keep_feasible_slacks(v, constraint_values)
 
-        # An equation must equal its limit, and an inequality its slack.
+        # An equation must equal its limit, and an inequality must equal its slack.
         targets = self.constraints.least * self.scaling.rows
         targets[self.inequality_indices] = v[self.n :]
         value = self.scaling.objective * self.problem.objective.value(x) if self.meets_kept_constraints(x) else np.inf
-        return SlackPoint(v, value, constraint_values - targets)
+        return SlackPoint(v, value, violation=constraint_values - targets)
+
+    def _reset_keep_feasible_slacks(self, v: np.ndarray, constraint_values: np.ndarray) -> np.ndarray:
+        """Return a copy of v in which the slack of each satisfied `keep_feasible` constraint equals its scaled value.
+
+        The barrier on the slack then keeps the constraint itself inside its limits.
+        """
+        indices = self.n + self._keep_feasible_slacks
+        exact_slacks = constraint_values[self.inequality_indices[self._keep_feasible_slacks]]
+        lower, upper = self.bounds[:, indices]
+        is_inside = (exact_slacks > lower) & (exact_slacks < upper)
+        new_v = v.copy()
+        new_v[indices] = np.where(is_inside, exact_slacks, v[indices])
+        return new_v
 
     def with_derivatives(self, point: SlackPoint) -> SlackPoint:
         """The same point with its first derivatives."""

@@ -51,7 +51,9 @@ def _make_flat_function(
     def function(flat_x: Array) -> list[Array]:
         x = trees.unflatten(flat_x.astype(problem.dtype), prepared.x)
         value = _exact_value(objective, x) if is_exact else traced.value(x)
-        return [jnp.reshape(value, 1), traced.constraint(x) if isinstance(traced, Constrained) else flat_x[:0]]
+        no_constraints = flat_x[:0]
+        constraint_values = traced.constraint(x) if isinstance(traced, Constrained) else no_constraints
+        return [jnp.reshape(value, 1), constraint_values]
 
     if problem.constraints is None:
         return function, Interval(np.zeros(0), np.zeros(0))

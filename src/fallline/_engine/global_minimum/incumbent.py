@@ -88,10 +88,15 @@ class Incumbent:
         return bool(np.all(np.abs(x - other) <= _SAME_POINT_TOLERANCE * lengths))
 
     def best_result(self, value_slack: float, *, accepts_same_point: bool) -> Solved | None:
-        """Return a certified solution within `value_slack` of the best value, if possible a converged one.
+        """Return the best solution that the local runs have found.
 
-        With `accepts_same_point`, a solution at the best point counts too, since a value of 0 leaves no relative slack.
-        Without such a solution, return the best point, or else the least infeasible solution, or None.
+        The first of these that exists is returned:
+
+        1. A certified solution within `value_slack` of the best value. A converged solution is preferred.
+        2. With `accepts_same_point`, a certified solution at the best point. A value of 0 leaves no relative slack.
+        3. The best feasible point, without a certificate.
+        4. The least infeasible solution.
+        5. None.
         """
         certified = [solved for solved in self._feasible_results if solved.certificate]
         candidates = [solved for solved in certified if solved.run.value <= self.value + value_slack]

@@ -16,17 +16,16 @@ __all__ = ["conclude_run"]
 
 
 def conclude_run(solver: DefaultSolver, best_result: Solved, proof: Proof, *, was_interrupted: bool) -> Solved:
-    """Give the `best_result` local solution the status of the whole global run, and a certificate if it has none.
+    """Give the best local solution the status of the whole global run, and a certificate if it has none.
 
-    A complete `proof` makes it a global minimum. `proof.value` is the best feasible value, and is infinite if no
-    feasible point was found. `was_interrupted` says that the user has stopped the run.
+    A complete `proof` makes the solution a global minimum. `was_interrupted` says that the user has stopped the run.
     """
     ending = best_result.termination
     cause = best_result.run.status.cause
     if was_interrupted and not proof.is_complete:
         ending = Ending.INTERRUPTED
         cause = ""
-    elif proof.value == np.inf:
+    elif proof.value == np.inf:  # This is the best value of a feasible point.
         ending = Ending.INFEASIBLE
         cause = "no feasible point was found"
     elif proof.is_complete:
@@ -41,12 +40,10 @@ def conclude_run(solver: DefaultSolver, best_result: Solved, proof: Proof, *, wa
     status = dataclasses.replace(
         best_result.run.status, code=np.int32(ending), cause=cause, test=np.int32(SOLVER_TEST_INDEX)
     )
-    best_result = best_result._replace(run=best_result.run._replace(status=status))
-    return (
-        best_result
-        if best_result.certificate is not None
-        else best_result._replace(certificate=_inconclusive_certificate(solver, best_result))
-    )
+    concluded = best_result._replace(run=best_result.run._replace(status=status))
+    if concluded.certificate is not None:
+        return concluded
+    return concluded._replace(certificate=_inconclusive_certificate(solver, concluded))
 
 
 def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Certificate:
@@ -66,12 +63,13 @@ def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Cer
 
 
 def _with_proof(solver: DefaultSolver, best_result: Solved, proof: Proof) -> Solved:
-    """Return the solution `best_result` with the verdict "global minimum" and the lower bound of a complete proof.
+    """Return the best solution with the verdict "global minimum" and the lower bound of a complete proof.
 
-    Its certificate keeps the local measurements, which are made now if it has none. Any step to a lower point is
-    removed from it.
+    The certificate keeps its local measurements, but loses any step to a lower point. A solution without a certificate
+    is certified first.
     """
-    best_result = best_result if best_result.certificate is not None else solver.certify(best_result.run)
+    if best_result.certificate is None:
+        best_result = solver.certify(best_result.run)
     assert best_result.certificate is not None
     certificate = dataclasses.replace(
         best_result.certificate,

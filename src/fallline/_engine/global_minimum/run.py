@@ -178,10 +178,11 @@ class _GlobalRun:
         return values
 
     def _search_without_derivatives(self, calls: int, seconds: float) -> Points:
-        """Search the box without derivatives, within these limits. Return the best distinct points, the lowest first.
+        """Search the box without derivatives, for at most these `calls` and `seconds`.
 
-        On the way, the incumbent (the best feasible point so far) is updated. The search also adds to `_search_calls`,
-        shows the gap's tolerance the objective's range, and sets `_fallback_point` if that is still None.
+        The search updates the incumbent, which is the best feasible point so far.
+
+        Return the best distinct points, the lowest first.
         """
         problem = self._problem
         incumbent = self._incumbent
@@ -234,9 +235,8 @@ class _GlobalRun:
     def _run_certified_descents(self, starts: Points, seconds: float) -> None:
         """Run and certify the local solver from the best point, for at most `seconds`, and then from other points.
 
-        Those are the ends of earlier short runs and the rows of `starts`, unless they are at a known minimum. They may
-        add only a fraction to the time so far. The incumbent, which holds the best feasible point `x`, records the
-        results.
+        The other points are the ends of earlier short runs and the rows of `starts`. A point at a known minimum is
+        skipped. These further runs may add only a fraction to the time so far. The incumbent records all results.
         """
         incumbent = self._incumbent
         if incumbent.x is not None:
@@ -257,9 +257,9 @@ class _GlobalRun:
         The results go to the incumbent, which holds the best point.
         """
         options = self._options
-        starts = self._search_without_derivatives(
-            self._search_budget(), (1 - _FINISH_FRACTION) * (options.seconds - self._elapsed_seconds)
-        )
+        search_calls = self._search_budget()
+        search_seconds = (1 - _FINISH_FRACTION) * (options.seconds - self._elapsed_seconds)
+        starts = self._search_without_derivatives(search_calls, search_seconds)
 
         # The meter counts the calls of the user's function. At its limit it ends a local run by raising
         # `CallsExhausted` from within that function. A few calls are kept for the result's check of noise.
@@ -308,7 +308,7 @@ class _GlobalRun:
             tree = BranchAndBound(bounder, *_unrounded_box(self._problem))
             obstacle = self._run_branch_and_bound(tree, bounder)
             self._num_boxes_examined += tree.num_examined
-            self._adapt_gap_tolerance(bounder)  # adapts the tolerance to the best point
+            self._adapt_gap_tolerance(bounder)
             if obstacle or self._is_gap_closed:
                 break
 
@@ -326,9 +326,11 @@ class _GlobalRun:
     def _run_branch_and_bound(self, branch_and_bound: BranchAndBound, bounder: IntervalBounder) -> str:
         """Run branch and bound until no box is left.
 
-        Return the reason if it stops before that, or else an empty string. Each step discards the boxes whose lower
-        bound is above `_cutoff`, the best value less the tolerance, and raises `_lower_bound`. Local runs and further
-        searches, which look for lower points, each get a fixed fraction of the time.
+        Each step discards the boxes whose lower bound is above the cutoff, which is the best value minus the tolerance.
+        Between the steps, local runs and further searches look for lower points. Each of these two activities gets a
+        fixed fraction of the time.
+
+        Return the reason if the run stops early, or else an empty string.
         """
         start_time = self._elapsed_seconds
         descent_seconds = 0.0
@@ -336,7 +338,7 @@ class _GlobalRun:
         while not branch_and_bound.is_empty:
             if obstacle := self._reason_to_stop(branch_and_bound):
                 return obstacle
-            self._adapt_gap_tolerance(bounder)  # adapts the tolerance to a new best point
+            self._adapt_gap_tolerance(bounder)
             midpoints = branch_and_bound.step(self._cutoff)
             self._lower_bound = max(self._lower_bound, branch_and_bound.lower_bound)
             self._record_history()
@@ -351,17 +353,14 @@ class _GlobalRun:
             has_time = search_seconds + _MIN_SHORT_RUN_SECONDS < allowed_seconds
             if has_time and calls > 0 and not branch_and_bound.is_empty:
                 search_start = self._elapsed_seconds
-                self._run_short_descents(
-                    self._search_without_derivatives(int(calls), allowed_seconds)[:_NUM_FIRST_STARTS]
-                )
+                starts = self._search_without_derivatives(int(calls), allowed_seconds)
+                self._run_short_descents(starts[:_NUM_FIRST_STARTS])
                 search_seconds += self._elapsed_seconds - search_start
 
-        # Stuck boxes are too small to split, although their bounds are still too low.
-        return (
-            _describe_stuck_box(branch_and_bound)
-            if branch_and_bound.unsplittable_boxes and not self._is_gap_closed
-            else ""
-        )
+        # Some boxes may be too small to split, although their bounds are still too low.
+        if branch_and_bound.unsplittable_boxes and not self._is_gap_closed:
+            return _describe_stuck_box(branch_and_bound)
+        return ""
 
     def _adapt_gap_tolerance(self, bounder: IntervalBounder) -> None:
         """Adapt the gap to a new best point. Its smallest variables are tried at 0, which solvers only approach."""
@@ -376,17 +375,23 @@ class _GlobalRun:
         self._gap_tolerance.measure_scales_at(incumbent.x, incumbent.value, bounder)
 
     def _try_midpoints(self, candidates: Points, *, may_explore: bool) -> None:
-        """Look for a lower value at midpoints of open boxes, and descend from one."""
+        """Evaluate the `candidates`, which are midpoints of open boxes, and start a short local run.
+
+        If a midpoint lowers the best value by more than the tolerance, the run starts there. Otherwise the run starts
+        at a random midpoint, but only with `may_explore`.
+        """
         if not len(candidates):
             return
         incumbent = self._incumbent
-        cutoff = self._cutoff
-        candidates = np.clip(candidates, self._problem.lower, self._problem.upper)
-        self._update_incumbent(candidates, *self._evaluator(candidates))
-        if incumbent.x is not None and -np.inf < incumbent.value < cutoff:
+        previous_cutoff = self._cutoff
+        points = np.clip(candidates, self._problem.lower, self._problem.upper)
+        values, violations = self._evaluator(points)
+        self._update_incumbent(points, values, violations)
+
+        if incumbent.x is not None and -np.inf < incumbent.value < previous_cutoff:
             self._run_short_descents(incumbent.x[None])
         elif may_explore:
-            self._run_short_descents(candidates[self._random.integers(len(candidates), size=1)])
+            self._run_short_descents(points[self._random.integers(len(points), size=1)])
 
     def _reason_to_stop(self, branch_and_bound: BranchAndBound) -> str:
         """Return the reason why branch and bound must stop now, or an empty string."""
@@ -398,19 +403,18 @@ class _GlobalRun:
             return "the objective is −∞ at a point"
         if branch_and_bound.is_full:
             return f"the open boxes have reached their limit of {MAX_TABLE_BYTES // 2**20} MB of memory"
-        return (
-            _describe_stuck_box(branch_and_bound)
-            if len(branch_and_bound.unsplittable_boxes) > _MAX_UNSPLITTABLE_BOXES
-            else ""
-        )
+        if len(branch_and_bound.unsplittable_boxes) > _MAX_UNSPLITTABLE_BOXES:
+            return _describe_stuck_box(branch_and_bound)
+        return ""
 
     def _check_rounding(self, bounder: IntervalBounder) -> str:
         """Check that rounding errors do not void the proof.
 
-        Return a sentence that says why they do, or an empty string. The best point's value was computed in floating
-        point, while the lower bound holds in exact arithmetic. `bounder.value_range` encloses the exact value. If that
-        may be higher by more than the tolerance, the point is not proved to be within the gap. The tolerance is first
-        widened by the usual rounding error.
+        The best value was computed in floating point, while the lower bound holds in exact arithmetic. So the exact
+        value at the best point is enclosed by interval arithmetic. The exact value may exceed the computed value by at
+        most the tolerance.
+
+        Return a sentence that says why the proof is void, or an empty string.
         """
         best = self._best_result()
         if best is None or not np.isfinite(self._incumbent.value):
@@ -467,7 +471,12 @@ class _GlobalRun:
         seconds, values, bounds = np.transpose(self._history)
         history = {"seconds": seconds, "value": values, "lower_bound": bounds}
         proof = Proof(
-            float(lower_bound), float(value), self._allowed_gap, no_proof_reason, self._num_boxes_examined, history
+            lower_bound=float(lower_bound),
+            value=float(value),
+            tolerance=self._allowed_gap,
+            obstacle=no_proof_reason,
+            boxes=self._num_boxes_examined,
+            history=history,
         )
 
         best = conclude_run(incumbent.solver, best, proof, was_interrupted=self._is_interrupted())

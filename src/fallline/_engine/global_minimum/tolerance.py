@@ -40,10 +40,12 @@ class GapTolerance:
         random = np.random.default_rng(0)
         shape = _NUM_PROBES, len(problem.lower)
         self._directions = random.uniform(0.5, 1, shape) * random.choice([-1, 1], shape)
-        self._value_range = math.inf  # between typical values and the best one; it only rejects rounding errors
-        self._typical_variation = math.inf  # where the variables change by about their own size
-        self._rounding_error = 0.0  # of the best value
-        self._zero_gap = 0.0  # for a best value that cannot be told from 0
+
+        # These scales are measured during the run.
+        self._value_range = math.inf  # the difference between typical values and the best value
+        self._typical_variation = math.inf  # the change of the value when each variable moves by its size
+        self._rounding_error = 0.0  # the rounding error of the best value
+        self._zero_gap = 0.0  # the absolute gap for a best value that cannot be told from 0
 
     def measure_range(self, sample: np.ndarray, best_value: float) -> None:
         """Take the objective's range from the first sample that has one."""
@@ -133,19 +135,19 @@ class GapTolerance:
         return max(_VIOLATION_TOLERANCE, 10 * problem.rounding) * float(np.abs(multipliers) @ terms)
 
     def allowed_gap(self, value: float) -> float:
-        """The gap for this best value: relative to it, or to the variation where a constant makes the value larger."""
+        """Return how far the lower bound may lie below this best `value` in a complete proof."""
         if not math.isfinite(value):
             return 0.0
+
+        # The gap is relative to the value. If a constant inflates the value, the objective's variation counts instead.
         size = abs(value)
-        relative = max(
-            self._relative_gap * min(size, self._typical_variation),
-            _MIN_GAP_IN_EPSILONS * self._problem.rounding * size,
-        )
+        min_gap = _MIN_GAP_IN_EPSILONS * self._problem.rounding * size
+        scaled_gap = max(self._relative_gap * min(size, self._typical_variation), min_gap)
+
+        # The errors of the value widen the gap. They are capped, so that lost digits cannot excuse a wide gap.
         errors = self._rounding_error + (self._zero_gap if self._absolute_gap is None else 0.0)
-        errors = min(
-            errors, max(self._relative_gap * self._value_range, _MAX_ROUNDING_IN_GAPS * relative)
-        )  # lost digits excuse no gap
-        return float(max(relative, errors, self._absolute_gap or 0.0, _UNDERFLOW_ALLOWANCE))
+        max_errors = max(self._relative_gap * self._value_range, _MAX_ROUNDING_IN_GAPS * scaled_gap)
+        return float(max(scaled_gap, min(errors, max_errors), self._absolute_gap or 0.0, _UNDERFLOW_ALLOWANCE))
 
 
 def _finite_median(values: np.ndarray) -> float:

@@ -95,7 +95,7 @@ def solve_kink_conditions(
     state = RelaxationState(slopes, penalties)
     signs = _allowed_multiplier_signs(problem, x, tolerance)
     multipliers = _guess_multipliers(relaxation.relaxed_problem(state), x, signs)
-    slope_error = max(1e-7, 1e4 * problem.rounding)  # Newton's step on the smooth piece later judges what remains
+    slope_error = max(1e-7, 1e4 * problem.rounding)  # Newton's step on the smooth piece later judges what remains.
 
     previous_terms = None
     is_stationary = False
@@ -121,14 +121,21 @@ def solve_kink_conditions(
     if relaxation.has_hinges and not _hinges_are_maxima(relaxation, x, state, location):
         return None
 
-    # A kink holds the point if its slope is strictly inside its subdifferential. Each such kink gives an equation.
-    is_held = (
-        location.is_on_kink
-        & (weights > 0)
-        & (layout.map_blocks(SubgradientSet.distance_to_boundary, slopes) > 10 * slope_error)
-    )
-    equations = layout.held_kink_equations(is_held)[:, np.flatnonzero(location.is_on_kink)] @ normals
+    equations = _select_held_equations(layout, location, slopes, weights, min_margin=10 * slope_error) @ normals
     return Face(state, multipliers, equations, _value_error_from_gaps(relaxation, x, location, weights))
+
+
+def _select_held_equations(
+    layout: KinkLayout, location: KinkLocation, slopes: np.ndarray, weights: np.ndarray, min_margin: float
+) -> Matrix:
+    """Return the matrix that maps the gaps at the point to the equations of the kinks that hold the point.
+
+    A kink holds the point if its weight in the Lagrangian is positive, and its slope lies inside its subdifferential
+    by more than `min_margin`.
+    """
+    is_inside = layout.map_blocks(SubgradientSet.distance_to_boundary, slopes) > min_margin
+    is_held = location.is_on_kink & (weights > 0) & is_inside
+    return layout.held_kink_equations(is_held)[:, np.flatnonzero(location.is_on_kink)]
 
 
 def _snap_gaps(layout: KinkLayout, location: KinkLocation) -> np.ndarray:
@@ -168,12 +175,11 @@ def _are_kinks_convex(
 ) -> bool:
     """Return whether each kink at `x` enters the Lagrangian with a weight that stays positive nearby, or has no effect.
 
-    A weight is the derivative of the Lagrangian with respect to a kink's value. `weights` has them at `x`, for the
-    slopes in `state` and these `multipliers`. `location.is_on_kink` masks the kinks at the point. `layout.max_per_kink`
-    gives all entries of one kink their maximum.
+    A weight is the derivative of the Lagrangian with respect to a kink's value. `weights` holds the weights at `x`, for
+    the slopes in `state` and these `multipliers`.
 
-    The probes move the point and also add offsets to the values of the kinks. Moving the point alone would not do: in
-    −|x|·|y| both weights are 0 all over the smooth piece.
+    The probes move the point, and also add offsets to the values of the kinks. The offsets are needed for a function
+    such as −|x|·|y|, whose two weights are 0 all over the smooth piece.
     """
     problem = relaxation.problem
     layout = relaxation.layout
@@ -192,10 +198,9 @@ def _are_kinks_convex(
         return True
 
     # A kink is harmless too if its weight is 0 even at a distance.
-    point, offsets = draw_probe(
-        _FAR_PROBE_DISTANCE * variable_sizes_of(x),
-        _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, variable_sizes_of(x)),
-    )
+    sizes = variable_sizes_of(x)
+    far_gap_changes = _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, sizes)
+    point, offsets = draw_probe(_FAR_PROBE_DISTANCE * sizes, far_gap_changes)
     far_weights = relaxation.kink_weights(point, state, multipliers, offsets)
     has_no_weight = (weights == 0) & (near_weights == 0) & (far_weights == 0)
     if (is_convex | has_no_weight)[is_on].all():
@@ -210,42 +215,50 @@ def _are_kinks_convex(
 def _hinges_are_maxima(relaxation: Relaxation, x: np.ndarray, state: RelaxationState, location: KinkLocation) -> bool:
     """Return whether each `where(a > b, p, q)` that is treated as a maximum of its branches really is one around `x`.
 
-    It is if the difference of its branches (the gap) is a nonnegative multiple of the difference that it compares (the
-    excess), or if it does not switch nearby. Earlier probes may have missed a narrow piece on which it jumps. So these
-    probes also add offsets to the values of the kinks at the point (`location.is_on_kink`). `state` holds the kinks'
-    slopes.
+    The gap is the difference of the branches p and q, and the margin is the compared difference a − b. The `where` is
+    a maximum if its gap is a nonnegative multiple of its margin, or if it does not switch nearby. `state` holds the
+    slopes of the kinks.
+    """
+    # These arrays have a row for each probe. The first probe is the point itself.
+    probes = _draw_hinge_probes(relaxation, x, location)
+    gaps = np.array([relaxation.offset_gaps(point, state, offsets) for point, offsets in probes])
+    margins = np.array(
+        [relaxation.offset_gaps(point, state, offsets, "comparison_margins") for point, offsets in probes]
+    )
+    is_far_from_switch = ~location.is_on_kink & (np.abs(margins[0]) > _FAR_PROBE_DISTANCE * np.ptp(margins, axis=0))
+
+    # Fit gap = factor · margin by least squares, with a factor that is not negative.
+    squares = np.sum(margins**2, axis=0)
+    factors = np.maximum(np.sum(gaps * margins, axis=0), 0) / np.where(squares > 0, squares, 1)
+    residuals = np.abs(gaps - factors * margins).max(axis=0)
+
+    # The residual may be as large as the rounding error of a long sum, relative to the distance of a probe.
+    relative_error = 100 * relaxation.problem.rounding / _FAR_PROBE_DISTANCE
+    is_proportional = residuals <= max(relative_error, 1e-7) * np.abs(gaps).max(axis=0)
+    return bool(np.all(is_far_from_switch | is_proportional))
+
+
+def _draw_hinge_probes(
+    relaxation: Relaxation, x: np.ndarray, location: KinkLocation
+) -> list[tuple[np.ndarray, np.ndarray]]:
+    """Return pairs of a point near `x` and of random offsets for the values of the kinks at `x`.
+
+    The offsets reach narrow pieces that the points alone would miss. The first pair is `x` itself, without offsets.
     """
     layout = relaxation.layout
     random = np.random.default_rng(2)
+    sizes = variable_sizes_of(x)
 
-    # Size each offset by the change of its kink's gap. `layout.max_per_kink` gives all entries of one kink their
-    # maximum.
-    offset_sizes = _FAR_PROBE_DISTANCE * layout.max_per_kink(
-        relaxation.typical_gap_changes(x, variable_sizes_of(x)) * location.is_on_kink
-    )
-    offset_sizes = np.where(
-        offset_sizes > 0, offset_sizes, _FAR_PROBE_DISTANCE * layout.max_per_kink(location.is_on_kink)
-    )
+    # An offset is in proportion to the typical change of its kink's gap. A constant gap gets a default size.
+    gap_changes = relaxation.typical_gap_changes(x, sizes) * location.is_on_kink
+    measured_sizes = _FAR_PROBE_DISTANCE * layout.max_per_kink(gap_changes)
+    default_sizes = _FAR_PROBE_DISTANCE * layout.max_per_kink(location.is_on_kink)
+    offset_sizes = np.where(measured_sizes > 0, measured_sizes, default_sizes)
 
-    # The first probe is the point itself. The arrays below have a row for each probe.
     probes = [(x, 0 * offset_sizes)]
-    for point in draw_nearby_points(relaxation.problem, x, _FAR_PROBE_DISTANCE * variable_sizes_of(x)):
+    for point in draw_nearby_points(relaxation.problem, x, _FAR_PROBE_DISTANCE * sizes):
         probes.append((point, offset_sizes * layout.max_per_kink(random.random(layout.size))))
-    gaps = np.array([relaxation.offset_gaps(point, state, offsets) for point, offsets in probes])
-    excesses = np.array(
-        [relaxation.offset_gaps(point, state, offsets, "comparison_margins") for point, offsets in probes]
-    )
-    is_far_from_switch = ~location.is_on_kink & (np.abs(excesses[0]) > _FAR_PROBE_DISTANCE * np.ptp(excesses, axis=0))
-
-    # Fit gap = factor · excess by least squares, with a factor that is not negative.
-    squares = np.sum(excesses**2, axis=0)
-    factors = np.maximum(np.sum(gaps * excesses, axis=0), 0) / np.where(squares > 0, squares, 1)
-    residuals = np.abs(gaps - factors * excesses).max(axis=0)
-    rounding = (
-        100 * relaxation.problem.rounding / _FAR_PROBE_DISTANCE
-    )  # the error of a long sum, relative to a probe's change
-    is_proportional = residuals <= max(rounding, 1e-7) * np.abs(gaps).max(axis=0)
-    return bool(np.all(is_far_from_switch | is_proportional))
+    return probes
 
 
 def _value_error_from_gaps(relaxation: Relaxation, x: np.ndarray, location: KinkLocation, weights: np.ndarray) -> float:
@@ -277,10 +290,12 @@ class _StationarityEquations:
     ):
         """Assemble and factorize the linear equations ∇L = 0 for the kinks' slopes and the active multipliers.
 
-        L is the Lagrangian of the smooth `smooth_piece`. `is_on_kink` masks the entries of `layout` that are on a kink,
-        and `slope_derivatives` has the derivative of ∇L with respect to each of their slopes, as rows. `allowed_signs`
-        has two masks over the constraints and then the bounds: where a multiplier may be negative, and where it may be
-        positive.
+        **Arguments:**
+        - `smooth_piece`: the smooth problem whose Lagrangian is L.
+        - `is_on_kink`: marks the entries of `layout` that are on a kink.
+        - `slope_derivatives`: the derivative of ∇L with respect to the slope of each such entry, as rows.
+        - `allowed_signs`: two masks over the constraints and then the bounds. The first mask says where a multiplier
+          may be negative, and the second mask where it may be positive.
         """
         from scipy import sparse
 
@@ -288,44 +303,57 @@ class _StationarityEquations:
         self.x = x
         self.is_on_kink = is_on_kink
         self.num_slopes = slope_derivatives.shape[0]
-        self.is_active = allowed_signs[0] | allowed_signs[1]
+        may_be_negative, may_be_positive = allowed_signs
+        self.is_active = may_be_negative | may_be_positive
 
-        # The multipliers have a row of lower and one of upper limits.
+        # The first row holds the lower limits of the multipliers, and the second row the upper limits.
         self.multiplier_limits = np.where(allowed_signs[:, self.is_active], [[-np.inf], [np.inf]], 0)
 
-        # Only the kinks at the point matter. Of these, `is_free` marks the entries with unknown slopes: a maximum may
-        # have others, which are below its largest.
+        # Only the kinks at the point matter. The entries of a maximum that are below its largest have no free slope.
         is_involved = layout.max_per_kink(is_on_kink)
         self.layout = _restrict_layout(layout, is_involved)
         self.is_free = is_on_kink[is_involved]
 
         # Each unknown multiplies one gradient: that of a kink's gap, of an active constraint, or of an active bound.
-        normals = [as_csr(sparse.eye_array(len(x)))]
-        if smooth_piece.constraints is not None:
-            normals.insert(0, as_csr(smooth_piece.constraints.function.jacobian(x)))
-        active_normals = submatrix(sparse.vstack(normals, format="csr"), self.is_active, None)
-        gradients = sparse.vstack([as_csr(slope_derivatives), active_normals])
+        gradients = sparse.vstack([as_csr(slope_derivatives), self._stack_active_normals()])
 
-        # Scale the equations, by the kinks' terms where there are any. Then scale the unknowns to columns of unit
-        # length, with one scale for all slopes of a kink.
+        # Scale each equation by the terms of its kinks. An equation without kinks is scaled by all of its terms.
         kink_scales = inverse_row_sizes(slope_derivatives.T)
         self.row_scales = np.where(kink_scales > 0, kink_scales, inverse_row_sizes(gradients.T))
-        gradients = scaled(as_csr(gradients), None, self.row_scales)
-        lengths = np.sqrt(np.asarray((gradients * gradients).sum(axis=1)).ravel())
-        lengths[: self.num_slopes] = self.layout.max_per_kink(
-            self._embed_in_all_entries(lengths[: self.num_slopes], 0)
-        )[self.is_free]
-        self.unknown_scales = np.where(lengths > 0, lengths, 1)
+        scaled_gradients = scaled(as_csr(gradients), None, self.row_scales)
+        self.unknown_scales = self._choose_unknown_scales(scaled_gradients)
 
-        # The slopes of a maximum lie in a simplex, so further equations keep their sum.
-        in_simplex = np.flatnonzero(self.layout.has_slope_set(SubgradientSet.SIMPLEX)[self.is_free])
-        _, simplex_index = np.unique(self.layout.kink_of_entry[self.is_free][in_simplex], return_inverse=True)
-        shape = len(np.unique(simplex_index)), len(lengths)
-        sums = sparse.csr_array((np.ones(len(simplex_index)), (simplex_index, in_simplex)), shape=shape)
-
-        # The matrix has a row for each variable and each simplex, and a column for each unknown.
-        self.matrix = stacked([scaled(gradients, 1 / self.unknown_scales).T, sums])
+        # The matrix has a row for each variable and each maximum, and a column for each unknown.
+        self.matrix = stacked([scaled(scaled_gradients, 1 / self.unknown_scales).T, self._build_simplex_sums()])
         self.solver = LeastNormSolver(self.matrix)
+
+    def _stack_active_normals(self) -> Matrix:
+        """Return the gradients of the active constraints and then of the active bounds, as sparse rows."""
+        from scipy import sparse
+
+        normals = [as_csr(sparse.eye_array(len(self.x)))]
+        if self.piece.constraints is not None:
+            normals.insert(0, as_csr(self.piece.constraints.function.jacobian(self.x)))
+        return submatrix(sparse.vstack(normals, format="csr"), self.is_active, None)
+
+    def _choose_unknown_scales(self, gradients: Matrix) -> np.ndarray:
+        """Return the length of each unknown's row of the sparse `gradients`. The slopes of a kink share the longest."""
+        lengths = np.sqrt(np.asarray((gradients * gradients).sum(axis=1)).ravel())
+        lengths_by_entry = self._embed_in_all_entries(lengths[: self.num_slopes], 0)
+        lengths[: self.num_slopes] = self.layout.max_per_kink(lengths_by_entry)[self.is_free]
+        return np.where(lengths > 0, lengths, 1)
+
+    def _build_simplex_sums(self) -> Matrix:
+        """Return a sparse matrix with a row for each maximum, which sums the unknown slopes of that maximum.
+
+        The slopes of a maximum lie in a simplex, so their sum must stay the same.
+        """
+        from scipy import sparse
+
+        columns = np.flatnonzero(self.layout.has_slope_set(SubgradientSet.SIMPLEX)[self.is_free])
+        maxima, rows = np.unique(self.layout.kink_of_entry[self.is_free][columns], return_inverse=True)
+        shape = len(maxima), len(self.unknown_scales)
+        return sparse.csr_array((np.ones(len(rows)), (rows, columns)), shape=shape)
 
     def _embed_in_all_entries(self, slopes: np.ndarray, fill: float) -> np.ndarray:
         """Return a vector for all entries of the kinks, with `fill` for those that are no unknowns."""
@@ -362,16 +390,12 @@ class _StationarityEquations:
     ) -> tuple[np.ndarray, np.ndarray, bool]:
         """Solve ∇L = 0 for the slopes of the kinks at the point and the active multipliers, within their allowed sets.
 
-        `slopes` and `multipliers` are the first guess, at which `self.piece` was built. `slope_error` is the error that
-        a slope may have. Return the new slopes and multipliers, and whether they solve the equations in the
-        least-squares sense. The unknowns are the slopes and then the multipliers, times `self.unknown_scales`.
+        `slopes` and `multipliers` are the first guess, and `slope_error` is the error that a slope may have. The
+        unknowns are the slopes and then the multipliers, times `self.unknown_scales`.
+
+        Return the new slopes and multipliers, and whether they solve the equations in the least-squares sense.
         """
-        # The residual at the guess is the scaled gradient of L, and 0 for the equations that keep the sums of slopes.
-        gradient = self.piece.objective.gradient(self.x)
-        if self.piece.constraints is not None:
-            gradient = gradient + multipliers @ self.piece.constraints.function.jacobian(self.x)
-        residual = np.nan_to_num(self.row_scales * gradient, posinf=INFINITY_SUBSTITUTE, neginf=-INFINITY_SUBSTITUTE)
-        residual = np.pad(residual, (0, self.matrix.shape[0] - len(gradient)))
+        residual = self._compute_residual(multipliers)
         all_multipliers = np.pad(multipliers, (0, len(self.x)))  # with those of the bounds
         start = self.unknown_scales * np.concatenate([slopes[self.is_on_kink], all_multipliers[self.is_active]])
 
@@ -395,27 +419,37 @@ class _StationarityEquations:
         noise = 1e3 * self.piece.rounding * np.max(self.unknown_scales[: self.num_slopes], initial=0)
         unknowns = np.where(~is_slope & (np.abs(unknowns) <= noise), 0, unknowns)
 
-        slopes = slopes.copy()
-        slopes[self.is_on_kink], all_multipliers[self.is_active] = np.split(
-            unknowns / self.unknown_scales, [self.num_slopes]
-        )
-        return slopes, all_multipliers[: len(multipliers)], is_solved
+        free_slopes, active_multipliers = np.split(unknowns / self.unknown_scales, [self.num_slopes])
+        new_slopes = slopes.copy()
+        new_slopes[self.is_on_kink] = free_slopes
+        all_multipliers[self.is_active] = active_multipliers
+        return new_slopes, all_multipliers[: len(multipliers)], is_solved
+
+    def _compute_residual(self, multipliers: np.ndarray) -> np.ndarray:
+        """Return the scaled gradient of the Lagrangian, followed by a 0 for each equation on a sum of slopes."""
+        gradient = self.piece.objective.gradient(self.x)
+        if self.piece.constraints is not None:
+            gradient = gradient + multipliers @ self.piece.constraints.function.jacobian(self.x)
+        residual = np.nan_to_num(self.row_scales * gradient, posinf=INFINITY_SUBSTITUTE, neginf=-INFINITY_SUBSTITUTE)
+        return np.pad(residual, (0, self.matrix.shape[0] - len(gradient)))
 
     def _douglas_rachford(
         self, project_onto_equations: Callable[[np.ndarray], np.ndarray], start: np.ndarray, errors: np.ndarray
     ) -> tuple[np.ndarray, bool, float]:
         """Look for a solution of the linear equations in the unknowns' convex sets, by Douglas–Rachford splitting.
 
-        `self._project(unknowns, margin)` projects onto the sets, shrunk by the fraction `margin`. The margin falls over
-        time, so that the solution lies well inside them if it can. Return the last point in the sets, whether it is
-        within `errors` of a solution of the equations, and the last margin.
+        The iteration shrinks the sets by a margin, so that the solution lies well inside them if possible. The margin
+        falls over time.
+
+        Return the last point in the sets, whether that point is within `errors` of a solution, and the last margin.
         """
         iterate = start
         in_sets = start
         margin = _FIRST_MARGIN
 
         # If the equations have only one solution, a single test settles the question.
-        for iteration in range(1, 1 + (1 if self.solver.is_unique else _MAX_SPLITTING_ITERATIONS)):
+        max_iterations = 1 if self.solver.is_unique else _MAX_SPLITTING_ITERATIONS
+        for iteration in range(1, 1 + max_iterations):
             solution = project_onto_equations(iterate)
             in_sets = self._project(solution, 0.0)
             distances = np.abs(in_sets - solution)

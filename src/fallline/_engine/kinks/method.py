@@ -56,13 +56,14 @@ _MAX_RETRIES = 2  # from the best point, each with widths a thousand times narro
 def solve_with_kinks(
     smooth_method: HostMethod, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor
 ) -> np.ndarray | None:
-    """Run a method for smooth problems from `x`. Where it meets kinks, the method of multipliers for kinks takes over.
+    """Run a method for smooth problems from `x`, and switch to the method of multipliers if the run meets kinks.
 
-    `Relaxation.from_problem` finds the kinks that can be smoothed, or returns None. The `monitor` records the iterates
-    and ends the run, and its `x` is the last point. Return the multipliers of the constraints, if they are known.
+    The `monitor` records the iterates and ends the run. Its `x` is the last point.
+
+    Return the multipliers of the constraints, or None if they are not known.
     """
     relaxation = Relaxation.from_problem(problem, x)
-    if relaxation is None:
+    if relaxation is None:  # The problem has no kinks that can be smoothed.
         return smooth_method(problem, x, monitor)
 
     # A checkpoint with slopes was written by the method of multipliers, which then continues.
@@ -94,9 +95,12 @@ def solve_with_kinks(
 def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
     """Return whether to skip the smooth method, and to begin at once with the method of multipliers for kinks.
 
-    That is done if `x` is on a kink, if the problem is large, so that the smooth method's steps are costly, or among
-    many kinks, as in a network, where its long steps switch units off. A fit among many kinks keeps the smooth method,
-    since Gauss–Newton finds the way from a poor start.
+    The smooth method is skipped in three cases:
+
+    - `x` is on a kink.
+    - The problem is large, so that the smooth method's steps are costly.
+    - `x` lies among many kinks, as in a network, where long steps switch units off. A fit or a constrained problem is
+      an exception. In a fit, Gauss–Newton finds the way from a poor start.
     """
     problem = relaxation.problem
     location = locate_kinks(relaxation, x)
@@ -230,9 +234,8 @@ class _MethodOfMultipliers:
     ) -> IterationMonitor:
         """Run the trust-region method on a stage's smooth problem, and return the monitor of that inner run.
 
-        Each of its iterations is reported as one of the whole run. After each accepted step, `update_dual(x, fraction)`
-        is called with the fraction of the step that the line search has kept. A row of `inner.history_rows` holds an
-        iteration's value and gradient norm.
+        Each inner iteration is reported as an iteration of the whole run. After each accepted step,
+        `update_dual(x, fraction)` is called with the fraction of the step that the line search has kept.
         """
         # The gradient of a smoothed problem vanishes at the end of each stage. Report a floor instead, so that this
         # does not trigger the user's stopping rule.
@@ -240,17 +243,21 @@ class _MethodOfMultipliers:
 
         def after_step(x: np.ndarray, smoothed_value: float) -> bool:
             """Report a step, and return whether the stage ends with it."""
-            gradient_norm = float(inner.history_rows[-1][1])
+            history = inner.history_rows  # Each row begins with an iteration's value and its gradient norm.
+            gradient_norm = float(history[-1][1])
             if self._report_iteration(x, max(gradient_norm, min_reported_norm)):
                 return True
-            if inner.method_scalars["is_new"]:  # the step was accepted
+            was_accepted = inner.method_scalars["is_new"]
+            if was_accepted:
                 update_dual(x, float(inner.method_scalars["fraction"]))
 
-            # End the stage if a decrease is far below the error of the smoothing, which is the difference from the true
-            # value `last_value`. The gradient must have fallen too, or else the step was merely short.
-            decrease = inner.history_rows[-2][0] - smoothed_value
-            is_slow = 0 < decrease <= _MIN_STAGE_DECREASE * abs(self.last_value - smoothed_value)
-            return bool(is_slow and gradient_norm <= 1e-2 * inner.history_rows[0][1])
+            # End the stage if a decrease is far below the error of the smoothing. The gradient must have fallen too,
+            # or else the step was merely short.
+            previous_value = history[-2][0]
+            first_gradient_norm = history[0][1]
+            smoothing_error = abs(self.last_value - smoothed_value)
+            is_slow = 0 < previous_value - smoothed_value <= _MIN_STAGE_DECREASE * smoothing_error
+            return bool(is_slow and gradient_norm <= 1e-2 * first_gradient_norm)
 
         inner = IterationMonitor("", subproblem, _MAX_STAGE_STEPS, RunOptions(stop=None, progress=False), after_step)
         with inner.loop:
@@ -268,9 +275,10 @@ class _MethodOfMultipliers:
     def _update_slopes_and_widths(self, x: np.ndarray, is_solved: bool) -> tuple[bool, bool]:
         """Update the kinks' slopes in `self.stage` by θ ← P(θ + z / width), where P projects onto the subdifferential.
 
-        z is a kink's argument (gap) at `x`, and the width is that of the zone in which it is smoothed. If the stage's
-        problem `is_solved`, narrow the widths too. Return whether the slopes have settled, and whether any width has
-        become narrower. `layout.map_blocks` applies a method of `SubgradientSet` to every kink.
+        z is a kink's argument (gap) at `x`, and the width is that of the zone in which the kink is smoothed. If the
+        stage's problem `is_solved`, the widths are narrowed too.
+
+        Return whether the slopes have settled, and whether any width has become narrower.
         """
         stage = self.stage
         layout = self.relaxation.layout
@@ -278,9 +286,7 @@ class _MethodOfMultipliers:
         gaps = layout.map_blocks(SubgradientSet.ascent_direction, self.relaxation.gaps(x, stage.relaxation_state))
         slopes = layout.map_blocks(SubgradientSet.project, stage.slopes + gaps / stage.widths)
         slope_changes = np.abs(slopes - stage.slopes)
-        gap_sizes = self.relaxation.typical_gap_changes(
-            x, rounding_length_scales(x)
-        )  # if each variable moves by its size
+        gap_sizes = self.relaxation.typical_gap_changes(x, rounding_length_scales(x))
 
         # An argument is off its kink by its width times the change of its slope. A kink has settled if this distance,
         # or the change of the slope itself, is down to its errors.

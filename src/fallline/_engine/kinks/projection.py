@@ -54,16 +54,20 @@ def project_onto_kinks(relaxation: Relaxation, stage: SmoothingStage, tolerance:
     row_scales = inverse_row_sizes(scaled(jacobian, None, column_scales))
     solve = LeastNormSolver(scaled(jacobian, row_scales, column_scales))
 
+    def residual_at(point: np.ndarray) -> np.ndarray:
+        values = np.zeros(0) if problem.constraints is None else problem.constraints.function.values(point)
+        return row_scales * np.concatenate([equations @ relaxation.gaps(point), (values - limits)[is_active]])
+
     # Iterate with this one Jacobian for as long as the residual falls.
     best_x = x
     best_norm = np.inf
     for _ in range(_MAX_GAUSS_NEWTON_STEPS):
-        values = np.zeros(0) if problem.constraints is None else problem.constraints.function.values(x)
-        residual = row_scales * np.concatenate([equations @ relaxation.gaps(x), (values - limits)[is_active]])
-        if not np.linalg.norm(residual) < best_norm:
+        residual = residual_at(x)
+        norm = np.linalg.norm(residual)
+        if not norm < best_norm:
             break
         best_x = x
-        best_norm = float(np.linalg.norm(residual))
+        best_norm = float(norm)
         x = problem.inside(x - column_scales * solve(residual))
 
     # A kink in a single variable, as in a lasso, can be met exactly.

@@ -191,34 +191,45 @@ def _find_continuous_hinges(
     the `trace` to the signs of its multiples, with one sign for each entry of its arrays.
     """
     hinges = trace.program.hinges
-    sizes = [
-        trace.program.kink_candidates[index].block.number for index in hinges
-    ]  # the number of entries of each hinge
-    # For each hinge this function returns three vectors: a − b, p and q.
-    evaluate = function.derive_function(
-        Compiled, _ProgramMethod(trace, "hinge_differences"), Parameters(function.data), 3 * sum(sizes)
+    hinge_sizes = [trace.program.kink_candidates[index].block.number for index in hinges]
+
+    # For each hinge, this function returns three vectors: a − b, p and q.
+    sampler = function.derive_function(
+        Compiled, _ProgramMethod(trace, "hinge_differences"), Parameters(function.data), 3 * sum(hinge_sizes)
     )
-    probes = np.array(
-        [
-            evaluate.values_without_derivatives(point)
-            for point in draw_nearby_points(problem, x, _HINGE_STEP * (np.abs(x) + 1))
-        ]
-    )
+    points = draw_nearby_points(problem, x, _HINGE_STEP * (np.abs(x) + 1))
+    samples = np.array([sampler.values_without_derivatives(point) for point in points])
+    samples_by_hinge = np.split(samples, 3 * np.cumsum(hinge_sizes)[:-1], axis=1)
 
     orientations = {}
-    for index, hinge_probes in zip(hinges, np.split(probes, 3 * np.cumsum(sizes)[:-1], axis=1), strict=True):
-        compared, if_true, if_false = np.split(hinge_probes, 3, axis=1)  # each of the shape (points, entries)
-
-        # Fit the multiple as products / squares, by least squares. Half of the digits may cancel in p − q.
-        products = np.sum((if_true - if_false) * compared, axis=0)
-        squares = np.sum(compared**2, axis=0)
-        residuals = if_true - if_false - compared * products / np.where(squares > 0, squares, 1)
-        tolerance = problem.rounding**0.5 * np.max(np.abs(if_true) + np.abs(if_false), axis=0)
-
-        if np.all(np.abs(residuals) <= tolerance):
-            products = np.where(products != 0, products, products.sum())  # an entry without a sign follows the majority
-            orientations[index] = np.where(products < 0, -1, 1).astype(function.dtype)
+    for index, hinge_samples in zip(hinges, samples_by_hinge, strict=True):
+        margins, if_true, if_false = np.split(hinge_samples, 3, axis=1)
+        signs = _find_signs_of_multiples(margins, if_true, if_false, problem.rounding)
+        if signs is not None:
+            orientations[index] = signs.astype(function.dtype)
     return orientations
+
+
+def _find_signs_of_multiples(
+    margins: np.ndarray, if_true: np.ndarray, if_false: np.ndarray, eps: float
+) -> np.ndarray | None:
+    """Fit if_true − if_false = multiple · margins in each column, by least squares.
+
+    Return the sign of each column's multiple, or None if the residuals exceed the rounding errors. `eps` is the machine
+    epsilon.
+    """
+    products = np.sum((if_true - if_false) * margins, axis=0)
+    squares = np.sum(margins**2, axis=0)
+    residuals = if_true - if_false - margins * products / np.where(squares > 0, squares, 1)
+
+    # Half of the digits may cancel in the difference.
+    tolerance = eps**0.5 * np.max(np.abs(if_true) + np.abs(if_false), axis=0)
+    if not np.all(np.abs(residuals) <= tolerance):
+        return None
+
+    # A column whose multiple is 0 takes the sign of the sum over all columns.
+    is_negative = np.where(products != 0, products, products.sum()) < 0
+    return np.where(is_negative, -1, 1)
 
 
 class Relaxation:
@@ -238,11 +249,12 @@ class Relaxation:
 
     @staticmethod
     def from_problem(problem: HostProblem, x: np.ndarray) -> Relaxation | None:
-        """Find the kinks of a problem that can be smoothed, and return their relaxation. Return None if there are none.
+        """Find the kinks of a problem that can be smoothed, by probes around `x`, and return their relaxation.
 
-        The functions are probed around `x`. Nor is there a relaxation if a stacked function takes only some of the
-        variables, which is not supported, or if a constraint has `keep_feasible`, since its smoothed form would be
-        crossed.
+        Return None if there are no such kinks, and in two unsupported cases:
+
+        - A stacked function takes only some of the variables.
+        - A constraint has `keep_feasible`. Its smoothed form would let the iterates violate it.
         """
         has_partial_functions = any(
             isinstance(function, Stacked) and function.places is not None for function in problem.functions
@@ -347,11 +359,9 @@ class Relaxation:
 
         Inner kinks are smoothed with the slopes and penalties in `state`. The last result is cached.
         """
-        # Most gaps do not depend on the state, so it would be too strict a key. The gaps at a nearby point stand in for
-        # it.
-        nearby_point = next(
-            draw_nearby_points(self.problem, x, rounding_length_scales(x) * self.problem.rounding ** (1 / 3))
-        )
+        # Most gaps do not depend on the state. So the cache's key holds the gaps at a nearby point, and not the state.
+        probe_lengths = rounding_length_scales(x) * self.problem.rounding ** (1 / 3)
+        nearby_point = next(draw_nearby_points(self.problem, x, probe_lengths))
         key = x.tobytes(), is_selected.tobytes(), self.gaps(nearby_point, state).tobytes()
         cached_key, cached_normals = self._cached_normals
         if key == cached_key:
@@ -359,11 +369,10 @@ class Relaxation:
 
         # Each function with kinks (a part) contributes the rows of its own entries.
         blocks = []
-        for (part, part_state), selected in zip(
-            self._split_state(state), np.split(is_selected, self._part_ends), strict=True
-        ):
-            if selected.any():
-                blocks.append(part.gap_function.jacobian_rows(x, selected, part.program_parameters(part_state)))
+        selections = np.split(is_selected, self._part_ends)
+        for (part, part_state), selection in zip(self._split_state(state), selections, strict=True):
+            if selection.any():
+                blocks.append(part.gap_function.jacobian_rows(x, selection, part.program_parameters(part_state)))
         normals = stacked(blocks)
         self._cached_normals = key, normals
         return normals

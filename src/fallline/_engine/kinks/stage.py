@@ -47,18 +47,19 @@ class SmoothingStage:
     def initial(relaxation: Relaxation, x: np.ndarray, width_factor: float = 1.0) -> SmoothingStage:
         """Return the first stage of the method of multipliers for kinks, at the point `x`.
 
-        The kinks of one operation are smoothed over one width: the mean distance of their arguments (gaps) from the
-        kinks. Where that is next to nothing, it is their mean change when each variable moves by its size.
-        `width_factor` multiplies the widths, and divides the constraints' penalties. The slopes start as the
-        derivatives at `x`.
+        The slopes start as the derivatives at `x`. `width_factor` multiplies the widths over which the kinks are
+        smoothed, and divides the constraints' penalties.
         """
         problem = relaxation.problem
         layout = relaxation.layout
         gaps = relaxation.gaps(x)
-        distances = layout.map_blocks(_finite_mean, layout.map_blocks(SubgradientSet.distance_to_kink, gaps))
-        changes = layout.map_blocks(_finite_mean, relaxation.typical_gap_changes(x, variable_sizes_of(x)))
-        widths = np.where(distances > 1e-3 * changes, distances, changes)
-        widths = width_factor * np.where(widths > 0, widths, 1)
+
+        # The kinks of one operation share a width: the mean distance of their arguments (gaps) from the kinks. If that
+        # distance is tiny, the width is the mean change of the gaps when each variable moves by its size.
+        mean_distances = layout.map_blocks(_finite_mean, layout.map_blocks(SubgradientSet.distance_to_kink, gaps))
+        mean_changes = layout.map_blocks(_finite_mean, relaxation.typical_gap_changes(x, variable_sizes_of(x)))
+        base_widths = np.where(mean_distances > 1e-3 * mean_changes, mean_distances, mean_changes)
+        widths = width_factor * np.where(base_widths > 0, base_widths, 1)
 
         penalties = _first_penalties(problem, x) / width_factor
         slopes = layout.map_blocks(SubgradientSet.subgradient, gaps)

@@ -90,9 +90,9 @@ class ActiveSetModel:
     ):
         """Find the active set at `x`, and compute the scaled first and second derivatives along it.
 
-        A constrained problem needs its `multipliers`. An inequality is active where its multiplier is not 0. A bound is
-        active where descent would cross it, but only for the variables that the mask `may_be_held` marks. The class
-        docstring describes the attributes.
+        **Arguments:**
+        - `multipliers`: needed for a constrained problem. An inequality is active if its multiplier is not 0.
+        - `may_be_held`: the mask of the variables whose bounds may count as active.
         """
         self.problem = problem
         self.x = x
@@ -109,32 +109,39 @@ class ActiveSetModel:
             assert multipliers is not None
             self._linearize_constraints(multipliers)
         self.infeasibility = float(np.max(self.relative_violations, initial=0))
+        self.is_free = self._find_free_variables(may_be_held)
 
-        # Find the variables that no bound holds. An open bound is one at which the objective is undefined.
-        gradient = self.lagrangian_gradient
-        is_pushed_out = ((x <= problem.lower) & (gradient > 0)) | ((x >= problem.upper) & (gradient < 0))
-        is_held = (is_pushed_out | self._is_at_open_bound()) & may_be_held
-        self.is_free = ~is_held & (problem.lower < problem.upper)
-
-        # A small sum of squares is examined in a basis in which JᵀJ is the identity. `_whiten` finds it, if J has full
-        # rank.
-        self.gram_factor: np.ndarray | None = None  # R with RᵀR = JᵀJ
-        self.whitening_basis: np.ndarray | None = None  # as columns
-        self.jacobian_condition = 1.0  # of J with unit columns
-        self.jacobian_error = 0.0  # of the same matrix
+        # A small sum of squares is examined in a basis in which its Gauss–Newton matrix is the identity. `_whiten`
+        # sets these attributes for that basis.
+        self.gram_factor: np.ndarray | None = None
+        self.whitening_basis: np.ndarray | None = None
+        self.jacobian_condition = 1.0
+        self.jacobian_error = 0.0
         if isinstance(problem.objective, Squares) and len(x) <= MAX_DENSE_VARIABLES and self.is_free.any():
-            self.gram_factor = problem.objective.triangle(x)[:, :-1][
-                :, self.is_free
-            ]  # the last column has the residuals
+            triangular_factor = problem.objective.triangle(x)[:, :-1]  # R in the QR factorization of the Jacobian
+            self.gram_factor = triangular_factor[:, self.is_free]
             self._whiten(self.gram_factor)
 
-        # Restrict the derivatives to the free variables and the active constraints.
-        self.unscaled_hessian = self.hessian_at(x, self.multipliers)
+        self._compute_scaled_derivatives()
+
+    def _find_free_variables(self, may_be_held: np.ndarray | bool) -> np.ndarray:
+        """Return the mask of the variables that are neither fixed nor held by a bound which descent would cross."""
+        lower, upper = self.problem.lower, self.problem.upper
+        gradient = self.lagrangian_gradient
+        is_pushed_out = ((self.x <= lower) & (gradient > 0)) | ((self.x >= upper) & (gradient < 0))
+        is_held = (is_pushed_out | self._is_at_open_bound()) & may_be_held
+        return ~is_held & (lower < upper)
+
+    def _compute_scaled_derivatives(self) -> None:
+        """Restrict the derivatives to the free variables and the active constraints, scale them, and store them."""
+        gradient = self.lagrangian_gradient
+        self.unscaled_hessian = self.hessian_at(self.x, self.multipliers)
         jacobian = submatrix(self.constraint_jacobian, self.is_active, self.is_free)
         if self.whitening_basis is not None:
             jacobian = jacobian @ self.whitening_basis[self.is_free]
         self.num_free = self.unscaled_hessian.shape[0]
         self.num_active = jacobian.shape[0]
+
         sum_of_entries = entries(self.unscaled_hessian).sum() + entries(jacobian).sum() + gradient[self.is_free].sum()
         self.is_finite = bool(np.isfinite(sum_of_entries))
 
@@ -158,50 +165,53 @@ class ActiveSetModel:
         self.lagrangian_gradient = self.lagrangian_gradient + self.multipliers @ self.constraint_jacobian
 
     def _is_at_open_bound(self) -> np.ndarray | bool:
-        """Return the mask of the variables that count as held beside a bound at which the objective is not defined.
+        """Return the mask of the variables that rest beside a bound at which the objective is undefined.
 
-        An example is p = 1e-11 in p·log p. Such a variable is held if moving it within about √ε of its bound gains
-        nothing that counts, and moving it further inward raises the value. A plain False stands for no variable.
+        An example is p = 1e-11 in p·log p. The variable must be within a small threshold of its bound. Moving it within
+        the threshold must gain almost nothing, and moving it further inward must raise the value.
+
+        A plain False stands for a mask without any variable.
         """
         problem = self.problem
         x = self.x
         if not problem.is_bounded:
             return False
 
-        # Snap the variables that are within their `thresholds` of a bound onto it. `inward` is ±1 for those that moved.
-        on_bounds, thresholds = snap_to_nearby_bounds(problem, x)
-        inward = np.sign(x - on_bounds)
+        # `inward` is +1 beside a lower bound, −1 beside an upper bound, and 0 elsewhere.
+        snapped_x, thresholds = snap_to_nearby_bounds(problem, x)
+        inward = np.sign(x - snapped_x)
         if not inward.any():
             return False
 
         # `keep_if_defined` returns `x` itself if the objective is undefined at the snapped point.
-        is_defined_on_bounds = problem.keep_if_defined(x, on_bounds) is not x
+        is_defined_on_bounds = problem.keep_if_defined(x, snapped_x) is not x
         if is_defined_on_bounds:
             return False
 
-        # To first order, the most that can be gained is at the bound if the value rises inward, and else at the
-        # threshold.
+        # Estimate the gain of a downhill move to first order.
         inward_derivative = inward * self.lagrangian_gradient
-        gain = np.where(
-            inward_derivative > 0, inward_derivative * np.abs(x - on_bounds), -inward_derivative * thresholds
-        )
-        gradient_inside = (
-            problem.objective.gradient(x + inward * thresholds) + self.multipliers @ self.constraint_jacobian
-        )
-        rises_inside = inward * gradient_inside > 0
+        gain_toward_bound = inward_derivative * np.abs(x - snapped_x)
+        gain_toward_inside = -inward_derivative * thresholds
+        gain = np.where(inward_derivative > 0, gain_toward_bound, gain_toward_inside)
+
+        inner_point = x + inward * thresholds
+        inner_gradient = problem.objective.gradient(inner_point) + self.multipliers @ self.constraint_jacobian
+        rises_inside = inward * inner_gradient > 0
         return rises_inside & (gain <= _NEGLIGIBLE_CHANGE * abs(self.value))
 
     def _whiten(self, gram_factor: np.ndarray) -> None:
-        """Set `whitening_basis` to coordinates in which JᵀJ is the identity, unless the Jacobian J is nearly singular.
+        """Set `whitening_basis` to a basis in which JᵀJ is the identity, where J is the Jacobian of the residuals.
 
-        `gram_factor` is a matrix R with RᵀR = JᵀJ, for the free variables. With its column norms D and the SVD R D⁻¹ =
-        U S Vᵀ, the basis is D⁻¹ V S⁻¹. This also sets `jacobian_error` and `jacobian_condition`, both for J with unit
-        columns.
+        `gram_factor` is a matrix R with RᵀR = JᵀJ, for the free variables. With the column norms D of R,
+
+            R D⁻¹ = U S Vᵀ  and  basis = D⁻¹ V S⁻¹.
+
+        No basis is set if J is nearly singular. `jacobian_error` and `jacobian_condition` are set for J D⁻¹.
         """
         column_norms = np.linalg.norm(gram_factor, axis=0)
         errors = np.broadcast_to(self.problem.objective.function.jacobian_error(self.x), len(self.x))[self.is_free]
 
-        # Cap each column's relative error, so that one that is all error does not make the others count as dependent.
+        # The relative errors are capped, so that one very inexact column does not make all columns seem dependent.
         relative_errors = np.minimum(errors / column_norms, 1e-3)
         self.jacobian_error = float(np.linalg.norm(relative_errors[column_norms > 0]))
         if not (column_norms.all() and np.isfinite(column_norms).all()):
@@ -225,40 +235,58 @@ class ActiveSetModel:
     def _unconstrained_scales(self) -> np.ndarray:
         """Return the scales of the free variables that equilibrate the Hessian."""
         scales = equilibrated(self.unscaled_hessian)
-        if self.problem.objective.function.is_approximate and self.whitening_basis is None and self.value:
-            # Of a variable with hardly any effect, differences give only errors, which must not pass for curvature.
-            scales = np.minimum(
-                scales, variable_sizes_of(self.x[self.is_free]) / np.sqrt(_NEGLIGIBLE_CHANGE * abs(self.value))
-            )
+
+        # For a variable with hardly any effect, finite differences give only errors. A limit on the scale keeps these
+        # errors from being magnified into curvature.
+        uses_differences = self.problem.objective.function.is_approximate
+        if uses_differences and self.whitening_basis is None and self.value:
+            max_scales = variable_sizes_of(self.x[self.is_free]) / np.sqrt(_NEGLIGIBLE_CHANGE * abs(self.value))
+            scales = np.minimum(scales, max_scales)
         if self.unscaled_hessian.diagonal().all():
             return scales
 
-        # A variable without any curvature is scaled as if moving by its size changed the value by its own size.
+        # A variable without any curvature is scaled as if it had the curvature |value| / size².
         default_scales = variable_sizes_of(self.x[self.is_free]) / np.sqrt(abs(self.value) or 1)
-        return np.where(_absolute_row_sums(self.unscaled_hessian) > 0, scales, default_scales)
+        has_curvature = _absolute_row_sums(self.unscaled_hessian) > 0
+        return np.where(has_curvature, scales, default_scales)
 
     def _constrained_scales(self, jacobian: Matrix) -> tuple[np.ndarray, np.ndarray]:
-        """Return the scales of the free variables, and those of the active constraints, which have this `jacobian`.
+        """Return the scales of the free variables and the scales of the active constraints.
 
-        The first make each absolute row sum of the Hessian about 1. A variable without curvature gets the median one,
-        relative to its size. The second then make each absolute row sum of the scaled Jacobian 1.
+        The variables are scaled so that each absolute row sum of the Hessian is about 1. The constraints are then
+        scaled so that each absolute row sum of their `jacobian` is 1.
         """
         sizes = variable_sizes_of(self.x[self.is_free]) if self.whitening_basis is None else np.ones(self.num_free)
+        curvatures = self._measure_curvatures(sizes)
+
+        # A variable without curvature gets the typical curvature.
+        typical_curvature = abs(self.value) or 1.0
+        if curvatures.any():
+            typical_curvature = float(np.median(curvatures[curvatures > 0]))
+        has_curvature = curvatures > 1e-12 * typical_curvature
+        scales = sizes / np.sqrt(np.where(has_curvature, curvatures, typical_curvature))
+
+        row_norms = _absolute_row_sums(scaled(jacobian, right=scales))
+        return scales, 1 / np.where(row_norms > 0, row_norms, 1)
+
+    def _measure_curvatures(self, sizes: np.ndarray) -> np.ndarray:
+        """Return the absolute row sums of the Hessian, with each free variable measured in units of its size.
+
+        The errors of finite differences set a floor under the result, so that they are not mistaken for curvature.
+        """
         curvatures = _absolute_row_sums(scaled(self.unscaled_hessian, sizes, sizes))
 
-        # Errors of finite differences must not pass for curvature, so they set a floor under it. The floor is capped by
-        # the objective's gradient, so that the large errors at a kink remain visible.
+        # The objective's gradient caps the floor, so that the large errors at a kink remain visible.
         max_floor = 0.1 * float(np.max(np.abs(self.problem.objective.gradient(self.x)) * variable_sizes_of(self.x)))
         for errors in self._difference_errors:
             floor = np.minimum(1e3 * _absolute_row_sums(scaled(errors, sizes, sizes)), max_floor)
             curvatures = np.maximum(curvatures, floor)
-        if self._difference_errors and not max_floor:  # a constant objective, whose multipliers are errors too
-            curvatures = np.maximum(curvatures, _NEGLIGIBLE_CHANGE * (abs(self.value) or 1))
 
-        typical_curvature = float(np.median(curvatures[curvatures > 0])) if curvatures.any() else abs(self.value) or 1.0
-        scales = sizes / np.sqrt(np.where(curvatures > 1e-12 * typical_curvature, curvatures, typical_curvature))
-        row_norms = _absolute_row_sums(scaled(jacobian, None, scales))
-        return scales, 1 / np.where(row_norms > 0, row_norms, 1)
+        # If the objective is constant, the multipliers in the Hessian are mere errors too.
+        is_objective_constant = not max_floor
+        if self._difference_errors and is_objective_constant:
+            return np.maximum(curvatures, _NEGLIGIBLE_CHANGE * (abs(self.value) or 1))
+        return curvatures
 
     # ---- other points and coordinates --------------------------------------------------------------
 
@@ -403,14 +431,15 @@ class ActiveSetModel:
 
 
 def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Refine a nearly optimal point and its multipliers by Newton's method on the active constraints. Return both.
+    """Refine a nearly optimal point and its multipliers by Newton's method on the active constraints.
 
-    `ActiveSetModel` builds the quadratic model at each iterate. An iterate is trusted only if it stays feasible and its
-    own Newton step is less than half as long as the one before. The last trusted one is returned.
+    An iterate is trusted if it is feasible and its Newton step is less than half as long as the previous step.
+
+    Return the last trusted point with its multipliers.
     """
     constraints = problem.constraints
     assert constraints is not None
-    if constraints.kept.any():  # a step onto a constraint with `keep_feasible` may cross it
+    if constraints.kept.any():  # A step onto a constraint with `keep_feasible` may cross the constraint.
         return x, multipliers
     is_inequality = constraints.least < constraints.most
 
@@ -418,27 +447,40 @@ def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarra
     previous_length = np.inf
     for iteration in range(_POLISHING_STEPS):
         model = ActiveSetModel(problem, x, multipliers)
-        if not (model.is_finite and model.num_free and model.infeasibility <= 1e-4):
+        newton_step = _compute_polishing_step(model)
+        if newton_step is None:
             break
-        factor = model.factorize_shifted(1e-12) or model.factorize_shifted(1e-6)  # the shifts allow for flat directions
-        if factor is None:  # the Hessian is not positive definite along the constraints
-            break
+        change, new_multipliers = newton_step
 
-        step, new_multipliers = model.newton_step(factor)
-        change = model.step_to_user_units(step)
         relative_length = float(np.max(np.abs(change) / variable_sizes_of(x)))
         has_left_feasible_set = iteration > 0 and model.infeasibility > 1e-9
-        if has_left_feasible_set or not relative_length < 0.5 * previous_length:
+        is_converging = relative_length < 0.5 * previous_length
+        if has_left_feasible_set or not is_converging:
             break
         last_trusted = (x, multipliers)
         previous_length = relative_length
+        if relative_length > 1e-2:  # Such a long step may change the active set.
+            break
 
-        # An inequality whose multiplier changes its sign has not been active.
-        new_multipliers = np.where(is_inequality & (new_multipliers * multipliers <= 0), 0, new_multipliers)
-        if relative_length <= 1e-13:  # only rounding errors are left
-            return x, new_multipliers
-        if relative_length > 1e-2:  # too far for the active set to hold
+        # An inequality whose multiplier changes its sign is not active.
+        multipliers = np.where(is_inequality & (new_multipliers * multipliers <= 0), 0, new_multipliers)
+        if relative_length <= 1e-13:  # Only rounding errors are left.
             return x, multipliers
         x = problem.inside(x + change)
-        multipliers = new_multipliers
     return last_trusted
+
+
+def _compute_polishing_step(model: ActiveSetModel) -> tuple[np.ndarray, np.ndarray] | None:
+    """Return Newton's step on the active set, in the user's units, together with the new multipliers.
+
+    Return None unless the point is nearly feasible and the Hessian is positive semidefinite along the constraints.
+    """
+    if not (model.is_finite and model.num_free and model.infeasibility <= 1e-4):
+        return None
+
+    # Small shifts of the Hessian allow for flat directions.
+    factor = model.factorize_shifted(1e-12) or model.factorize_shifted(1e-6)
+    if factor is None:
+        return None
+    step, multipliers = model.newton_step(factor)
+    return model.step_to_user_units(step), multipliers

@@ -38,10 +38,14 @@ class Blocks(NamedTuple):
 def _sum_over_blocks(
     blocks: Blocks, x: PyTree, block_sums: Callable[[Callable[[Array], Array], Array], Array]
 ) -> Array:
-    """Sum `block_sums(residuals, flat_x)` over all blocks of `POINTS_PER_BLOCK` data points, as a flat vector.
+    """Split the data of a fit into blocks, and add up a quantity over all blocks.
 
-    `residuals` maps a flat point to the residuals of one block. `blocks.problem` is the fit traced at the length of a
-    block, and `blocks.data` has the full arrays, by the names of the fields that they replace.
+    **Arguments:**
+    - `blocks`: the fit traced at the length of one block (`problem`), and the full arrays by field name (`data`).
+    - `x`: the parameters of the fit.
+    - `block_sums`: computes the quantity for one block, from the block's residual function and the flattened `x`.
+
+    Return the total as a flat vector.
     """
     num_points = len(blocks.data["targets"])
     flat = trees.flatten(x)
@@ -94,17 +98,17 @@ class BlockedSquares(Squares):
 
     def __init__(self, function: Compiled, magnitude: float, blocks: Blocks, template: PyTree):
         """Set up the three blocked sums: the value, the normal equations, and the curvature of the residuals."""
-        super().__init__(function, None, magnitude)
+        super().__init__(function, loss=None, magnitude=magnitude)
         self._num_residuals = function.kept
+
         n = function.n
+        output_sizes = {_blocked_value: 1, _blocked_normal_equations: (n + 1) ** 2, _blocked_residual_curvature: n**2}
         self._programs = {
-            output: function.derive_function(Compiled, output, blocks, size, template)
-            for output, size in (
-                (_blocked_value, 1),
-                (_blocked_normal_equations, (n + 1) ** 2),
-                (_blocked_residual_curvature, n**2),
-            )
+            blocked_sum: function.derive_function(Compiled, blocked_sum, blocks, size, template)
+            for blocked_sum, size in output_sizes.items()
         }
+
+        # The cache holds the bytes of the last point, and the sums at that point.
         self._cached_sums: tuple[bytes, np.ndarray | None] = b"", None
 
     def _augmented_gram(self, x: np.ndarray) -> np.ndarray | None:

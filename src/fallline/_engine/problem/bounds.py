@@ -19,10 +19,12 @@ __all__ = ["check_within_bounds", "clip_to_bounds", "fix_variables_at_start", "f
 
 
 def flat_bounds(lower: PyTree, upper: PyTree, x: PyTree) -> tuple[Any, Any]:
-    """Both bounds as flat vectors, infinite where there is none; `(None, None)` if there are none at all.
+    """Convert the user's bounds to two flat vectors, with infinite entries for the coordinates without a bound.
 
     **Arguments:** `lower`, `upper` — a number for all coordinates, or a pytree like `x`, in which leaves may be missing
-    or None; a leaf's bound is a number or an array that broadcasts to its shape.
+    or None. The bound of a leaf is a number, or an array that broadcasts to the leaf's shape.
+
+    **Returns:** the two vectors, or `(None, None)` if both arguments are None.
 
     **Raises:** `InputError` for bounds that cross, or that have another form.
     """
@@ -78,11 +80,15 @@ def fix_variables_at_start(fixed: PyTree, x: PyTree, lower: Any, upper: Any) -> 
 
 
 def _flatten_argument(name: str, argument: PyTree, x: PyTree, default: float, dtype_kinds: str = "fiu") -> Any:
-    """Broadcast an argument such as `lower` to one flat vector with an entry for each coordinate of the pytree `x`.
+    """Broadcast an argument such as `lower` to a flat vector with an entry for each coordinate of the pytree `x`.
 
-    The argument is one number for all coordinates, or a pytree like `x` whose missing leaves get `default`. `name` is
-    its name in error messages. `dtype_kinds` has the allowed NumPy kinds of dtypes: "fiu" for numbers, or "b" for
-    flags. The result has the real dtype of `x`.
+    **Arguments:**
+    - `name`: the argument's name, for error messages.
+    - `argument`: one number for all coordinates, or a pytree like `x`.
+    - `default`: the entry for the leaves that `argument` lacks.
+    - `dtype_kinds`: the allowed kinds of NumPy dtypes, which are "fiu" for numbers and "b" for flags.
+
+    The result has the real dtype of `x`.
     """
     dtype = trees.real_dtype(x)
     if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(x)):

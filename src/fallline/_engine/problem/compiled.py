@@ -92,11 +92,15 @@ class Compiled(Function):
         is_scalar: bool = False,
         magnitude: float = 0.0,
     ):
-        """Describe the function `output(problem, x)`. Nothing is compiled before a value or a derivative is asked for.
+        """Store the function `output(problem, x)`. Nothing is compiled until a value or a derivative is needed.
 
-        `like` has the pytree structure of x. The output has the length `size`, of which the first `kept` entries count
-        and the rest is padding. Finite differences stay within `lower` and `upper`. `is_scalar` marks an objective, and
-        `magnitude` is the norm of the terms that cancel in the output.
+        **Arguments:**
+        - `like`: a point with the pytree structure of x.
+        - `size`: the length of the output.
+        - `lower`, `upper`: the bounds within which finite differences must stay.
+        - `kept`: the number of leading outputs that count. The other outputs are padding.
+        - `is_scalar`: whether the function is an objective.
+        - `magnitude`: the norm of the terms that cancel in the output.
         """
         self.problem = problem
         self.n = len(lower)
@@ -107,8 +111,7 @@ class Compiled(Function):
         self.magnitude = magnitude
         self._bounds = (lower, upper)
 
-        # For a function that may differ from its trace, `is_faithful` sets this to a comparison of the two near a
-        # point.
+        # If the function may differ from its trace, `trace_matches_plain_calls` stores a test of the trace here.
         self.matches_plain_calls_near: Callable[[np.ndarray], bool] | None = None
 
         # Functions with equal signatures share their compiled code, to which the data are arguments.
@@ -119,8 +122,8 @@ class Compiled(Function):
         self.signature = ProgramSignature(output, static, trees.shapes_and_dtypes(data), tree, shapes, settings)
         self.data = _move_to_device(data)
 
-        # A small (quick) function is compiled without optimization. A tiny (fused) one always computes its Jacobian
-        # with its values, which saves a compilation.
+        # A small function is compiled without optimization. If it also has few variables, one program computes both
+        # its values and its Jacobian, which saves a compilation.
         self._work_estimate = sum(map(np.size, data)) + size + self.n
         self._uses_quick_compilation = self._work_estimate * min(self.n, _MAX_FUSED_VARIABLES) <= _MAX_QUICK_WORK
         self._fuses_values_with_jacobian = self._uses_quick_compilation and self.n <= _MAX_FUSED_VARIABLES
@@ -152,11 +155,13 @@ class Compiled(Function):
         size: int | None = None,
         template: PyTree = None,
     ) -> Compiled:
-        """Return `output(problem, x)` as a new instance of `function_class`, with this function's variables and bounds.
+        """Return `output(problem, x)` as a new function with the same variables and bounds as this function.
 
-        Its x is a flat vector, unless `template` gives a pytree structure. `size` is the length of its output. Without
-        a `size`, the output is described as this function's is: by the same length, padding, `is_scalar` and
-        `magnitude`.
+        **Arguments:**
+        - `function_class`: the class of the result.
+        - `size`: the length of the output. By default, the length and all other properties of the output are copied
+          from this function.
+        - `template`: a point with the pytree structure of x. By default x is a flat vector.
         """
         if template is None:
             template = np.zeros(self.n, self.dtype)
@@ -257,30 +262,32 @@ class Compiled(Function):
     ) -> tuple[Array | None, np.ndarray] | None:
         """Multiply a derivative at `x` with each row of `seeds`, in blocks that bound the memory.
 
-        `mode` is the mode of differentiation, such as `forward` or `reverse`. A mode of second order also takes the
-        `weights` of the outputs. Return the function's values (None if the mode does not compute them) and the products
-        as rows. Return None instead if JAX lacks this mode.
+        `mode` is the mode of differentiation, such as `forward_mode`. A mode of second order also takes the `weights`
+        of the outputs.
+
+        Return the function's values, if the mode computes them, and the products as rows. Return None if JAX cannot
+        differentiate the function in this mode.
         """
         num_seeds = len(seeds)
-        max_block_size = min(
-            _MAX_PRODUCTS_PER_BLOCK, max(1, _MAX_BLOCK_NUMBERS // self._work_estimate)
-        )  # `_work_estimate` numbers for each seed
-        num_blocks = math.ceil(num_seeds / max_block_size)
+        max_seeds_in_memory = max(1, _MAX_BLOCK_NUMBERS // self._work_estimate)
+        num_blocks = math.ceil(num_seeds / min(_MAX_PRODUCTS_PER_BLOCK, max_seeds_in_memory))
         block_size = math.ceil(num_seeds / num_blocks)
-        if num_seeds % block_size:  # pad the last block, since a smaller one would be compiled separately
-            seeds = np.resize(seeds, (num_blocks * block_size, seeds.shape[1]))
+
+        # The last block is padded, because a smaller block would be compiled separately.
+        padded_seeds = np.resize(seeds, (num_blocks * block_size, seeds.shape[1])) if num_seeds % block_size else seeds
 
         values = None
         blocks = []
-        for first in range(0, len(seeds), block_size):
-            result = self._run_mode(mode, x, seeds[first : first + block_size], *weights)
+        for first in range(0, len(padded_seeds), block_size):
+            result = self._run_mode(mode, x, padded_seeds[first : first + block_size], *weights)
             if result is None:
                 return None
             values, products = result
             blocks.append(np.asarray(products, np.float64))
 
-        # Drop the products of the padding.
-        return values, blocks[0] if len(blocks) == 1 else np.concatenate(blocks)[:num_seeds]
+        if len(blocks) == 1:
+            return values, blocks[0]
+        return values, np.concatenate(blocks)[:num_seeds]
 
     # ---- values ------------------------------------------------------------------------------------
 
@@ -311,25 +318,27 @@ class Compiled(Function):
     # ---- first derivatives -------------------------------------------------------------------------
 
     def jacobian(self, x: np.ndarray) -> Matrix:
-        """Return the Jacobian at `x`. Finite differences replace it where JAX has none, or gives NaN for finite values.
+        """Return the Jacobian at `x`, which is cached for the last point.
 
-        `_cached_linearization` caches the last point as bytes, with its values and its Jacobian, which is None if JAX
-        has none. The repaired Jacobian is written back, so that each point is checked only once.
+        Finite differences are used if JAX cannot compute the Jacobian, or gives NaN although the values are finite.
         """
-        if self._cached_linearization[0] != x.tobytes():
+        cached_point, _, _ = self._cached_linearization
+        if cached_point != x.tobytes():
             self._linearize(x)
-        key, values, jacobian = self._cached_linearization
+        point_bytes, values, jacobian = self._cached_linearization
 
         is_missing = jacobian is None
         if is_missing or (self._may_have_nan and _has_spurious_nan(jacobian, values)):
             method = "finite differences" if is_missing else "finite differences where automatic ones are NaN"
-            self._methods_used[method] = None  # an ordered set, for the report
+            self._methods_used[method] = None  # The dict serves as an ordered set.
             differences = self._value_differences.jacobian(x)
 
-            # A dense Jacobian keeps its finite entries. A sparse or a missing one is replaced as a whole.
+            # In a dense Jacobian only the NaN entries are replaced. Any other Jacobian is replaced as a whole.
             jacobian = np.where(np.isnan(jacobian), differences, jacobian) if is_dense(jacobian) else differences
-            self._cached_linearization = (key, values, jacobian)
+            self._cached_linearization = (point_bytes, values, jacobian)
             self._has_differenced_jacobian = True
+
+        # The cached Jacobian needs no further check.
         self._may_have_nan = False
         return jacobian
 
@@ -342,14 +351,16 @@ class Compiled(Function):
         self._may_have_nan = True
 
     def _sparse_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
-        """Return the values and the sparse Jacobian at `x`, or None if it is not sparse or JAX lacks the mode.
+        """Compute the values and the sparse Jacobian at `x` from a coloring of the sparsity pattern.
 
-        A coloring groups the columns (or the rows) that have no nonzero entry in common. One product for each color,
-        with its row of `coloring.seeds`, then determines the whole matrix.
+        A coloring groups the columns (or the rows) that have no nonzero entry in common. One product for each group
+        then determines the whole matrix.
+
+        Return None if the Jacobian is not sparse, or if JAX lacks the needed mode of differentiation.
         """
         if self.is_scalar:
             return None
-        coloring, _ = self._get_colorings(x)  # the second coloring is the Hessian's
+        coloring, _hessian_coloring = self._get_colorings(x)
         if coloring is None:
             return None
 
@@ -361,13 +372,14 @@ class Compiled(Function):
 
         def multiply_transposed(seeds: np.ndarray) -> np.ndarray:
             """Multiply the Jacobian from the other side, which the coloring needs to repair wrong rows."""
-            result = self._run_in_blocks(transposed_mode, x, seeds)
-            assert result is not None  # a pattern is detected only where both modes exist
-            return result[1]
+            transposed_result = self._run_in_blocks(transposed_mode, x, seeds)
+            assert transposed_result is not None  # A pattern is detected only if both modes exist.
+            _, transposed_products = transposed_result
+            return transposed_products
 
-        self._methods_used["automatic differentiation, sparse"] = None  # an ordered set, for the report
-        jacobian = coloring.recover_matrix(products, multiply_transposed)
-        return values, submatrix(jacobian, np.arange(self.size) < self.kept, None)  # without the padding rows
+        self._methods_used["automatic differentiation, sparse"] = None  # The dict serves as an ordered set.
+        padded_jacobian = coloring.recover_matrix(products, multiply_transposed)
+        return values, submatrix(padded_jacobian, rows=np.arange(self.size) < self.kept, columns=None)
 
     def _dense_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
         """Return the values and the dense Jacobian at `x`, or None if finite differences must be used.
@@ -406,25 +418,25 @@ class Compiled(Function):
     def jacobian_rows(self, x: np.ndarray, selected: np.ndarray, problem: PyTree) -> Matrix:
         """Return the rows of the Jacobian at `x` that the mask `selected` marks, with the data of another `problem`.
 
-        `problem` must have arrays of the same shapes as this function's own. This function itself keeps its data.
+        `problem` must have arrays of the same shapes as this function's data, which stay unchanged.
         """
         rows = np.flatnonzero(selected)
 
-        # A few rows of a large Jacobian cost one reverse pass each.
-        if self.n > MAX_DENSE_VARIABLES and len(rows) * max(self.n, self.size) <= _MAX_ROW_ENTRIES:
-            num_seeds = (
-                math.ceil(len(rows) / _MAX_PRODUCTS_PER_BLOCK) * _MAX_PRODUCTS_PER_BLOCK
-            )  # whole blocks need only one compilation
-            seeds = np.zeros((num_seeds, self.size), self.dtype)
+        # For a few rows of a large Jacobian, take one reverse pass for each row.
+        has_few_rows = len(rows) * max(self.n, self.size) <= _MAX_ROW_ENTRIES
+        if self.n > MAX_DENSE_VARIABLES and has_few_rows:
+            # Zero seeds fill up the last block, so that one compiled program serves any number of rows.
+            num_blocks = math.ceil(len(rows) / _MAX_PRODUCTS_PER_BLOCK)
+            seeds = np.zeros((num_blocks * _MAX_PRODUCTS_PER_BLOCK, self.size), self.dtype)
             seeds[np.arange(len(rows)), rows] = 1
             result = self.with_data(problem)._run_in_blocks(reverse_mode, x, seeds)
             if result is not None:
-                # The result is (values, products). The products of the zero seeds at the end are dropped.
-                return as_csr(result[1][: len(rows)])
+                _, products = result
+                return as_csr(products[: len(rows)])
 
-        # Otherwise compute the whole Jacobian. Detecting its pattern here lets all copies with other data share it.
+        # Otherwise compute the whole Jacobian. The pattern is detected here, so that all copies can share it.
         self.detect_sparsity(x)
-        return submatrix(self.with_data(problem).jacobian(x), selected, None)
+        return submatrix(self.with_data(problem).jacobian(x), rows=selected, columns=None)
 
     def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
         return self._value_differences.jacobian_error(x) if self._has_differenced_jacobian else 0.0
@@ -435,17 +447,25 @@ class Compiled(Function):
         return weights if self.kept == self.size else np.concatenate([weights, np.zeros(self.size - self.kept)])
 
     def _curvature_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
-        """The products of the curvature with the seeds; None where JAX has no second derivatives."""
+        """Multiply the Hessian of the weighted sum of the outputs at `x` with each row of `seeds`.
+
+        Return the products as rows, or None if finite differences must be used instead.
+        """
         if forward_mode in self._missing_modes and self._prefers_differences:
             return None
-        padded = self._pad_weights(weights)
-        result = self._run_in_blocks(forward_over_reverse, x, seeds, padded)
+        padded_weights = self._pad_weights(weights)
+        result = self._run_in_blocks(forward_over_reverse, x, seeds, padded_weights)
         self.num_products += len(seeds)
+
+        # Without a reverse mode, a small function can still be differentiated twice in forward mode.
         if result is None and self.n <= MAX_DENSE_VARIABLES:
-            result = self._run_in_blocks(forward_over_forward, x, seeds, padded)
+            result = self._run_in_blocks(forward_over_forward, x, seeds, padded_weights)
             if result is not None:
-                self._methods_used["second derivatives in forward mode"] = None
-        return None if result is None else result[1]
+                self._methods_used["second derivatives in forward mode"] = None  # The dict serves as an ordered set.
+        if result is None:
+            return None
+        _, products = result
+        return products
 
     def _exact_curvature(self, x: np.ndarray, weights: np.ndarray) -> Matrix | None:
         """Return the Hessian of weights · F at `x` by automatic differentiation, as a sparse matrix if possible.
@@ -484,31 +504,32 @@ class Compiled(Function):
         return bool(np.max(np.abs(v @ rows - self._gradient_differences.products(x, weights)(v))) > limit)
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
-        """Return the Hessian H of weights · F at `x`, or BᵀHB if a `basis` B is given as columns. F is this function.
+        """Return the Hessian H of the weighted sum of the outputs at `x`, or BᵀHB for a `basis` B of columns.
 
-        Finite differences replace a Hessian that JAX cannot compute, or that has NaN where the function is finite.
-        `_has_differenced_curvature` records which was the case.
+        Finite differences are used if JAX cannot compute the Hessian, or gives NaN although the values are finite.
         """
         hessian = self._exact_curvature(x, weights)
-        if hessian is not None and np.isnan(np.sum(entries(hessian))):  # a sum is NaN if any entry is
-            lower, upper = self._bounds
-            is_inside = (x > lower) & (x < upper)  # at a bound NaN does no harm
-            if _has_spurious_nan(submatrix(hessian, is_inside, is_inside), self.values(x)):
-                hessian = None
-
-        if hessian is None:
-            self.jacobian(x)  # shows whether the Jacobian comes from differences too
+        if hessian is None or self._has_spurious_nan_in_interior(x, hessian):
+            self.jacobian(x)  # This call finds out whether the Jacobian comes from differences too.
             self._has_differenced_curvature = True
-            self._methods_used["second derivatives by differences"] = None
+            self._methods_used["second derivatives by differences"] = None  # The dict serves as an ordered set.
             return self._curvature_differences.curvature(x, weights, basis)
 
         self._has_differenced_curvature = False
         if basis is None:
             return hessian
 
-        # Leave out the variables that the basis does not use. Their entries may be NaN, as at a bound.
+        # Leave out the variables that the basis does not use, because their entries may be NaN at a bound.
         is_used = np.asarray(basis.any(axis=1))
         return basis[is_used].T @ (submatrix(hessian, is_used, is_used) @ basis[is_used])
+
+    def _has_spurious_nan_in_interior(self, x: np.ndarray, hessian: Matrix) -> bool:
+        """Return whether the Hessian has NaN for variables off their bounds, although the values at `x` are finite."""
+        if not np.isnan(np.sum(entries(hessian))):  # A sum is NaN if any entry is NaN.
+            return False
+        lower, upper = self._bounds
+        is_inside = (x > lower) & (x < upper)
+        return _has_spurious_nan(submatrix(hessian, is_inside, is_inside), self.values(x))
 
     @property
     def _curvature_differences(self) -> Numerical:
@@ -530,11 +551,10 @@ class Compiled(Function):
         return product
 
     def _exact_products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray | None]:
-        """Return the map v ↦ Hv for the Hessian H of weights · F at `x`, where F is this vector function.
+        """Return the map v ↦ Hv, where H is the Hessian of the weighted sum of the outputs at `x`.
 
-        The map returns None if JAX has no second derivatives. For a large function the gradient is linearized once, so
-        that later products need not evaluate it again. `self._work_estimate` counts the numbers in the data, the point
-        and the output.
+        The map returns None if JAX has no second derivatives. For a large function, the gradient is linearized once, so
+        that later products need not evaluate the gradient again.
         """
 
         @functools.cache
@@ -608,42 +628,42 @@ class Compiled(Function):
     def _detect_colorings(self, x: np.ndarray) -> tuple[Coloring | None, Coloring | None]:
         """Detect the sparsity patterns of the Jacobian and of the Hessian, and return a coloring of each.
 
-        A coloring groups columns so that a few products determine the matrix. A dense matrix gets None. Detection is
-        slow on dense patterns, so cheap probes rule those out first.
+        A coloring groups columns so that a few products determine the matrix. A dense matrix gets None.
         """
-        # Probe at a random point nearby, since at the start many derivatives may vanish by accident.
+        # Detection is slow on dense patterns, so cheap probes come first. The probes use a random point nearby, because
+        # many derivatives may vanish at `x` by accident.
         nearby = self._draw_nearby_point(x)
         if not self._has_sparse_columns(nearby):
             return None, None
 
-        def function(x: Array) -> Array:
-            return self.signature.call(self.data, x)
-
-        def gradient(x: Array) -> Array:
-            """Return the gradient of the sum of all outputs, whose Jacobian has the pattern of the Hessian."""
-            _, pull_back = jax.vjp(function, x)
-            return pull_back(jnp.ones(self.size, x.dtype))[0]
-
-        def keep_if_sparse(pattern: Matrix | None) -> Matrix | None:
-            return (
-                pattern if pattern is not None and pattern.nnz <= MAX_SPARSE_DENSITY * np.prod(pattern.shape) else None
-            )
-
         point = np.asarray(x, self.dtype)
-        jacobian = None
+        jacobian_pattern = None
         if not self.is_scalar and self._changes_few_outputs(nearby):
-            jacobian = keep_if_sparse(detected(function, point))
+            jacobian_pattern = _keep_if_sparse(detected(self._trace_outputs, point))
+        hessian_pattern = _keep_if_sparse(self._detect_hessian_pattern(point, jacobian_pattern))
 
-        # JᵀJ contains the pattern of every output's Hessian, and saves a second detection. It is used unless long rows
-        # make it large: it has at most the sum of the squared row lengths as entries.
-        if jacobian is not None and np.sum(np.diff(jacobian.indptr) ** 2.0) <= 50 * (jacobian.nnz + self.n):
-            hessian_pattern = keep_if_sparse(jacobian.T @ jacobian)
-        else:
-            hessian_pattern = keep_if_sparse(detected(gradient, point))
-
-        jacobian_coloring = None if jacobian is None else Coloring.of_jacobian(jacobian)
+        jacobian_coloring = None if jacobian_pattern is None else Coloring.of_jacobian(jacobian_pattern)
         hessian_coloring = None if hessian_pattern is None else Coloring.of_hessian(hessian_pattern)
         return jacobian_coloring, hessian_coloring
+
+    def _trace_outputs(self, x: Array) -> Array:
+        """Return all outputs at the flat point `x`, as a function that JAX can trace."""
+        return self.signature.call(self.data, x)
+
+    def _detect_hessian_pattern(self, x: np.ndarray, jacobian_pattern: Matrix | None) -> Matrix | None:
+        """Return a sparsity pattern that contains the Hessian of every output, or None if the detection fails."""
+        # For the Jacobian's pattern J, JᵀJ is such a pattern. It is used unless long rows of J make it too large.
+        if jacobian_pattern is not None:
+            row_lengths = np.diff(jacobian_pattern.indptr)
+            if np.sum(row_lengths**2.0) <= 50 * (jacobian_pattern.nnz + self.n):
+                return jacobian_pattern.T @ jacobian_pattern
+
+        def gradient_of_sum(point: Array) -> Array:
+            _, pull_back = jax.vjp(self._trace_outputs, point)
+            (gradient,) = pull_back(jnp.ones(self.size, point.dtype))
+            return gradient
+
+        return detected(gradient_of_sum, x)
 
     def _has_sparse_columns(self, x: np.ndarray) -> bool:
         """Return whether the Hessian at `x` seems sparse. Detecting the pattern of a dense one would be slow.
@@ -685,6 +705,13 @@ class Compiled(Function):
 
 def _move_to_device(data: list[Array]) -> list[Array]:
     return [jax.device_put(a) if np.size(a) > _MAX_QUICK_WORK else a for a in data]
+
+
+def _keep_if_sparse(pattern: Matrix | None) -> Matrix | None:
+    """Return the sparsity pattern, or None if it has too many entries for sparse linear algebra to pay."""
+    if pattern is not None and pattern.nnz <= MAX_SPARSE_DENSITY * np.prod(pattern.shape):
+        return pattern
+    return None
 
 
 def _has_spurious_nan(derivatives: Matrix, values: np.ndarray) -> bool:

@@ -31,43 +31,57 @@ _Shapes = list[jax.ShapeDtypeStruct]
 def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, traces: bool = True) -> Constraints:
     """Convert the argument `constraints` of `minimize` to one vector function with lower and upper limits.
 
-    `problem` supplies the initial point and the bounds, and `args` are the extra arguments of the user's functions. The
-    functions that JAX can trace are compiled, unless `traces` is false. The others get finite differences.
+    `problem` supplies the initial point and the bounds, and `args` are the extra arguments of the user's functions.
+    With `traces`, each function that JAX can trace is compiled. All other functions get finite differences.
 
     **Raises:** `InputError` for anything but constraints, for a function that fails at the initial point, and if that
     point violates a constraint with `keep_feasible`.
     """
     start = problem.form.flatten(problem.like).astype(np.float64)
-    functions = []
-    limits = []
-    for constraint in parse_constraints(constraints, len(start)):
-        if constraint.matrix is not None:
-            function, shapes = _linear_constraint(constraint.matrix, len(start))
-        else:
-            compiled = _compile_constraint(constraint, problem, args) if traces else None
-            function, shapes = compiled or _numerical_constraint(constraint, problem, args)
+    specs = parse_constraints(constraints, len(start))
+    parts = [_convert_constraint(spec, problem, args, len(start), traces=traces) for spec in specs]
 
-        # Check the shapes of the results, and broadcast the limits to them. An equation cannot be kept feasible.
-        lower, upper = check_constraint_output(
-            constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
-        )
-        keeps_feasible = np.broadcast_to(constraint.keep_feasible, len(lower)) & (lower < upper)
-        functions.append(function)
-        limits.append((lower, upper, keeps_feasible))
+    functions = [part.function for part in parts]
+    sizes = [len(part.least) for part in parts]
+    combined = Constraints(
+        function=functions[0] if len(functions) == 1 else Stacked(functions, sizes),
+        least=np.concatenate([part.least for part in parts]),
+        most=np.concatenate([part.most for part in parts]),
+        kept=np.concatenate([part.kept for part in parts]),
+    )
+    _check_initial_point(combined, start)
+    return combined
 
-    lowers, uppers, keep_feasible_masks = zip(*limits, strict=True)
-    function = functions[0] if len(functions) == 1 else Stacked(functions, [len(lower) for lower in lowers])
-    result = Constraints(function, np.concatenate(lowers), np.concatenate(uppers), np.concatenate(keep_feasible_masks))
 
-    # Check the initial point. `kept` marks the constraints with `keep_feasible`.
-    if not np.isfinite(function.values(start)).all():
+def _convert_constraint(
+    constraint: ConstraintSpec, problem: HostProblem, args: tuple, n: int, *, traces: bool
+) -> Constraints:
+    """Convert one of the user's constraints to a function of flat vectors of length `n`, with its limits."""
+    if constraint.matrix is not None:
+        function, shapes = _linear_constraint(constraint.matrix, n)
+    else:
+        compiled = _compile_constraint(constraint, problem, args) if traces else None
+        function, shapes = compiled or _numerical_constraint(constraint, problem, args)
+
+    # Check the shapes of the results, and broadcast the limits to these shapes.
+    lower, upper = check_constraint_output(
+        constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
+    )
+
+    # Only an inequality can be kept feasible during the run.
+    keeps_feasible = np.broadcast_to(constraint.keep_feasible, len(lower)) & (lower < upper)
+    return Constraints(function, least=lower, most=upper, kept=keeps_feasible)
+
+
+def _check_initial_point(constraints: Constraints, start: np.ndarray) -> None:
+    """Raise an `InputError` unless all constraints are finite at `start` and the `keep_feasible` constraints hold."""
+    if not np.isfinite(constraints.function.values(start)).all():
         raise InputError("constraints", got="values that are not finite at x0", expected="finite numbers")
-    violated = np.flatnonzero(result.kept & (result.excess(start) != 0))
+    violated = np.flatnonzero(constraints.kept & (constraints.excess(start) != 0))
     if violated.size:
         raise InputError(
             "x0", got=f"a point that violates constraint {violated[0]}", expected="a feasible one, for keep_feasible"
         )
-    return result
 
 
 def as_matrix(matrix: Any, n: int) -> Matrix:
@@ -130,8 +144,9 @@ def _compile_constraint(
 def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args: tuple) -> tuple[Function, _Shapes]:
     """Wrap a constraint that JAX does not trace as a function of flat NumPy vectors.
 
-    Return it with its results' shapes. The constraint's own Jacobian and Hessian are used if it has them, and finite
-    differences otherwise. Raise an `InputError` if it fails at the problem's initial point, `problem.like`.
+    Finite differences supply the derivatives that the constraint does not have.
+
+    Return the function and the shapes of its results. Raise an `InputError` if it fails at the initial point.
     """
     n = len(problem.lower)
     jacobian = constraint.jacobian
@@ -142,17 +157,19 @@ def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args
         return problem.rebuild(problem.form.unflatten(x))
 
     try:
-        first_values = jax.tree.leaves(constraint.evaluate(to_point(problem.form.flatten(problem.like)), *args))
+        initial_point = to_point(problem.form.flatten(problem.like))
+        first_values = jax.tree.leaves(constraint.evaluate(initial_point, *args))
     except Exception as error:
         got = f"{constraint.label}, which fails at x0 with {summarize_error(error)}"
         raise InputError(constraint.name, got, expected="a function that accepts x0") from error
 
-    # `jacobian and ...` passes None on if that derivative is not given.
-    function = Numerical(
-        lambda x: real_vector(constraint.evaluate(to_point(x), *args)),
-        problem.lower,
-        problem.upper,
-        jacobian=jacobian and (lambda x: as_matrix(jacobian(to_point(x)), n)),
-        curvature=hessian and (lambda x, weights: as_matrix(hessian(to_point(x), weights), n)),
-    )
-    return function, [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in map(np.asarray, first_values)]
+    def flat_values(x: np.ndarray) -> np.ndarray:
+        return real_vector(constraint.evaluate(to_point(x), *args))
+
+    # A derivative that the user has not given stays None.
+    flat_jacobian = jacobian and (lambda x: as_matrix(jacobian(to_point(x)), n))
+    flat_hessian = hessian and (lambda x, weights: as_matrix(hessian(to_point(x), weights), n))
+
+    function = Numerical(flat_values, problem.lower, problem.upper, jacobian=flat_jacobian, curvature=flat_hessian)
+    shapes = [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in map(np.asarray, first_values)]
+    return function, shapes

@@ -63,32 +63,27 @@ def host_problem(
     *,
     needs_factor: bool = True,
 ) -> HostProblem:
-    """Convert a problem without constraints to a `HostProblem`: functions of one NumPy vector, with these flat bounds.
+    """Convert a problem without constraints to a `HostProblem`, whose functions take one flat NumPy vector.
 
-    `x` is the initial point as a pytree of arrays, and `rebuild` gives such a pytree the user's form. `needs_factor`
-    says that the solver must factorize the Hessian, as under constraints. Otherwise a sparse Hessian whose factor would
-    fill in is used only through products.
+    **Arguments:**
+    - `x`: the initial point, as a pytree of arrays.
+    - `rebuild`: gives such a pytree the user's form.
+    - `lower`, `upper`: the bounds, as flat vectors.
+    - `needs_factor`: whether the solver must factorize the Hessian, as under constraints. Otherwise a sparse Hessian
+      whose factor would fill in is used only through products.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
-    # `traced` is the problem for JAX, or None. `aux` computes the auxiliary output of the user's function.
-    if isinstance(problem, Oracles):  # the user has given the derivatives
-        traced = problem
+    if isinstance(problem, Oracles):  # The user has given the derivatives.
+        traced_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
-        aux = _no_aux
+        compute_aux = _no_aux
     else:
-        traced, objective, aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
-    prepared = None if traced is None else PreparedProblem(traced, x, rebuild, problem)
+        traced_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
+    prepared = None if traced_problem is None else PreparedProblem(traced_problem, x, rebuild, declared=problem)
+    statistics = _describe_statistics(problem)
 
-    # Fits and likelihoods say how the errors of the parameters are to be estimated.
-    statistics = None
-    if isinstance(problem, Residuals):
-        statistics = Statistics(is_likelihood=problem.loss == "poisson", is_absolute=problem.absolute_sigma)
-    elif isinstance(problem, Objective) and problem.is_likelihood:
-        statistics = Statistics(is_likelihood=True)
-
-    # Checkpoints are identified by the problem's data. A compiled function exposes its own. For any other, the user's
-    # arguments stand in.
+    # Checkpoints identify a problem by its data. Unless a compiled function exposes the data, they are listed here.
     data = None
     if not isinstance(objective.function, Compiled):
         data = [getattr(problem, name, None) for name in ("args", *_DATA_FIELDS)]
@@ -102,9 +97,18 @@ def host_problem(
         lower_bound=None if problem.lower_bound is None else float(problem.lower_bound),
         statistics=statistics,
         traced=lambda: prepared,
-        aux=aux,
+        aux=compute_aux,
         data=data,
     )
+
+
+def _describe_statistics(problem: Problem) -> Statistics | None:
+    """Return how the parameters' errors are estimated for a fit or a likelihood, or None for any other problem."""
+    if isinstance(problem, Residuals):
+        return Statistics(is_likelihood=problem.loss == "poisson", is_absolute=problem.absolute_sigma)
+    if isinstance(problem, Objective) and problem.is_likelihood:
+        return Statistics(is_likelihood=True)
+    return None
 
 
 def _no_aux(x: np.ndarray) -> None:
@@ -181,10 +185,8 @@ def _matches_plain_calls(
 ) -> bool:
     """Return whether the compiled `objective` has the same values near `x` as plain calls of the user's function.
 
-    `declared_problem` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form. A fit
-    is
-    compared by its residuals, and any other problem by its value. `trace_matches_plain_calls` makes the comparison
-    within the `bounds`, and may call `retrace` to watch the function being traced.
+    A fit is compared by its residuals, and any other problem by its value. All test points lie within the `bounds`.
+    `declared_problem` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form.
     """
     function = objective.function
     assert isinstance(function, Compiled)
@@ -273,67 +275,81 @@ def _compile_objective(
     upper: np.ndarray,
     needs_factor: bool,
 ) -> Scalar:
-    """Compile `traced_problem`, the traced form of the user's `declared_problem`, to the host solvers' objective.
+    """Compile `traced_problem`, the traced form of the user's `declared_problem`, to an objective for the host solvers.
 
-    It becomes a sum of squares if it is one and its Jacobian fits into memory, and otherwise a scalar function. `x` is
-    the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
-    bounds. `needs_factor` says that the solver must factorize the Hessian.
+    A least-squares problem whose Jacobian fits into memory becomes `Squares`. Any other problem becomes a `Scalar`.
+
+    **Arguments:**
+    - `x`: the initial point as a pytree of arrays, to which `rebuild` gives the user's form.
+    - `needs_factor`: whether the solver must factorize the Hessian.
     """
     is_smooth = not traced_problem.kinks(x)
     start = Flattener(x).flatten(x).astype(np.float64)
 
     def compile_scalar() -> Compiled:
-        function = Compiled(_differentiable_value, traced_problem, x, 1, lower, upper, is_scalar=True)
+        function = Compiled(_differentiable_value, traced_problem, x, size=1, lower=lower, upper=upper, is_scalar=True)
         function.is_smooth = is_smooth
         return function
 
-    # A large Hessian whose factor would fill in is used through products only. Standard errors and kinks need a factor.
-    # `estimate_fill` marks the scalar function accordingly.
-    needs_factor |= (
-        isinstance(declared_problem, Residuals) or getattr(declared_problem, "is_likelihood", False) or not is_smooth
-    )
-    scalar = None if needs_factor or len(lower) < MIN_ROWS_FOR_FILL_TEST else compile_scalar()
+    # A large Hessian whose factor would fill in is used only through products. Standard errors and kinks need a factor.
+    has_standard_errors = isinstance(declared_problem, Residuals) or getattr(declared_problem, "is_likelihood", False)
+    must_factorize = needs_factor or has_standard_errors or not is_smooth
+    scalar = None if must_factorize or len(lower) < MIN_ROWS_FOR_FILL_TEST else compile_scalar()
     fills_in = scalar is not None and scalar.estimate_fill(start)
 
     squares = None
     if isinstance(declared_problem, Residuals) and isinstance(traced_problem, Residuals):
-        # A fit has its data padded to a standard length, to share compiled code. `kept` counts the real residuals.
-        padded = _pad_data(declared_problem, traced_problem, x, rebuild)
-        size = _count_residuals(padded)
-        function = Compiled(
-            _flat_residuals,
-            padded,
-            x,
-            size,
-            lower,
-            upper,
-            kept=_count_residuals(traced_problem),
-            magnitude=traced_problem.magnitude,
-        )
-        squares = _blocked_objective(declared_problem, traced_problem, function, x, rebuild) or _make_squares_objective(
-            traced_problem, function
-        )
-    elif (
-        not fills_in
-        and isinstance(traced_problem, LeastSquares)
-        and type(traced_problem).weights is LeastSquares.weights
-    ):
-        # Another sum of squares, without weights. If it adds a constant, the scalar function supplies the total value.
-        size = jax.eval_shape(traced_problem.residuals, x).size
-        has_no_constant = isinstance(traced_problem, TracedSquares) and bool(
-            traced_problem.program.squares(up_to_constant=False)
-        )
-        function = Compiled(_flat_residuals, traced_problem, x, size, lower, upper)
-        squares = Squares(function, total=None if has_no_constant else compile_scalar(), as_scalar=compile_scalar)
+        squares = _compile_fit(declared_problem, traced_problem, x, rebuild, lower, upper)
+    elif not fills_in:
+        squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_scalar)
 
     if squares is not None and squares.function.has_matrices(start):
         objective = squares
     else:
         objective = Scalar(scalar or compile_scalar())
-    if scalar is not None:  # the products with which the fill was estimated
+    if scalar is not None:  # Count the products with which the fill was estimated.
         objective.calls["hvp"] += scalar.num_products
     objective.function.is_smooth = is_smooth
     return objective
+
+
+def _compile_fit(
+    declared_problem: Residuals,
+    traced_problem: Residuals,
+    x: PyTree,
+    rebuild: _Rebuild,
+    lower: np.ndarray,
+    upper: np.ndarray,
+) -> Squares:
+    """Compile a fit to a sum of squares. The data are padded to a standard length, so that fits share their code."""
+    padded_problem = _pad_data(declared_problem, traced_problem, x, rebuild)
+    residuals = Compiled(
+        _flat_residuals,
+        padded_problem,
+        x,
+        size=_count_residuals(padded_problem),
+        lower=lower,
+        upper=upper,
+        kept=_count_residuals(traced_problem),
+        magnitude=traced_problem.magnitude,
+    )
+    blocked_squares = _blocked_objective(declared_problem, traced_problem, residuals, x, rebuild)
+    return blocked_squares or _make_squares_objective(traced_problem, residuals)
+
+
+def _compile_unweighted_squares(
+    problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray, compile_scalar: Callable[[], Compiled]
+) -> Squares | None:
+    """Compile a traced least-squares problem without weights to a sum of squares. Return None for any other problem.
+
+    `compile_scalar()` compiles the problem's total value, which is needed if the problem may add a constant.
+    """
+    if not isinstance(problem, LeastSquares) or type(problem).weights is not LeastSquares.weights:
+        return None
+    size = jax.eval_shape(problem.residuals, x).size
+    is_pure_sum = isinstance(problem, TracedSquares) and bool(problem.program.squares(up_to_constant=False))
+    residuals = Compiled(_flat_residuals, problem, x, size, lower, upper)
+    return Squares(residuals, total=None if is_pure_sum else compile_scalar(), as_scalar=compile_scalar)
 
 
 def _count_residuals(traced_problem: Residuals) -> int:
@@ -373,46 +389,49 @@ def _pad_data(declared_problem: Residuals, traced_problem: Residuals, x: PyTree,
 def _resize_data(
     declared_problem: Residuals, traced_problem: Residuals, x: PyTree, rebuild: _Rebuild, length: int
 ) -> Residuals:
-    """Return the traced fit with its data cut to `length` points, or padded to it by repeating the last point.
+    """Return the traced fit with its data cut to `length` points, or padded by repeating the last point.
 
-    That is safe only if the model provably treats each point separately. Otherwise `traced_problem` itself is returned.
-    `declared_problem` is the fit as the user gave it, which is traced again at the new length, at the point `x`.
-    `rebuild` gives that point the user's form.
+    Resizing is safe only if the model provably treats each point separately. Otherwise `traced_problem` is returned.
+
+    `declared_problem` is the fit as the user gave it. It is traced again at the parameters `x`, to which `rebuild`
+    gives the user's form.
     """
     num_points = np.size(traced_problem.targets)
     has_one_residual_each = np.ndim(traced_problem.targets) == 1 and num_points == _count_residuals(traced_problem)
 
-    # Only a fit with one real residual for each point qualifies, without correlated errors or a selection of points.
+    # A fit with correlated errors (`whitener`) or a selection of points (`kept`) cannot be resized.
     is_plain = has_one_residual_each and traced_problem.whitener is None and traced_problem.kept is None
     if not is_plain or num_points in (1, length):
-        return traced_problem
-
-    program: Any = traced_problem.model
-
-    # This shared list is empty, or holds the model's trace at the new length from an earlier call that verified it.
-    resized_programs = _resized_program_cache(program, length)
-    if not (
-        resized_programs
-        or treats_rows_independently(program.jaxpr, num_points, len(jax.tree.leaves(traced_problem.inputs)))
-    ):
         return traced_problem
 
     def resize(array: PyTree) -> PyTree:
         has_point_axis = np.shape(array)[:1] == (num_points,)
         return np.asarray(array)[np.minimum(np.arange(length), num_points - 1)] if has_point_axis else array
 
-    data = {name: jax.tree.map(resize, getattr(traced_problem, name)) for name in _DATA_FIELDS}
-    if not resized_programs:
-        # Trace the model at the new length. It must not depend on that length, as a mean over the points would.
-        try:
-            resized: Any = declared_problem.replaced(**data, integers=()).of_arrays(x, rebuild)
-        except InputError:
-            return traced_problem
-        has_same_constants = trees.shapes_and_dtypes(resized.consts) == trees.shapes_and_dtypes(traced_problem.consts)
-        if not (has_same_constants and has_same_arithmetic(program.jaxpr, resized.model.jaxpr)):
-            return traced_problem
-        resized_programs.append(resized.model)
-    return traced_problem.replaced(**data, model=resized_programs[0])
+    def resize_fields() -> dict[str, PyTree]:
+        return {name: jax.tree.map(resize, getattr(traced_problem, name)) for name in _DATA_FIELDS}
+
+    # An earlier call may have verified the model's trace at the new length. The cache is a list of at most one trace.
+    program: Any = traced_problem.model
+    cache = _resized_program_cache(program, length)
+    if cache:
+        return traced_problem.replaced(**resize_fields(), model=cache[0])
+
+    num_inputs = len(jax.tree.leaves(traced_problem.inputs))
+    if not treats_rows_independently(program.jaxpr, num_points, num_inputs):
+        return traced_problem
+
+    # Trace the model at the new length. The trace must not depend on the length, as a mean over the points would.
+    data = resize_fields()
+    try:
+        resized: Any = declared_problem.replaced(**data, integers=()).of_arrays(x, rebuild)
+    except InputError:
+        return traced_problem
+    has_same_constants = trees.shapes_and_dtypes(resized.consts) == trees.shapes_and_dtypes(traced_problem.consts)
+    if not (has_same_constants and has_same_arithmetic(program.jaxpr, resized.model.jaxpr)):
+        return traced_problem
+    cache.append(resized.model)
+    return traced_problem.replaced(**data, model=cache[0])
 
 
 @functools.lru_cache(maxsize=32)
@@ -432,11 +451,14 @@ def _numerical_objective(
     upper: np.ndarray,
     argument_name: str,
 ) -> tuple[Scalar, _AuxFunction]:
-    """Return the objective of a function that JAX cannot trace, and the function for its auxiliary output.
+    """Wrap a function that JAX cannot trace as an objective of flat NumPy vectors, with finite differences.
 
-    The objective takes flat NumPy vectors, and gets finite differences within the bounds `lower` and `upper`. `x` is
-    the initial point as a pytree of arrays, and `rebuild` gives it the user's form. If the function fails there, the
-    `InputError` names this `argument_name`, and has the first exception as its cause.
+    **Arguments:**
+    - `x`: the initial point as a pytree of arrays, to which `rebuild` gives the user's form.
+    - `lower`, `upper`: the bounds within which the differences must stay.
+    - `argument_name`: the argument that the `InputError` names if the function fails at `x`.
+
+    Return the objective, and the function that computes the auxiliary output.
     """
     flattener = Flattener(x)
     start = flattener.flatten(x).astype(np.float64)
@@ -482,15 +504,28 @@ def _numerical_squares(
 
 
 def of_oracles(problem: Oracles, form: Flattener, lower: np.ndarray, upper: np.ndarray) -> Numerical:
-    """The function of `Oracles`, with the derivatives that it has."""
-    objective = HostObjective(problem.functions, form)
-    functions = problem.functions
+    """Wrap the user's value, gradient and Hessian product as a function of flat vectors with a single output.
+
+    `form` flattens the user's points. Finite differences within the bounds supply the derivatives that are not given.
+    """
+    given = problem.functions
+    objective = HostObjective(given, form)
+
+    def values(x: np.ndarray) -> np.ndarray:
+        return objective.value(x).reshape(1)
+
+    def jacobian(x: np.ndarray) -> np.ndarray:
+        return objective.gradient(x).astype(np.float64)[None]
+
+    def weighted_product(x: np.ndarray, weights: np.ndarray, v: np.ndarray) -> np.ndarray:
+        return weights[0] * objective.product(x, v).astype(np.float64)
+
     return Numerical(
-        lambda x: objective.value(x).reshape(1),
+        values,
         lower,
         upper,
-        jacobian=functions.gradient and (lambda x: objective.gradient(x).astype(np.float64)[None]),
-        product=functions.hvp and (lambda x, weights, v: weights[0] * objective.product(x, v).astype(np.float64)),
+        jacobian=jacobian if given.gradient else None,
+        product=weighted_product if given.hvp else None,
         is_scalar=True,
     )
 

@@ -59,12 +59,15 @@ class Numerical(Function):
         magnitude: float = 0.0,
         is_scalar: bool = False,
     ):
-        """Store a vector function of NumPy vectors, and those of its derivatives that are given in closed form.
+        """Store a vector function of NumPy vectors. Finite differences supply the derivatives that are not given.
 
-        `curvature(x, weights)` is the Hessian of weights · function, and `product(x, weights, v)` its product with v.
-        `pattern` is the sparsity of the Jacobian. Finite differences supply the rest, within the bounds `lower` and
-        `upper`. Their steps are measured at the first use. `magnitude` is the norm of the terms that cancel in the
-        function, and `is_scalar` marks an objective.
+        **Arguments:**
+        - `lower`, `upper`: the bounds within which the differences must stay.
+        - `curvature`: `curvature(x, weights)` is the Hessian of the weighted sum of the outputs.
+        - `product`: `product(x, weights, v)` is the product of that Hessian with v.
+        - `pattern`: the sparsity pattern of the Jacobian.
+        - `magnitude`: the norm of the terms that cancel in the function.
+        - `is_scalar`: whether the function is an objective.
         """
         self.function = function
         self.lower = lower
@@ -80,12 +83,15 @@ class Numerical(Function):
         self.pattern = None if pattern is None or not import_asdex() else pattern
         self.is_approximate = curvature is None and product is None  # second derivatives come from differences
 
-        self.difference_steps = np.zeros(len(lower))  # of each variable's differences; 0 until they are measured
-        self._column_errors = np.zeros(len(lower))  # of each column of the Jacobian
-        self._value_noise = 0.0  # of the values
-        self._has_succeeded_once = False  # whether a call has succeeded
-        self._output_size = 0  # of the function's result
-        self._cache: dict[str, tuple[bytes, Matrix]] = {}  # for each quantity, its last point and its value there
+        # The first calls measure these quantities. Each variable has a step, and an error of its Jacobian column.
+        self.difference_steps = np.zeros(len(lower))
+        self._column_errors = np.zeros(len(lower))
+        self._value_noise = 0.0
+        self._has_succeeded_once = False
+        self._output_size = 0
+
+        # The cache maps the name of a quantity to its last point and its value at that point.
+        self._cache: dict[str, tuple[bytes, Matrix]] = {}
 
     @property
     def derivatives(self) -> tuple[str, ...]:
@@ -218,16 +224,24 @@ class Numerical(Function):
         return self._column_errors
 
     def _dense_differences(self, x: np.ndarray) -> np.ndarray:
-        """Return the Jacobian by adaptive differences in each variable, and store their steps and errors."""
-        at_x = self.values(x)
-        if self.is_scalar or not self.difference_steps.any():
-            self.noise(x)
-        noise = max(self._value_noise, FLOAT64_EPS * (float(np.linalg.norm(at_x)) + self.magnitude), _TINY)
-        columns = np.zeros((len(x), len(at_x)))
+        """Return the Jacobian by adaptive differences in each variable, and store the steps and the errors."""
+        values = self.values(x)
+
+        # The noise of an objective is measured at each point. Any other function is measured only at the first point.
+        is_first_point = not self.difference_steps.any()
+        if self.is_scalar or is_first_point:
+            self.noise(x)  # This call updates `_value_noise`.
+        rounding_error = FLOAT64_EPS * (float(np.linalg.norm(values)) + self.magnitude)
+        noise = max(self._value_noise, rounding_error, _TINY)
+
+        columns = np.zeros((len(x), len(values)))
         for i in np.flatnonzero(self.lower < self.upper).tolist():
-            columns[i], self.difference_steps[i], self._column_errors[i] = self._partial_derivative(
-                self.probe, x, at_x, i, noise, self.is_scalar
+            column, step, error = self._partial_derivative(
+                self.probe, x, values, i, noise, uses_five_points=self.is_scalar
             )
+            columns[i] = column
+            self.difference_steps[i] = step
+            self._column_errors[i] = error
         return columns.T
 
     def _partial_derivative(
@@ -254,11 +268,13 @@ class Numerical(Function):
         return Coloring.of_jacobian(self.pattern, by_columns=True)
 
     def _sparse_differences(self, x: np.ndarray) -> Matrix:
-        """Return the sparse Jacobian from one second-order difference for each column color, and store the steps.
+        """Return the sparse Jacobian by finite differences of second order, and store the steps.
 
-        Columns of one color have no nonzero row in common, so their variables move together, as a row of
-        `coloring.seeds` marks. With Δ(t) = F(x + t) − F(x), the derivative is (Δ(h) − Δ(−h)) / 2h. Beside a bound it is
-        the one-sided (4Δ(h) − Δ(2h)) / 2h, with h toward the interior.
+        Columns that have no nonzero row in common get the same color, and their variables move together. With the step
+        h and the change Δ(t) = F(x + t) − F(x) of this function F, the derivative is
+
+            (Δ(h) − Δ(−h)) / 2h     if both sides are within the bounds,
+            (4Δ(h) − Δ(2h)) / 2h    otherwise, with h toward the interior.
         """
         steps = np.minimum(FLOAT64_EPS ** (1 / 3) * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 3)
         is_central = np.minimum(x - self.lower, self.upper - x) >= steps
@@ -327,11 +343,10 @@ class Numerical(Function):
     def _differenced_curvature(
         self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, step_factor: float
     ) -> Matrix:
-        """Return the Hessian H of weights · F at `x`, or BᵀHB for a `basis` B of columns, by finite differences.
+        """Return the Hessian H of the weighted sum of the outputs at `x` by finite differences.
 
-        F is this vector function. Without a given Jacobian or a sparsity pattern, second differences of the values are
-        taken. Otherwise they are first differences of the Jacobian. All steps are multiplied by `step_factor`, so that
-        comparing two stretches shows the error.
+        With a `basis` B of columns, return BᵀHB. All steps are multiplied by `step_factor`, so that a comparison of two
+        factors shows the error.
         """
         if basis is None and len(x) <= MAX_DENSE_VARIABLES and not weights.any():  # as for inactive constraints
             return np.zeros((len(x), len(x)))
@@ -341,108 +356,133 @@ class Numerical(Function):
         if self.is_scalar and basis is None:
             return self._hessian_from_gradients(x, weights, step_factor)
 
-        # Choose the steps for differences of the Jacobian. No variable's size exceeds the change with which it would
-        # double F. A Jacobian that itself comes from differences needs longer steps.
-        has_exact_jacobian = self.pattern is None
-        sizes = np.maximum(np.abs(x), 1)
-        if has_exact_jacobian and is_dense(jacobian):
-            column_norms = np.linalg.norm(jacobian, axis=0)
-            function_size = float(np.linalg.norm(self.values(x)) + self.magnitude + np.median(column_norms * np.abs(x)))
-            if function_size:
-                sizes = np.fmin(sizes, function_size / column_norms)
-        steps = step_factor * FLOAT64_EPS ** (1 / 3 if has_exact_jacobian else 1 / 4) * sizes
+        # Otherwise each product with H is a first difference of the Jacobian.
+        steps = self._choose_steps_for_jacobian(x, jacobian, step_factor)
 
         def multiply(vectors: np.ndarray) -> np.ndarray:
             """Return the product of H with each row of `vectors`."""
             return np.array([self._gradient_change(x, weights, v, steps) for v in vectors])
 
         if basis is None and not is_dense(jacobian) and import_asdex():
-            coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))  # JᵀJ contains the Hessian's pattern
+            # For the Jacobian J, the pattern of JᵀJ contains the pattern of H.
+            coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))
             return coloring.matrix(multiply(coloring.seeds))
         columns = np.eye(len(x)) if basis is None else basis
         hessian = multiply(columns.T) @ columns
         return (hessian + hessian.T) / 2
 
-    def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, step_factor: float) -> np.ndarray:
-        """Return the Hessian of weights · F for an objective F, from differences of its given gradient.
+    def _choose_steps_for_jacobian(self, x: np.ndarray, jacobian: Matrix, step_factor: float) -> np.ndarray:
+        """Return each variable's step for differences of the Jacobian at `x`, multiplied by `step_factor`."""
+        has_exact_jacobian = self.pattern is None
+        sizes = np.maximum(np.abs(x), 1)
 
-        With a `step_factor` of 1, each variable's step is chosen adaptively and stored in `self.difference_steps`. Any
-        other stretch
-        multiplies the stored steps. If the gradient turns out to be noisy, its error is stored in
-        `self._column_errors`, and the Hessian is computed again with longer steps.
+        # A variable's size is at most the distance over which the variable would double the function.
+        if has_exact_jacobian and is_dense(jacobian):
+            column_norms = np.linalg.norm(jacobian, axis=0)
+            function_size = float(np.linalg.norm(self.values(x)) + self.magnitude + np.median(column_norms * np.abs(x)))
+            if function_size:
+                sizes = np.fmin(sizes, function_size / column_norms)
+
+        # A Jacobian that itself comes from differences needs longer steps.
+        exponent = 1 / 3 if has_exact_jacobian else 1 / 4
+        return step_factor * FLOAT64_EPS**exponent * sizes
+
+    def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, step_factor: float) -> np.ndarray:
+        """Return the Hessian of the weighted objective at `x`, from differences of the given gradient.
+
+        If `step_factor` is 1, each variable's step is chosen adaptively and stored. Otherwise the stored steps are
+        multiplied by `step_factor`.
         """
 
         def gradient(point: np.ndarray) -> np.ndarray:
             return weights @ self.given_jacobian(point)  # type: ignore[misc]
 
-        at_x = weights @ self.jacobian(x)
-        noise = max(
-            FLOAT64_EPS * float(np.linalg.norm(at_x)), float(np.linalg.norm(weights * self._column_errors)), _TINY
-        )
-        is_free = self.lower < self.upper
+        gradient_at_x = weights @ self.jacobian(x)
+        rounding_error = FLOAT64_EPS * float(np.linalg.norm(gradient_at_x))
+        noise = max(rounding_error, float(np.linalg.norm(weights * self._column_errors)), _TINY)
+        adapts_steps = step_factor == 1
+
         hessian = np.zeros((len(x), len(x)))
-        for i in np.flatnonzero(is_free).tolist():
-            if step_factor == 1:
+        for i in np.flatnonzero(self.lower < self.upper).tolist():
+            if adapts_steps:
                 hessian[i], self.difference_steps[i], _ = self._partial_derivative(
-                    gradient, x, at_x, i, noise, uses_five_points=False
+                    gradient, x, gradient_at_x, i, noise, uses_five_points=False
                 )
             else:
-                hessian[i] = self._gradient_change(
-                    x, weights, np.eye(1, len(x), i)[0], step_factor * self.difference_steps
-                )
+                unit_vector = np.eye(1, len(x), i)[0]
+                hessian[i] = self._gradient_change(x, weights, unit_vector, step_factor * self.difference_steps)
 
-        # Asymmetry may come from a noisy gradient, as one computed in float32. If so, start again with longer steps.
-        free_block = hessian[:, is_free][is_free]
-        is_symmetric = np.linalg.norm(free_block - free_block.T) <= _MAX_ASYMMETRY * np.linalg.norm(free_block)
-        if step_factor == 1 and not is_symmetric and not self._column_errors.any():
-            measured_noise = estimate_noise_over_step(gradient, x, at_x, self.lower, self.upper, _FLOAT32_PROBE_STEP)
+        # An asymmetric result may come from a noisy gradient, such as a gradient that is computed in float32.
+        is_symmetric = self._is_nearly_symmetric(hessian)
+        is_noise_known = self._column_errors.any()
+        if adapts_steps and not is_symmetric and not is_noise_known:
+            measured_noise = estimate_noise_over_step(
+                gradient, x, gradient_at_x, self.lower, self.upper, _FLOAT32_PROBE_STEP
+            )
             if measured_noise > _MAX_ASYMMETRY * np.linalg.norm(hessian * self.difference_steps[:, None]) / len(x):
-                # The errors are now positive, so this recursion happens only once.
-                self._column_errors[:] = _NOISE_MARGIN * measured_noise / np.sqrt(len(x)) / np.linalg.norm(weights)
-                self.difference_steps[:] = _FLOAT32_STEP * np.maximum(np.abs(x), 1)
-                self._cache.pop("noise", None)
-                return self._hessian_from_gradients(x, weights, step_factor)
+                self._adapt_to_noisy_gradient(x, weights, measured_noise)
+                return self._hessian_from_gradients(x, weights, step_factor)  # The noise is known in this call.
         return (hessian + hessian.T) / 2
+
+    def _is_nearly_symmetric(self, hessian: np.ndarray) -> bool:
+        """Return whether a Hessian from finite differences is nearly symmetric in the variables that are not fixed."""
+        is_free = self.lower < self.upper
+        free_block = hessian[:, is_free][is_free]
+        return bool(np.linalg.norm(free_block - free_block.T) <= _MAX_ASYMMETRY * np.linalg.norm(free_block))
+
+    def _adapt_to_noisy_gradient(self, x: np.ndarray, weights: np.ndarray, noise: float) -> None:
+        """Record the measured `noise` of the weighted gradient, and switch to the longer steps that suit float32."""
+        self._column_errors[:] = _NOISE_MARGIN * noise / np.sqrt(len(x)) / np.linalg.norm(weights)
+        self.difference_steps[:] = _FLOAT32_STEP * np.maximum(np.abs(x), 1)
+        self._cache.pop("noise", None)
 
     def _hessian_from_values(
         self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, step_factor: float
     ) -> np.ndarray:
-        """Return the Hessian H of weights · F from second differences of values, or BᵀHB for a `basis` B of columns.
+        """Return the Hessian H of the weighted sum of the outputs at `x`, from second differences of the values.
 
-        F is this vector function. The steps derive from those of the first differences, times `step_factor`. Each axis
-        or column of the basis is scaled to an offset of that size, and the scaling is divided out at the end.
+        With a `basis` B of columns, return BᵀHB. All steps are multiplied by `step_factor`.
         """
-        self.jacobian(x)  # measures `self.difference_steps`
+        steps = step_factor * self._choose_second_difference_steps(x)
 
-        # Second differences need longer steps, except for an objective, whose five-point steps are long already.
-        steps = self.difference_steps * (1 if self.is_scalar else _SECOND_STEP_RATIO)
-        max_steps = np.minimum(MAX_RELATIVE_STEP * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 9)
-        steps = step_factor * np.minimum(steps, max_steps)
-
-        # Scale each direction so that no variable moves by more than its step.
+        # Scale each direction to an offset by which no variable moves further than its step.
         directions = np.where(steps > 0, np.eye(len(x)) if basis is None else basis.T, 0)
-        sizes_in_steps = np.max(np.abs(directions) / np.where(steps > 0, steps, 1), axis=1, initial=0)
-        multiples = 1 / np.where(sizes_in_steps > 0, sizes_in_steps, 1)
-        offsets = directions * multiples[:, None]
+        lengths_in_steps = np.max(np.abs(directions) / np.where(steps > 0, steps, 1), axis=1, initial=0)
+        can_move = lengths_in_steps > 0
+        factors = 1 / np.where(can_move, lengths_in_steps, 1)
+        offsets = directions * factors[:, None]
 
-        # `spans` says how much room each offset needs from the bounds. One along an axis needs it only in its own
-        # variable.
+        # `spans` is the distance from the bounds that each offset needs. The offsets of a basis share the largest span.
         spans = np.abs(offsets)
         if basis is not None:
             spans = np.broadcast_to(np.max(spans, axis=0), offsets.shape)
-        indices = np.flatnonzero(sizes_in_steps > 0).tolist()  # the directions that can move at all
-        return self._second_differences(x, weights, offsets, spans, indices) / np.outer(multiples, multiples)
+
+        differences = self._second_differences(x, weights, offsets, spans, indices=np.flatnonzero(can_move).tolist())
+        return differences / np.outer(factors, factors)
+
+    def _choose_second_difference_steps(self, x: np.ndarray) -> np.ndarray:
+        """Return each variable's step for second differences at `x`, derived from its step for first differences."""
+        self.jacobian(x)  # This call measures `self.difference_steps`.
+
+        # Second differences need longer steps. The five-point steps of an objective are long enough already.
+        steps = self.difference_steps * (1 if self.is_scalar else _SECOND_STEP_RATIO)
+        max_steps = np.minimum(MAX_RELATIVE_STEP * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 9)
+        return np.minimum(steps, max_steps)
 
     def _second_differences(
         self, x: np.ndarray, weights: np.ndarray, offsets: np.ndarray, spans: np.ndarray, indices: list[int]
     ) -> np.ndarray:
-        """Return the matrix of dᵢᵀ H dⱼ for the rows dᵢ of `offsets`, where H is the Hessian of f = weights · F.
+        """Return the matrix of dᵢᵀ H dⱼ for the rows dᵢ of `offsets`, by second differences.
 
-        The second difference q(d) = f(c + d) − 2f(c) + f(c − d) approximates dᵀHd. The mixed entries follow by
-        polarization, from q(dᵢ + dⱼ). Only the rows and columns with these `indices` are computed, and the rest is 0.
+        H is the Hessian of the weighted sum f of the outputs. The entries follow by polarization from
 
-        The center c is `x`, or the nearest point that leaves room to the bounds: twice the `spans` of the two offsets,
-        which have the shape of `offsets`.
+            dᵀHd ≈ f(c + d) − 2f(c) + f(c − d).
+
+        The center c is `x`, moved away from the bounds if necessary.
+
+        **Arguments:**
+        - `spans`: for each offset, half of the distance that the center must keep from the bounds.
+        - `indices`: the rows and columns that are computed. All other entries are 0.
         """
         center_values = {x.tobytes(): self.values(x)}  # a cache of F at the centers
         is_interior = bool(np.all((self.lower + 2 * spans <= x) & (x <= self.upper - 2 * spans)))

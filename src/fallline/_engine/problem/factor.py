@@ -21,6 +21,22 @@ _MAX_REMAINING_ERROR = 1e-9  # a mode that does not shrink starts below this wit
 _MAX_CONTRACTIONS = 20  # enough where each step of refinement removes two thirds of the error
 
 
+def _extract_upper_triangle(matrix: Matrix) -> Matrix | None:
+    """Return the upper triangle of a symmetric CSR matrix in CSC format, or None if a diagonal entry is not stored."""
+    from scipy import sparse
+
+    n = matrix.shape[0]
+    entry_rows = np.repeat(np.arange(n), np.diff(matrix.indptr))
+    entry_columns = matrix.indices
+    if np.count_nonzero(entry_columns == entry_rows) < n:
+        return None
+
+    # By symmetry, the lower triangle stored by rows equals the upper triangle stored by columns.
+    is_lower = entry_columns <= entry_rows
+    column_starts = np.concatenate([[0], np.cumsum(np.bincount(entry_rows[is_lower], minlength=n))])
+    return sparse.csc_matrix((matrix.data[is_lower], entry_columns[is_lower], column_starts), shape=matrix.shape)
+
+
 class Factor:
     """A factorization LDLᵀ of a symmetric matrix: it solves equations and counts the eigenvalues of each sign.
 
@@ -30,12 +46,14 @@ class Factor:
     """
 
     def __init__(self, matrix: Matrix, *, definite: bool = False, before: Factor | None = None):
-        """Factorize a symmetric matrix by the method that suits its size and sparsity, and count the pivots' signs.
+        """Factorize a symmetric matrix by the method that suits its size and sparsity, and find its inertia.
 
-        By Sylvester's law, `positive` and `negative` then count its eigenvalues. Both stay 0 if the matrix is not
-        finite or the factorization breaks down. With `definite`, a large dense matrix gets Cholesky's method, which
-        breaks down unless it is positive definite. `before` is an earlier factor whose sparse ordering may be taken
-        over.
+        The attributes `positive` and `negative` count the eigenvalues of each sign. Both stay 0 if the matrix is not
+        finite or the factorization breaks down.
+
+        **Arguments:**
+        - `definite`: whether a large dense matrix gets Cholesky's method, which needs a positive definite matrix.
+        - `before`: an earlier factor whose sparse ordering may be reused.
         """
         self.matrix = matrix
         self.positive = 0
@@ -127,34 +145,30 @@ class Factor:
     def _factorize_by_qdldl(self, previous_factor: Factor | None) -> np.ndarray:
         """Factorize the sparse matrix as LDLᵀ without pivoting, by the library qdldl, and set `_solve`.
 
-        If the earlier factor `previous_factor` has the same pattern, its solver is overwritten, which saves the
-        ordering. Return the diagonal of D, or an empty array if the factorization breaks down.
+        If `previous_factor` has the same sparsity pattern, its solver is overwritten, which saves the ordering.
+
+        Return the diagonal of D, or an empty array if the factorization breaks down.
         """
         import qdldl
-        from scipy import sparse
 
-        matrix = as_csr(self.matrix)
-        matrix.sum_duplicates()
-        self.matrix = matrix
-        n = matrix.shape[0]
-        rows = np.repeat(np.arange(n), np.diff(matrix.indptr))  # the row of each stored entry
-        if np.count_nonzero(matrix.indices == rows) < n:  # qdldl needs every diagonal entry
+        self.matrix = as_csr(self.matrix)
+        self.matrix.sum_duplicates()
+        upper = _extract_upper_triangle(self.matrix)
+        if upper is None:  # qdldl needs every diagonal entry.
             return np.zeros(0)
-
-        # The lower triangle by rows is the upper triangle by columns, which qdldl takes.
-        is_lower = matrix.indices <= rows
-        column_starts = np.concatenate([[0], np.cumsum(np.bincount(rows[is_lower], minlength=n))])
-        upper = sparse.csc_matrix((matrix.data[is_lower], matrix.indices[is_lower], column_starts), shape=matrix.shape)
         pattern = upper.indptr, upper.indices
 
-        previous = None if previous_factor is None else previous_factor._qdldl_state  # a pair (solver, pattern)
+        solver = None
+        if previous_factor is not None and previous_factor._qdldl_state is not None:
+            previous_solver, previous_pattern = previous_factor._qdldl_state
+            if all(map(np.array_equal, previous_pattern, pattern)):
+                solver = previous_solver
         try:
-            if previous is not None and all(map(np.array_equal, previous[1], pattern)):
-                solver = previous[0]
-                solver.update(upper, upper=True)
-            else:
+            if solver is None:
                 solver = qdldl.Solver(upper, upper=True)
-        except RuntimeError:  # a pivot is 0
+            else:
+                solver.update(upper, upper=True)
+        except RuntimeError:  # A pivot is 0.
             return np.zeros(0)
 
         self._qdldl_state = solver, pattern
@@ -167,30 +181,20 @@ class Factor:
         return self._solve(np.asarray(b, np.float64))
 
     def refined(self, b: np.ndarray) -> np.ndarray:
-        """Return the solution of `self.matrix @ x = b` for a vector, with iterative refinement.
+        """Solve `self.matrix @ x = b` for a vector `b`, with iterative refinement.
 
-        The sparse factorization does not pivot, and may be inexact for an indefinite matrix. If refinement does not
-        cure that, SuperLU factorizes the matrix with pivoting. Its solver is kept in `_pivoted_solve` for all later
-        calls.
+        The sparse factorization does not pivot, and may be inexact for an indefinite matrix. If refinement is not
+        enough, SuperLU factorizes the matrix with pivoting, for this call and all later calls.
         """
-        solve = self._pivoted_solve or self.solve
         b_norm = float(np.max(np.abs(b), initial=0))
-        x = solve(b)
-        residual_norm = np.inf
-        for _ in range(_MAX_REFINEMENTS):
-            residual = b - self.matrix @ x
-            previous_norm = residual_norm
-            residual_norm = float(np.max(np.abs(residual), initial=0))
-            if residual_norm <= _MAX_RESIDUAL * b_norm or not residual_norm < 0.5 * previous_norm:
-                break
-            x = x + solve(residual)
+        x, residual_norm = self._solve_and_refine(b, tolerance=_MAX_RESIDUAL * b_norm)
 
         # Accept the solution if it is accurate, or if pivoting could not improve it.
         has_used_pivoting = is_dense(self.matrix) or self._pivoted_solve is not None
         if residual_norm <= _MAX_RESIDUAL * b_norm or has_used_pivoting:
             return x
 
-        # Also accept a residual that is small beside the terms of the equations.
+        # Also accept a residual that is small compared with the terms of the equations.
         is_backward_stable = residual_norm <= _MAX_RESIDUAL * float(np.max(abs(self.matrix) @ np.abs(x)))
         if is_backward_stable and residual_norm <= 1e-4 * b_norm:
             return x
@@ -199,9 +203,27 @@ class Factor:
 
         try:
             self._pivoted_solve = splu(self.matrix.tocsc()).solve
-        except RuntimeError:  # the matrix is singular
+        except RuntimeError:  # The matrix is singular.
             return x
         return self.refined(b)
+
+    def _solve_and_refine(self, b: np.ndarray, tolerance: float) -> tuple[np.ndarray, float]:
+        """Solve `self.matrix @ x = b`, and refine x until the residual is within `tolerance` or stops halving.
+
+        Return x, and the maximum norm of the last residual that was computed.
+        """
+        solve = self._pivoted_solve or self.solve
+        x = solve(b)
+        residual_norm = np.inf
+        for _ in range(_MAX_REFINEMENTS):
+            residual = b - self.matrix @ x
+            previous_norm = residual_norm
+            residual_norm = float(np.max(np.abs(residual), initial=0))
+            has_halved = residual_norm < 0.5 * previous_norm
+            if residual_norm <= tolerance or not has_halved:
+                break
+            x = x + solve(residual)
+        return x, residual_norm
 
 
 def _import_lapack() -> ModuleType:

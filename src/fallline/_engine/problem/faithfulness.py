@@ -34,40 +34,51 @@ def trace_matches_plain_calls(
 ) -> bool:
     """Return whether a compiled function gives the same values near `start` as plain calls of the user's function.
 
-    `evaluate_traced` evaluates the compiled `function` at a flat point, and `evaluate_plain` calls `user_function` at a
-    pytree. They are compared within the `bounds`. `retrace()` traces the user's function again.
-
-    As a side effect, a function that may differ from its trace gets `function.matches_plain_calls_near`, with which the
-    certificate repeats the comparison at the solution.
+    **Arguments:**
+    - `evaluate_traced`: evaluates the compiled `function` at a flat point.
+    - `evaluate_plain`: calls `user_function` at a pytree.
+    - `bounds`: the bounds of the test points.
+    - `retrace`: traces the user's function again.
     """
 
     def agrees_near(point: PyTree) -> bool:
         with np.errstate(all="ignore"):
             return not find_trace_mismatch(evaluate_plain, evaluate_traced, point, *bounds)
 
-    # A function with a `try`, for example, may catch a tracer's error and be traced as its handler. Agreement at the
-    # start does not rule that out, since the function may really fail there. So also watch what it catches.
+    def agrees_near_flat_point(flat_x: np.ndarray) -> bool:
+        return agrees_near(Flattener(start).unflatten(flat_x, keeps_dtypes=True))
+
+    # A function with a `try` may catch a tracer's error, so that the trace shows its handler. Such a function is
+    # watched during a new trace, and the certificate repeats the comparison at the solution.
     if callable(user_function) and may_differ_from_trace(user_function):
-        function.matches_plain_calls_near = lambda flat_x: agrees_near(
-            Flattener(start).unflatten(flat_x, keeps_dtypes=True)
-        )
+        function.matches_plain_calls_near = agrees_near_flat_point
         return agrees_near(start) and not swallows_tracing_error(retrace)
 
-    # A plain call compiles each `scan` anew, so agreement is remembered for the same program with the same captured
-    # arrays. Random noise that tracing has frozen changes one of these at each trace.
+    # A plain call compiles each `scan` anew, so a successful comparison is remembered.
+    key = _identify_trace(function, user_function)
+    if key in _verified_functions:
+        return True
+    if not agrees_near(start):
+        return False
+    _remember_as_verified(key)
+    return True
+
+
+def _identify_trace(function: Compiled, user_function: object) -> Hashable:
+    """Return a key made of a compiled function's program, the user's code, and the arrays that the trace has captured.
+
+    If tracing freezes random noise, the key changes with each trace.
+    """
     constants_digest = hashlib.blake2b()
     for array in function.problem.consts:
         constants_digest.update(b"" if trees.is_random_key(array) else np.ascontiguousarray(array).tobytes())
-    key = function.signature, getattr(user_function, "__code__", type(user_function)), constants_digest.digest()
-    if key in _verified_functions:
-        return True
+    code = getattr(user_function, "__code__", type(user_function))
+    return function.signature, code, constants_digest.digest()
 
-    if not agrees_near(start):
-        return False
 
-    # `_verified_functions` is an ordered set, which forgets its oldest key.
+def _remember_as_verified(key: Hashable) -> None:
+    """Add a key to the ordered set of verified functions, and drop the oldest key if the set is full."""
     _verified_functions[key] = None
     if len(_verified_functions) > _MAX_VERIFIED_FUNCTIONS:
-        with contextlib.suppress(KeyError):  # another thread was quicker
+        with contextlib.suppress(KeyError):  # Another thread may have been quicker.
             _verified_functions.popitem(last=False)
-    return True

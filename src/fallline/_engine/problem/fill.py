@@ -30,10 +30,10 @@ _MAX_SEARCH_STARTS = 3  # of a search that ends at once, in a small component
 def has_large_fill(product: Callable[[np.ndarray], np.ndarray], n: int) -> bool:
     """Estimate whether the factor of a sparse symmetric matrix of `n` rows would be nearly dense.
 
-    Only its `product` with vectors is used. The product with a vector that is nonzero on some vertices of the matrix's
-    graph shows their neighbors, and so the next level of a breadth-first search. Wide levels are large separators,
-    which cause fill. The answer is True if two searches both reach several wide levels in a row. A small or a dense
-    matrix gives False.
+    The test runs breadth-first searches in the graph of the matrix. The matrix's `product` with a vector that is
+    nonzero on one level shows the next level. Wide levels are large separators, which cause fill.
+
+    Return True if two searches both reach several wide levels in a row. A small or a dense matrix gives False.
     """
     if n < MIN_ROWS_FOR_FILL_TEST:
         return False

@@ -166,27 +166,30 @@ class Stacked(Function):
     def _sum_curvatures(
         self, method_name: str, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None
     ) -> Matrix | None:
-        """Return the sum of the square matrices from the parts' method `method_name`: "curvature" or "curvature_error".
+        """Add up the Hessians of the parts, or the errors of these Hessians.
 
-        Each part gets its own slice of `weights`, and returns None for a zero matrix. The result is None if all do.
-        With a `basis` B of columns, the sum H is returned as BᵀHB. `self.places` holds the indices of each part's
-        variables, or is None if all parts take all of `x`.
+        `method_name` is "curvature" or "curvature_error". Each part gets its own slice of `weights`.
+
+        Return the sum H, or BᵀHB for a `basis` B of columns. None stands for a zero matrix.
         """
-        # Parts on different variables cannot apply the basis themselves, so it is applied to their sum.
+        # `places` holds the indices of each part's variables, or is None if all parts take all of `x`. Only in the
+        # latter case can the parts apply the basis themselves.
         part_basis = basis if self.places is None else None
-        pairs = zip(self._split_point(x), np.split(weights, self.part_ends), strict=True)
-        blocks = [
-            getattr(part, method_name)(part_x, part_weights, part_basis) for (part, part_x), part_weights in pairs
-        ]
-        nonzero = [i for i, block in enumerate(blocks) if block is not None]
-        if not nonzero:
+        blocks = []
+        for (part, part_x), part_weights in zip(self._split_point(x), np.split(weights, self.part_ends), strict=True):
+            compute_block = getattr(part, method_name)
+            blocks.append(compute_block(part_x, part_weights, part_basis))
+
+        nonzero_parts = [i for i, block in enumerate(blocks) if block is not None]
+        if not nonzero_parts:
             return None
         if self.places is None:
             return summed(blocks, len(x))
 
         # Add each block into the rows and columns of its variables.
-        indices = [self.places[i] for i in nonzero]
-        matrix = _assemble_blocks([blocks[i] for i in nonzero], indices, indices, (len(x), len(x)))
+        nonzero_blocks = [blocks[i] for i in nonzero_parts]
+        indices = [self.places[i] for i in nonzero_parts]
+        matrix = _assemble_blocks(nonzero_blocks, rows=indices, columns=indices, shape=(len(x), len(x)))
         return matrix if basis is None else basis.T @ (matrix @ basis)
 
     def has_matrices(self, x: np.ndarray) -> bool:

@@ -54,7 +54,10 @@ class _LinearizationPrograms:
         self._is_usable: bool | None = None
 
     def is_usable(self, data: list[Array], x: np.ndarray, weights: np.ndarray) -> bool:
-        """Whether the linearization exists and is small enough. The signature has fixed all shapes."""
+        """Return whether JAX can linearize the gradient, and the stored intermediate arrays are small enough.
+
+        The answer depends only on the shapes of the arguments, which never change. So it is computed once.
+        """
         if self._is_usable is None:
             try:
                 stored = jax.tree.leaves(self.linearize.eval_shape(data, x, weights))

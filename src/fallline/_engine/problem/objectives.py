@@ -218,36 +218,40 @@ class Squares(Scalar):
         return lambda v: hessian @ v
 
     def bend(self, x: np.ndarray, change: np.ndarray) -> np.ndarray:
-        """Return Jᵀ r'', where r'' is the second derivative of the residuals along the step `change` from `x`.
+        """Return Jᵀr'', the right side of the equation for the geodesic acceleration of the step `change` from `x`.
 
-        This is the right side for the geodesic acceleration of the step. One more evaluation gives r'' ≈ 2 (r(x +
-        t·change) − r(x) − t J change) / t², with t = `GEODESIC_PROBE_FRACTION`. The result is 0 where that is not worth
-        its cost, or shows only errors.
+        J is the Jacobian of the residuals r, and r'' is their second derivative along the step. For a small t,
+
+            r'' ≈ 2 (r(x + t·change) − r(x) − t J change) / t².
+
+        The result is 0 if the acceleration is not worth this evaluation, or if the difference shows only errors.
         """
         jacobian = self.function.jacobian(x)
         residuals = self.function.values(x)
 
-        # Skip a sparse fit, and a large one whose JᵀJ is well conditioned, since that has no narrow valley.
+        # Skip a sparse fit. Also skip a large fit whose JᵀJ is well conditioned, because it has no narrow valley.
         if not is_dense(jacobian):
             return np.zeros(len(x))
         if jacobian.size > MIN_ENTRIES_FOR_GRAM and is_gram_well_conditioned(self.gauss_newton(x)):
             return np.zeros(len(x))
 
-        linear_change = jacobian @ (GEODESIC_PROBE_FRACTION * change)
+        short_step = GEODESIC_PROBE_FRACTION * change
+        linear_change = jacobian @ short_step
         loss_curvature = self._loss_curvature(x)
-
-        # Estimate the rounding error of the residuals. `triangle(x)[:, :-1]` is the factor R of J = QR.
-        noise = _EPS * (self.magnitude + np.sqrt(residuals @ residuals) + np.linalg.norm(self.triangle(x)[:, :-1] * x))
+        triangular_factor = self.triangle(x)[:, :-1]  # R in J = QR
+        noise = _EPS * (self.magnitude + np.sqrt(residuals @ residuals) + np.linalg.norm(triangular_factor * x))
         self.calls["value"] += 1
-        remainder = self.function.probe(x + GEODESIC_PROBE_FRACTION * change) - residuals - linear_change
+        remainder = self.function.probe(x + short_step) - residuals - linear_change
 
         # The remainder must exceed the residuals' rounding errors and a small fraction of the linear change.
-        if not np.sqrt(remainder @ remainder) > 100 * noise + 1e-7 * np.sqrt(linear_change @ linear_change):
+        is_significant = np.sqrt(remainder @ remainder) > 100 * noise + 1e-7 * np.sqrt(linear_change @ linear_change)
+        if not is_significant:
             return np.zeros(len(x))
 
-        # A robust loss weights each residual by the positive part of its curvature, which is the first of the pair.
+        # A robust loss weights each residual by the positive part of the loss's curvature.
         if loss_curvature is not None:
-            remainder = loss_curvature[0] * remainder
+            positive_part, _ = loss_curvature
+            remainder = positive_part * remainder
         return 2 / GEODESIC_PROBE_FRACTION**2 * remainder @ jacobian
 
     def noise(self, x: np.ndarray) -> float:

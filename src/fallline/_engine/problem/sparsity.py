@@ -49,10 +49,10 @@ class Coloring:
     """
 
     def __init__(self, pattern: Matrix, color: Callable[[Any], Any]):
-        """Color a sparsity `pattern`, and find where each of its entries appears in the products with the seeds.
+        """Color a sparsity `pattern` with `color`, which is a coloring function of the library asdex.
 
-        `color` is a coloring function of the library asdex. The result is `seeds`, with a row of zeros and ones for
-        each color, and `_sources`, with the position of each stored entry in the flattened products.
+        This sets `seeds`, which has a row of zeros and ones for each color. It also finds where each entry of the
+        matrix appears in the products of the matrix with the seeds.
         """
         from scipy import sparse
 
@@ -60,26 +60,26 @@ class Coloring:
         self.pattern = sparse.csr_array(pattern)
         self.pattern.sum_duplicates()
         num_rows, num_columns = pattern.shape
-        rows = np.repeat(np.arange(num_rows, dtype=np.int32), np.diff(self.pattern.indptr))  # the row of each entry
-        columns = self.pattern.indices.astype(np.int32)
+        entry_rows = np.repeat(np.arange(num_rows, dtype=np.int32), np.diff(self.pattern.indptr))
+        entry_columns = self.pattern.indices.astype(np.int32)
 
-        # With an empty row and column more, there are fewer colors than either, and asdex has no reason to warn.
-        colored = color(asdex.SparsityPattern(rows, columns, (num_rows + 1, num_columns + 1)))
-        self.by_columns = colored.mode != "rev"  # "rev" is reverse mode, which colors the rows
+        # An extra empty row and column ensure that there are fewer colors than rows or columns, or asdex would warn.
+        colored = color(asdex.SparsityPattern(entry_rows, entry_columns, (num_rows + 1, num_columns + 1)))
+        self.by_columns = colored.mode != "rev"  # Reverse mode colors the rows.
         num_colors = max(colored.num_colors, 1)
+        colors = np.asarray(colored.colors)[:-1]  # This drops the extra row or column.
+        self.seeds = (colors == np.arange(num_colors)[:, None]).astype(np.float64)
 
-        # Drop the color of the added row or column.
-        self.seeds = (np.asarray(colored.colors)[:-1] == np.arange(num_colors)[:, None]).astype(np.float64)
-
-        # Decompress an array that holds its own flat indices in the place of products. Each entry then receives its
-        # index. The padding stands for the added row or column.
+        # `_sources` is the position of each stored entry in the flattened products. To find it, let asdex decompress
+        # mock products that hold their own positions.
         self._sources = np.zeros(0, np.int64)
         if self.pattern.nnz:
             product_length = num_rows if self.by_columns else num_columns
-            indices = np.arange(num_colors * product_length).reshape(num_colors, -1)
+            positions = np.arange(num_colors * product_length).reshape(num_colors, -1)
+            mock_products = np.pad(positions, ((0, 0), (0, 1)))  # This adds the extra row or column.
             with jax.enable_x64(True):
                 decompress = jax.jit(lambda products: asdex.decompress_data(products, colored))
-                self._sources = np.asarray(decompress(np.pad(indices, ((0, 0), (0, 1)))))
+                self._sources = np.asarray(decompress(mock_products))
 
     @staticmethod
     def of_jacobian(pattern: Matrix, *, by_columns: bool = False) -> Coloring:
@@ -134,31 +134,31 @@ class VerifiedColoring:
     def recover_matrix(self, products: np.ndarray, transposed_product: Products) -> Matrix:
         """Recover the sparse matrix from its `products` with the rows of `self.seeds`, and repair wrong rows.
 
-        The last seed is a random vector, whose exact product checks the recovered matrix. The rows that fail are
-        computed exactly by `transposed_product`, which multiplies from the other side. If they have entries outside of
-        the pattern, these are added, and this object takes a new coloring with new seeds.
+        The last seed is a random vector, whose exact product checks the recovered matrix. Rows that fail the check are
+        computed exactly by `transposed_product`, which multiplies the matrix from the other side.
         """
-        probe = self.seeds[-1]
+        random_seed = self.seeds[-1]
+        exact_product = products[-1]
         matrix = self.coloring.matrix(products[:-1])
-        operator = matrix if self.by_columns else matrix.T  # oriented so that the seeds multiply from the right
-        with np.errstate(invalid="ignore"):  # infinite derivatives at a bound compare as equal
-            errors = np.abs(operator @ probe - products[-1])
-            term_sizes = abs(operator) @ np.abs(probe)
+        operator = matrix if self.by_columns else matrix.T  # The seeds multiply the operator from the right.
+        with np.errstate(invalid="ignore"):  # Infinite derivatives at a bound pass the check.
+            errors = np.abs(operator @ random_seed - exact_product)
+            term_sizes = abs(operator) @ np.abs(random_seed)
             wrong_rows = np.flatnonzero(errors > self._tolerance * term_sizes)
         if not wrong_rows.size:
             return matrix
 
-        operator = _with_exact_rows(operator.tocsr(), wrong_rows, transposed_product)
-        matrix = operator if self.by_columns else operator.T.tocsr()
-        pattern = 1.0 * ((self.coloring.pattern + abs(matrix)) != 0)
+        repaired_operator = _with_exact_rows(operator.tocsr(), wrong_rows, transposed_product)
+        repaired_matrix = repaired_operator if self.by_columns else repaired_operator.T.tocsr()
+        pattern = 1.0 * ((self.coloring.pattern + abs(repaired_matrix)) != 0)
         if pattern.nnz > self.coloring.pattern.nnz:
+            # The old pattern has missed entries, so later products need a new coloring.
             self._set_coloring(Coloring.of_hessian(pattern) if self._is_symmetric else Coloring.of_jacobian(pattern))
         else:
-            # The pattern is right, and terms cancel inside the derivatives. Tolerate such errors from now on, up to
-            # 1e-8.
+            # The pattern is right, so the errors come from cancellation. Tolerate such errors from now on.
             relative_errors = errors[wrong_rows] / np.maximum(term_sizes[wrong_rows], np.finfo(float).tiny)
             self._tolerance = max(self._tolerance, min(10 * float(relative_errors.max()), 1e-8))
-        return matrix
+        return repaired_matrix
 
 
 def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed_product: Products) -> Matrix:

@@ -129,9 +129,10 @@ def _can_be_compiled(constraints: Constraints) -> bool:
 
 @contextlib.contextmanager
 def open_host_problem(spec: ProblemSpec, *, may_use_float64: bool = True) -> Generator[HostProblem]:
-    """Provide the `HostProblem` in a `with` block. With `may_use_float64`, JAX has 64 bits there for a float64 point.
+    """Provide the `HostProblem` of `spec` in a `with` block, inside which JAX has the precision that the problem needs.
 
-    A function that works only in float32, or would compute something else in 64 bits, stays in 32.
+    With `may_use_float64`, a float64 initial point switches JAX to 64 bits. JAX stays at 32 bits if the function fails
+    in 64 bits, or would compute something else.
     """
     with full_precision():
         if may_use_float64 and not jax.config.read("jax_enable_x64") and inputs.is_float64(spec.x0):

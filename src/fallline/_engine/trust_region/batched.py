@@ -97,114 +97,188 @@ def trust_region_in_batch(
     tolerance: float,
     geodesic_term: GeodesicTermFunction | None = None,
 ) -> tuple[np.ndarray, NormalEquations]:
-    """Run a Gauss–Newton trust-region fit from each row of `starts`. Return the last points and their normal equations.
+    """Run a Gauss–Newton trust-region fit from each row of `starts`, within shared bounds.
 
-    `evaluate(indices, x)` returns ½‖r‖², JᵀJ and Jᵀr of the fits with these indices. All fits share the bounds `lower`
-    and `upper`. A fit ends after `steps` iterations, or where its step promises less than `tolerance` times its value.
+    **Arguments:**
+    - `evaluate`: `evaluate(indices, x)` returns ½‖r‖², JᵀJ and Jᵀr for the fits with these indices.
+    - `steps`: the largest number of iterations.
+    - `tolerance`: a fit ends if Newton's step promises less than this fraction of the value.
+    - `geodesic_term`: gives the residuals' curvature for geodesic acceleration. Without it, the fits are rough: they
+      have no acceleration, and they go on where JᵀJ is ill-conditioned.
 
-    `geodesic_term` gives the residuals' curvature for geodesic acceleration. Without it the runs are rough, for a
-    search: they have no acceleration, and go on where JᵀJ is ill-conditioned instead of ending.
+    Return the last points and their normal equations.
     """
     box = Box(lower, upper)
-    has_bounds = np.isfinite(lower).any() or np.isfinite(upper).any()
-    all_x = starts.copy()
-    all_normal = NormalEquations(
-        *map(np.array, evaluate(np.arange(len(all_x)), all_x))
-    )  # copies, which are updated in place
-    scales = np.zeros_like(all_x)
-    radii = np.zeros(len(all_x))  # 0 until a fit's first step
-    running = np.flatnonzero(all_normal.is_finite)  # the indices of the fits that have not ended
+    points = starts.copy()
+    first_equations = evaluate(np.arange(len(points)), points)
+    fits = _Fits(
+        x=points,
+        equations=NormalEquations(*(np.array(field) for field in first_equations)),
+        scales=np.zeros_like(points),
+        radii=np.zeros(len(points)),
+    )
 
+    running = np.flatnonzero(fits.equations.is_finite)  # These fits have not ended.
     for _ in range(steps):
-        # Build the models, and drop the fits that have converged.
-        x = all_x[running]
-        normal = NormalEquations(*(field[running] for field in all_normal))
-        free = box.is_free(x, normal.gradient)
-        models = _gauss_newton_models(x, normal, free, scales[running])
-        if geodesic_term is None:  # cap the condition number
-            floor = models.eigenvalues[:, -1:] / _MAX_CONDITION
-            models = models._replace(eigenvalues=np.maximum(models.eigenvalues, floor), is_usable=floor[:, 0] > 0)
-
-        # Newton's step gains ½ Σ slope² / eigenvalue, where the slopes are the gradient in the eigenbasis.
-        gains = 0.5 * np.sum(
-            models.gradient_coordinates**2 / np.maximum(models.eigenvalues, models.eigenvalue_error[:, None]), axis=1
+        running, models, is_free = _model_unconverged_fits(
+            fits, running, box, tolerance, caps_condition=geodesic_term is None
         )
-        continues = models.is_usable & (gains > tolerance * normal.value)
-        running = running[continues]
         if not running.size:
             break
-        x = x[continues]
-        free = free[continues]
-        value = normal.value[continues]
-        models = models.take(continues)
+        fits.scales[running] = models.scale
+        proposal = _propose_steps(fits, running, models, is_free, box, geodesic_term)
+        _accept_or_reject_steps(fits, running, models, proposal, box, evaluate)
+        running = running[proposal.is_measurable]
+    return fits.x, fits.equations
 
-        # Solve the trust-region subproblems. `coordinates` are the steps in the eigenbasis, and a positive `shift`
-        # means that the radius limits a step.
-        scales[running] = models.scale
-        radius = np.where(radii[running] > 0, radii[running], _first_radii(x, value, models))
-        coordinates, shift = _solve_subproblems(models, radius)
-        is_measurable = models.predicted_reduction(coordinates) > 10 * _EPS * value
-        if geodesic_term is None:
-            step = models.to_steps(coordinates)
-        else:
-            step = _accelerate_steps(geodesic_term, box, running, x, models, coordinates, shift)
-        if has_bounds:
-            step = _project_steps_into_bounds(box, x, free, models, np.where(free, step, 0), radius, shift)
-            coordinates = models.to_coordinates(models.scale * step)
 
-        # Accept or reject the steps.
-        trial_x = box.snap_to_bounds(x, x + step, _EPS)
-        trial = evaluate(running, trial_x)
-        predicted = models.predicted_reduction(coordinates)
-        ratio = (value - trial.value) / predicted
-        is_accepted = (ratio > MIN_REDUCTION_RATIO) & (predicted > 0) & trial.is_finite
-        all_x[running[is_accepted]] = trial_x[is_accepted]
-        for field, trial_field in zip(all_normal, trial, strict=True):
-            field[running[is_accepted]] = trial_field[is_accepted]
+class _Fits(NamedTuple):
+    """The state of all fits of a batch. The arrays are updated in place."""
 
-        # Choose the next radii. A rejected step counts with the ratio −1. After a step inside the radius, the next may
-        # be only a little longer.
-        length = np.linalg.norm(coordinates, axis=1)
-        slope = np.sum(coordinates * models.gradient_coordinates, axis=1)
-        outcome = radius, length, shift > 0, np.where(is_accepted, ratio, -1), slope, trial.value - value
-        max_radius = np.where(is_accepted & (shift == 0), INTERIOR_RADIUS_GROWTH * length, np.inf)
-        radii[running] = np.minimum(next_radius(*outcome), max_radius)  # pyright: ignore[reportArgumentType]
+    x: np.ndarray
+    equations: NormalEquations
+    scales: np.ndarray
+    radii: np.ndarray  # 0 until a fit's first step
 
-        # A fit whose predicted reduction is lost in rounding errors has ended.
-        running = running[is_measurable]
-    return all_x, all_normal
+
+class _Proposal(NamedTuple):
+    """The trial steps of the running fits."""
+
+    step: np.ndarray  # in the user's variables
+    coordinates: np.ndarray  # the step in the eigenbasis of the model
+    radius: np.ndarray
+    shift: np.ndarray  # of the eigenvalues, which is positive if the radius limits the step
+    is_measurable: np.ndarray  # whether the predicted reduction exceeds the rounding errors of the value
+
+
+def _model_unconverged_fits(
+    fits: _Fits, indices: np.ndarray, box: Box, tolerance: float, *, caps_condition: bool
+) -> tuple[np.ndarray, _DiagonalizedModels, np.ndarray]:
+    """Build the Gauss–Newton models of the fits with these `indices`, and select the fits that go on.
+
+    A fit goes on if its model is usable and promises more than `tolerance` times the value. With `caps_condition`, the
+    small eigenvalues of an ill-conditioned model are raised, so that the model stays usable.
+
+    Return the indices of the selected fits, their models, and the masks of their variables that no bound holds.
+    """
+    x = fits.x[indices]
+    equations = NormalEquations(*(field[indices] for field in fits.equations))
+    is_free = box.is_free(x, equations.gradient)
+    models = _gauss_newton_models(x, equations, is_free, fits.scales[indices])
+    if caps_condition:
+        floor = models.eigenvalues[:, -1:] / _MAX_CONDITION
+        models = models._replace(eigenvalues=np.maximum(models.eigenvalues, floor), is_usable=floor[:, 0] > 0)
+
+    curvatures = np.maximum(models.eigenvalues, models.eigenvalue_error[:, None])
+    newton_gains = 0.5 * np.sum(models.gradient_coordinates**2 / curvatures, axis=1)
+    goes_on = models.is_usable & (newton_gains > tolerance * equations.value)
+    return indices[goes_on], models.take(goes_on), is_free[goes_on]
+
+
+def _propose_steps(
+    fits: _Fits,
+    indices: np.ndarray,
+    models: _DiagonalizedModels,
+    is_free: np.ndarray,
+    box: Box,
+    geodesic_term: GeodesicTermFunction | None,
+) -> _Proposal:
+    """Minimize the `models` of the fits with these `indices`, within their trust regions and within the bounds.
+
+    `is_free` masks the variables that no bound holds. With a `geodesic_term`, the steps get geodesic acceleration.
+    """
+    x = fits.x[indices]
+    value = fits.equations.value[indices]
+    has_radius = fits.radii[indices] > 0
+    radius = np.where(has_radius, fits.radii[indices], _first_radii(x, value, models))
+    coordinates, shift = _solve_subproblems(models, radius)
+    is_measurable = models.predicted_reduction(coordinates) > 10 * _EPS * value
+
+    if geodesic_term is None:
+        step = models.to_steps(coordinates)
+    else:
+        step = _accelerate_steps(geodesic_term, box, indices, x, models, coordinates, shift)
+
+    has_bounds = np.isfinite(box.lower).any() or np.isfinite(box.upper).any()
+    if has_bounds:
+        step = _project_steps_into_bounds(box, x, is_free, models, np.where(is_free, step, 0), radius, shift)
+        coordinates = models.to_coordinates(models.scale * step)
+    return _Proposal(step, coordinates, radius, shift, is_measurable)
+
+
+def _accept_or_reject_steps(
+    fits: _Fits,
+    indices: np.ndarray,
+    models: _DiagonalizedModels,
+    proposal: _Proposal,
+    box: Box,
+    evaluate: NormalEquationsFunction,
+) -> None:
+    """Evaluate the proposed steps of the fits with these `indices`, and update their points and radii in place."""
+    x = fits.x[indices]
+    value = fits.equations.value[indices]
+    trial_x = box.snap_to_bounds(x, x + proposal.step, _EPS)
+    trial = evaluate(indices, trial_x)
+    predicted = models.predicted_reduction(proposal.coordinates)
+    ratio = (value - trial.value) / predicted
+    is_accepted = (ratio > MIN_REDUCTION_RATIO) & (predicted > 0) & trial.is_finite
+
+    accepted_fits = indices[is_accepted]
+    fits.x[accepted_fits] = trial_x[is_accepted]
+    for field, trial_field in zip(fits.equations, trial, strict=True):
+        field[accepted_fits] = trial_field[is_accepted]
+
+    # For the next radius, a rejected step counts with the ratio −1.
+    length = np.linalg.norm(proposal.coordinates, axis=1)
+    slope = np.sum(proposal.coordinates * models.gradient_coordinates, axis=1)
+    on_boundary = proposal.shift > 0
+    outcome = proposal.radius, length, on_boundary, np.where(is_accepted, ratio, -1), slope, trial.value - value
+
+    # After a step inside the radius, the next step may be only a little longer.
+    max_radius = np.where(is_accepted & (proposal.shift == 0), INTERIOR_RADIUS_GROWTH * length, np.inf)
+    fits.radii[indices] = np.minimum(next_radius(*outcome), max_radius)  # pyright: ignore[reportArgumentType]
 
 
 def _gauss_newton_models(
     x: np.ndarray, normal_equations: NormalEquations, is_free: np.ndarray, earlier_scale: np.ndarray
 ) -> _DiagonalizedModels:
-    """Diagonalize the scaled Gauss–Newton matrix JᵀJ of each fit. All arrays have the fits on their first axis.
+    """Scale and diagonalize the Gauss–Newton matrix JᵀJ of each fit.
 
-    `normal_equations` holds ½‖r‖², JᵀJ (`gram`) and Jᵀr at the points `x`, and `is_free` masks the variables that no
-    bound holds. A variable's scale is the largest norm that its column of J has had, so it is at least `earlier_scale`.
+    `normal_equations` holds ½‖r‖², JᵀJ and Jᵀr at the points `x`. `is_free` masks the variables that no bound holds.
+    The scale of a variable is the norm of its column of J, but at least its `earlier_scale`.
     """
     n = x.shape[1]
     column_norms = np.sqrt(np.einsum("kii->ki", normal_equations.gram))
-    scale = np.maximum(earlier_scale, column_norms)
-    scale = np.where(scale > 0, scale, 1)
+    largest_norms = np.maximum(earlier_scale, column_norms)
+    scale = np.where(largest_norms > 0, largest_norms, 1)
 
-    # A variable stays where it is if a bound holds it, or if its effect is lost in rounding errors.
+    # A variable's effect is the change of the residuals when the variable moves by its size. A variable cannot move if
+    # its effect is lost in rounding errors.
     effects = column_norms * np.maximum(np.abs(x), 1)
-    min_effect = 100 * _EPS * np.minimum(np.sqrt(2 * normal_equations.value), effects.max(axis=1))[:, None]
+    residual_norms = np.sqrt(2 * normal_equations.value)
+    min_effect = 100 * _EPS * np.minimum(residual_norms, effects.max(axis=1))[:, None]
     can_move = (effects > min_effect) & is_free
-    factors = can_move / scale
-    eigenvalues, vectors = np.linalg.eigh(normal_equations.gram * factors[:, None] * factors[..., None])
+    inverse_scale = can_move / scale
+    raw_eigenvalues, raw_vectors = np.linalg.eigh(
+        normal_equations.gram * inverse_scale[:, None] * inverse_scale[..., None]
+    )
 
-    # Each variable that cannot move has an eigenvalue 0. These come first, and do not count for the condition.
-    is_null = np.arange(n) < (n - can_move.sum(axis=1))[:, None]
-    is_usable = np.all(is_null | (eigenvalues * _MAX_CONDITION > eigenvalues[:, -1:]), axis=1)
-    eigenvalues = np.where(is_null, 0, eigenvalues)
-    vectors = np.where(can_move[..., None], vectors, 0)
+    # Each variable that cannot move adds a zero eigenvalue. These eigenvalues come first, and are ignored.
+    num_immobile = n - can_move.sum(axis=1)
+    is_ignored = np.arange(n) < num_immobile[:, None]
+    is_well_conditioned = np.all(is_ignored | (raw_eigenvalues * _MAX_CONDITION > raw_eigenvalues[:, -1:]), axis=1)
+    eigenvalues = np.where(is_ignored, 0, raw_eigenvalues)
+    eigenvectors = np.where(can_move[..., None], raw_vectors, 0)
+    gradient_coordinates = np.einsum("kij,ki->kj", eigenvectors, normal_equations.gradient * inverse_scale)
 
-    # The slopes are the gradient in the eigenbasis.
-    slopes = np.where(is_null, 0, np.einsum("kij,ki->kj", vectors, normal_equations.gradient * factors))
-    eigenvalue_error = np.maximum((n * _EPS) ** 2 * eigenvalues[:, -1], _TINY / _EPS)
-    return _DiagonalizedModels(scale, eigenvalues, vectors, slopes, eigenvalue_error, is_usable)
+    return _DiagonalizedModels(
+        scale=scale,
+        eigenvalues=eigenvalues,
+        eigenvectors=eigenvectors,
+        gradient_coordinates=np.where(is_ignored, 0, gradient_coordinates),
+        eigenvalue_error=np.maximum((n * _EPS) ** 2 * eigenvalues[:, -1], _TINY / _EPS),
+        is_usable=is_well_conditioned,
+    )
 
 
 def _first_radii(x: np.ndarray, value: np.ndarray, models: _DiagonalizedModels) -> np.ndarray:
@@ -222,9 +296,10 @@ def _solve_subproblems(models: _DiagonalizedModels, radius: np.ndarray) -> tuple
     """
     eigenvalues = models.eigenvalues
     slopes = models.gradient_coordinates  # the gradient in the basis of the eigenvectors
-    low = np.where(
-        eigenvalues[:, 0] > models.eigenvalue_error, 0, models.eigenvalue_error
-    )  # eigenvalues up to `eigenvalue_error` are rounding errors
+
+    # A singular model needs at least a shift of the size of its rounding errors.
+    is_definite = eigenvalues[:, 0] > models.eigenvalue_error
+    low = np.where(is_definite, 0, models.eigenvalue_error)
     high = low + np.linalg.norm(slopes, axis=1) / radius
     needs_shift = np.linalg.norm(slopes / (eigenvalues + low[:, None]), axis=1) > radius
     shift = np.where(needs_shift, np.maximum(low, high - eigenvalues[:, -1]), low)
@@ -262,12 +337,16 @@ def _accelerate_steps(
     coordinates: np.ndarray,
     shift: np.ndarray,
 ) -> np.ndarray:
-    """Return each fit's step in the user's variables, plus half of its geodesic acceleration where that is small.
+    """Return each fit's step in the user's variables, with geodesic acceleration (Transtrum and Sethna 2012).
 
-    `coordinates` are the steps in the eigenbases of the `models`, and `shift` is positive for those on the boundary of
-    the trust region. Only these, and steps in a narrow valley, are accelerated (Transtrum and Sethna 2012).
-    `geodesic_term(indices, x, steps)` gives Jᵀr'' for the fits with these `indices`, where r'' is the residuals' second
-    derivative along the step.
+    Only steps on the boundary of the trust region or in a narrow valley are accelerated. Half of the acceleration is
+    added to such a step, unless the acceleration is too large.
+
+    **Arguments:**
+    - `geodesic_term`: `geodesic_term(indices, x, steps)` returns Jᵀr'' for the fits with these indices, where r'' is
+      the second derivative of the residuals along the step.
+    - `coordinates`: the steps in the eigenbases of the `models`.
+    - `shift`: the multiplier μ of each trust region, which is positive for a step on the boundary.
     """
     steps = models.to_steps(coordinates)
     is_narrow_valley = models.eigenvalues[:, 0] < NARROW_VALLEY_RATIO * models.eigenvalues[:, -1]
@@ -301,11 +380,12 @@ def _project_steps_into_bounds(
     radius: np.ndarray,
     shift: np.ndarray,
 ) -> np.ndarray:
-    """Replace each fit's step by a projected one if it leaves the bounds or does not lower its model. Return the steps.
+    """Replace each fit's step by a projected step if it leaves the bounds or does not lower the fit's model.
 
-    The best point of three projected searches is taken: along the step, along the bounds that it meets, and along the
-    negative gradient. `steps` is changed in place. `is_free` masks the variables that can move, and `shift` has the
-    multiplier μ of each trust region. All arrays have the fits on their first axis.
+    Three directions are searched: the step, a direction along the bounds that the step meets, and the negative
+    gradient. `is_free` masks the variables that can move, and `shift` is the multiplier of each trust region.
+
+    Return `steps`, which is changed in place.
     """
     excess = x + steps - np.clip(x + steps, box.lower, box.upper)
     is_descent = models.predicted_reduction(models.to_coordinates(models.scale * steps)) > 0
@@ -314,26 +394,32 @@ def _project_steps_into_bounds(
         return steps
 
     # Go on with only the fits that need a search.
-    x = x[indices]
     is_free = is_free[indices]
     models = models.take(indices)
-    step = steps[indices]
+    old_steps = steps[indices]
 
     # The gradient step has the length of the radius.
     gradient_multiple = radius[indices] / np.maximum(np.linalg.norm(models.gradient_coordinates, axis=1), _TINY)
     downhill = np.where(is_free, -models.to_steps(models.gradient_coordinates) * gradient_multiple[:, None], 0)
-    along_bounds = np.where(is_free, step - _bound_corrections(models, shift[indices], excess[indices]), 0)
-    along_bounds = np.where(np.isfinite(along_bounds), along_bounds, step)
+    corrected_steps = np.where(is_free, old_steps - _bound_corrections(models, shift[indices], excess[indices]), 0)
+    along_bounds = np.where(np.isfinite(corrected_steps), corrected_steps, old_steps)
 
-    # The candidates have the axes (fit, direction and halving, variable).
-    directions = np.stack([step, along_bounds, downhill], axis=1)
-    candidates = (directions[:, :, None] * 2.0 ** -np.arange(PROJECTED_SEARCH_HALVINGS)[:, None]).reshape(
-        len(x), -1, x.shape[1]
-    )
-    candidates = np.clip(x[:, None] + candidates, box.lower, box.upper) - x[:, None]
-    reductions = models.predicted_reduction(models.to_coordinates(models.scale[:, None] * candidates))
-    steps[indices] = candidates[np.arange(len(x)), np.argmax(reductions, axis=1)]
+    directions = np.stack([old_steps, along_bounds, downhill], axis=1)
+    steps[indices] = _search_projected_steps(box, x[indices], models, directions)
     return steps
+
+
+def _search_projected_steps(box: Box, x: np.ndarray, models: _DiagonalizedModels, directions: np.ndarray) -> np.ndarray:
+    """Halve each direction repeatedly, clip these steps to the bounds, and return each fit's best step by its model.
+
+    `directions` has the axes (fit, direction, variable).
+    """
+    num_fits, n = x.shape
+    fractions = 2.0 ** -np.arange(PROJECTED_SEARCH_HALVINGS)[:, None]
+    candidates = (directions[:, :, None] * fractions).reshape(num_fits, -1, n)
+    clipped_steps = np.clip(x[:, None] + candidates, box.lower, box.upper) - x[:, None]
+    reductions = models.predicted_reduction(models.to_coordinates(models.scale[:, None] * clipped_steps))
+    return clipped_steps[np.arange(num_fits), np.argmax(reductions, axis=1)]
 
 
 def _bound_corrections(models: _DiagonalizedModels, shift: np.ndarray, excess: np.ndarray) -> np.ndarray:

@@ -21,7 +21,16 @@ from ...parts.linalg import leading_eigenvector
 from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_short
 from ..constrained.batched_cond import step_where
 from ..problem.functions import MAX_DENSE_VARIABLES
-from .step import Box, Iterate, Model, accept_or_reject_step, equilibrating_scale, spectral_step, truncated_cg_step
+from .step import (
+    Box,
+    Iterate,
+    Model,
+    TrialStep,
+    accept_or_reject_step,
+    equilibrating_scale,
+    spectral_step,
+    truncated_cg_step,
+)
 
 __all__ = ["TrustRegion"]
 
@@ -117,48 +126,35 @@ class TrustRegion(Solver):
         return self._step(problem, state)
 
     def _step(self, problem: Problem, state: TrustRegionState) -> TrustRegionState:
-        """Take one trust-region step: from the state's dense model, or without one by truncated conjugate gradients.
+        """Take one trust-region step, and return the next state.
 
-        The state is converted to an `Iterate` with a flat point, on which `accept_or_reject_step` accepts or rejects
-        the trial step. `is_new` says that the last step was accepted, and `scale` is that of the variables in the trust
-        region.
+        A small problem has a dense model in its state. A large problem uses truncated conjugate gradients instead.
         """
         oracle = _TracedOracle(problem, state.x)
         box = self.box
         flat_x = trees.flatten(state.x)
-        current = Iterate(x=flat_x, **{name: getattr(state, name) for name in Iterate._fields if name != "x"})
+        shared_fields = {name: getattr(state, name) for name in Iterate._fields if name != "x"}
+        old = Iterate(x=flat_x, **shared_fields)
 
-        if state.model is None:
-            model = None
-            product = oracle.products(flat_x)
-            scale, num_probes = equilibrating_scale(product, jnp.ones_like(flat_x), _EQUILIBRATION_SWEEPS)
-            trial, num_products = truncated_cg_step(box, current, product, scale)
-            calls = Calls(hvp=num_probes + num_products)
-        else:
-            model, trial, used_hessian = spectral_step(oracle, box, current)
-            scale = model.scale
-            calls = Calls(hvp=flat_x.size * used_hessian)
-            if oracle.is_squares:  # the Jacobian at a new point, and the geodesic acceleration
-                calls += Calls(tangent=flat_x.size * state.is_new, hvp=1)
+        model, trial, scale, calls = _propose_step(oracle, box, old)
+        new = accept_or_reject_step(oracle, box, old, model, trial)
 
-        current = accept_or_reject_step(oracle, box, current, model, trial)
+        # The method is stuck if it ends with a rejected step at the radius, at a point that is not stationary.
+        was_accepted = new.is_new
+        has_radius_collapsed = new.done & trial.on_boundary & ~was_accepted
+        is_stuck = has_radius_collapsed & ~_is_stationary(box, new, scale, oracle.rounding)
 
-        # The method is stuck if it has ended by a rejected step at the radius, at a point that is not stationary.
-        has_radius_collapsed = current.done & trial.on_boundary & ~current.is_new
-        is_stuck = has_radius_collapsed & ~_is_stationary(box, current, scale, oracle.rounding)
-
-        if model is None and self.leaves_saddles:  # conjugate gradients may have missed negative curvature
-            done = current.done
-
-            # The search runs only at the end, so its calls count only where `done`.
+        # Conjugate gradients may miss negative curvature, so a final point gets a search for it.
+        if model is None and self.leaves_saddles:
+            done = new.done
             calls += Calls(gradient=done, value=done * 2 * _ESCAPE_HALVINGS, hvp=done * 2 * _LANCZOS_STEPS)
-            current = jax.lax.cond(done, lambda: self._escape_saddle(oracle, current), lambda: current)
+            new = jax.lax.cond(done, lambda: self._escape_saddle(oracle, new), lambda: new)
 
-        # A final radius of exactly 0 is the sign that the method has given up. Any other is kept positive.
-        radius = jnp.where(current.done, jnp.maximum(current.radius, jnp.finfo(flat_x.dtype).tiny), current.radius)
-        radius = jnp.where(current.done & is_stuck, 0, radius)
-        fields = current._replace(x=trees.unflatten(current.x, state.x), radius=radius)._asdict()
-        gradient_norm = jnp.linalg.norm(box.projected_gradient(current.x, current.gradient))
+        # A final radius of exactly 0 reports that the method has given up. Any other final radius is kept positive.
+        positive_radius = jnp.where(new.done, jnp.maximum(new.radius, jnp.finfo(flat_x.dtype).tiny), new.radius)
+        radius = jnp.where(new.done & is_stuck, 0, positive_radius)
+        fields = new._replace(x=trees.unflatten(new.x, state.x), radius=radius)._asdict()
+        gradient_norm = jnp.linalg.norm(box.projected_gradient(new.x, new.gradient))
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
 
     def falls_beyond_newton_step(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
@@ -223,12 +219,31 @@ class TrustRegion(Solver):
         return select_tree(escapes, escaped, current)
 
 
-def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Array:
-    """Return whether Newton's step from the iterate gains next to nothing, or is short beside a minimum of value 0.
+def _propose_step(oracle: _TracedOracle, box: Box, current: Iterate) -> tuple[Model | None, TrialStep, Array, Calls]:
+    """Compute a trust-region step from a dense model if the iterate has one, and otherwise by conjugate gradients.
 
-    Without a dense model, the square of the variables' `scale` stands for the Hessian. `eps` is the machine epsilon.
-    `model.slopes` is the gradient in the model's eigenbasis. With clearly negative curvature, as of √x at the edge of
-    its domain, the step says nothing about what can be gained, and the answer is False.
+    Return the dense model or None, the trial step, the scale of the variables, and the calls that were made.
+    """
+    if current.model is None:
+        product = oracle.products(current.x)
+        scale, num_probes = equilibrating_scale(product, jnp.ones_like(current.x), _EQUILIBRATION_SWEEPS)
+        trial, num_products = truncated_cg_step(box, current, product, scale)
+        return None, trial, scale, Calls(hvp=num_probes + num_products)
+
+    model, trial, used_hessian = spectral_step(oracle, box, current)
+    calls = Calls(hvp=current.x.size * used_hessian)
+    if oracle.is_squares:  # Count the Jacobian at a new point, and the geodesic acceleration.
+        calls += Calls(tangent=current.x.size * current.is_new, hvp=1)
+    return model, trial, model.scale, calls
+
+
+def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Array:
+    """Return whether the iterate is a stationary point, judged by Newton's step from it.
+
+    The step must gain almost nothing, or be short near a minimum whose value is 0. With clearly negative curvature, the
+    step says nothing about the possible gain, and the answer is False.
+
+    Without a dense model, the Hessian is approximated by diag(`scale`²). `eps` is the machine epsilon.
     """
     model = current.model
     if model is None:

@@ -35,31 +35,32 @@ class FactorizedModel:
     ):
         """Build the quadratic model in the variables times `scale`, factorize its Hessian, and compute Newton's step.
 
-        Only the variables that the mask `is_free` marks can move. `shift` is the last multiplier μ of the trust region,
-        from which the search for the next one starts. The sparse orderings of the model `previous` are taken over.
-        `unshifted_factor` is the factorization of H, and `shifted_factor` the last one of H + μI.
+        **Arguments:**
+        - `is_free`: the mask of the variables that can move.
+        - `shift`: the last multiplier μ of the trust region, from which the search for the next μ starts.
+        - `previous`: an earlier model whose sparse orderings are reused.
         """
         self.scale = scale
         self.gradient = gradient / scale
         self.is_free = is_free
         self.shift = shift
-        self.scaled_hessian = scaled(
-            hessian, is_free / scale, is_free / scale
-        )  # zeros for the variables that cannot move
+
+        # The entries for variables that cannot move become 0, as do entries that are not finite.
+        inverse_scale = is_free / scale
+        self.scaled_hessian = scaled(hessian, inverse_scale, inverse_scale)
         np.nan_to_num(entries(self.scaled_hessian), copy=False, nan=0.0, posinf=0.0, neginf=0.0)
 
-        self.norm_bound = max(
-            float(abs(self.scaled_hessian).sum(axis=1).max()), 1e-100
-        )  # of the eigenvalues, by Gershgorin
-        self.eigenvalue_error = 10 * np.finfo(float).eps * self.norm_bound  # curvature up to this is a rounding error
-        self.unshifted_factor = self._factorize(
-            self.eigenvalue_error, None if previous is None else previous.unshifted_factor
-        )
+        # The largest absolute row sum bounds the eigenvalues, by Gershgorin's theorem.
+        self.norm_bound = max(float(abs(self.scaled_hessian).sum(axis=1).max()), 1e-100)
+        self.eigenvalue_error = 10 * np.finfo(float).eps * self.norm_bound
+
+        # The first factor is of the Hessian H, up to rounding errors. The second is the latest factor of H + μI.
+        previous_factor = None if previous is None else previous.unshifted_factor
+        self.unshifted_factor = self._factorize(self.eigenvalue_error, previous_factor)
         self.shifted_factor: Factor | None = None if previous is None else previous.shifted_factor
 
-        # `has_inertia()` says that the matrix is positive definite. If it is not, the negative gradient stands for
-        # Newton's step.
-        self.is_convex = self.unshifted_factor.has_inertia()
+        # Unless the Hessian is positive definite, the negative gradient replaces Newton's step.
+        self.is_convex = self.unshifted_factor.has_inertia(negative=0)
         self.newton_step = -self.unshifted_factor.solve(self.gradient) if self.is_convex else -self.gradient
         self.newton_gain = np.float64(-self.gradient @ self.newton_step / 2)
 
@@ -70,30 +71,16 @@ class FactorizedModel:
         )
 
     def trial(self, box: Box, current: Iterate, radius: float) -> TrialStep:
-        """Return the step from the `current` iterate that minimizes the model within the radius, with its predictions.
-
-        If that step leaves the bounds of `box`, the best point of three projected searches replaces it: along the step,
-        along the bounds that it meets, and along the negative gradient. The model works on steps times `self.scale`.
-        """
+        """Return the step from the `current` iterate that minimizes the model within the radius and the bounds."""
         x = current.x
         scaled_step, on_boundary = self._minimize_within_radius(radius)
         predicted_without_bounds = self._predicted_reduction(scaled_step)
         predicted = predicted_without_bounds
         step = scaled_step / self.scale
 
-        if box.lower is not None and np.any((x + step < box.lower) | (x + step > box.upper)):
-            # The gradient step has the length of the radius.
-            gradient_multiple = radius / max(float(np.linalg.norm(self.gradient)), np.finfo(float).tiny)
-            downhill = -self.gradient / self.scale * gradient_multiple
-
-            # Hold the variables that a bound blocks, and minimize over the others.
-            clipped = np.clip(x + step, box.lower, box.upper) - x
-            is_blocked = np.abs(clipped - step) > 1e-12 * np.abs(step)  # by more than rounding
-            along_bounds = self._step_along_bounds(clipped * self.scale, is_blocked, on_boundary) / self.scale
-
-            step = box.best_projected_step(
-                x, [step, along_bounds, downhill], lambda steps: self._predicted_reduction(steps * self.scale)
-            )
+        leaves_bounds = box.lower is not None and np.any((x + step < box.lower) | (x + step > box.upper))
+        if leaves_bounds:
+            step = self._project_into_bounds(box, x, step, radius, on_boundary=on_boundary)
             scaled_step = step * self.scale
             predicted = self._predicted_reduction(scaled_step)
 
@@ -110,6 +97,28 @@ class FactorizedModel:
             newton_gain_for=self._newton_gain_for,
         )
 
+    def _project_into_bounds(
+        self, box: Box, x: np.ndarray, step: np.ndarray, radius: float, *, on_boundary: bool
+    ) -> np.ndarray:
+        """Replace a `step` from `x` that leaves the bounds by the best step of three projected searches.
+
+        The searches go along the step, along the bounds that the step meets, and along the negative gradient.
+        `on_boundary` says whether the trust-region radius has limited the step.
+        """
+        # The gradient step has the length of the radius.
+        gradient_multiple = radius / max(float(np.linalg.norm(self.gradient)), np.finfo(float).tiny)
+        downhill = -self.gradient / self.scale * gradient_multiple
+
+        # Hold the variables that a bound blocks, and minimize over the remaining variables.
+        clipped_step = np.clip(x + step, box.lower, box.upper) - x
+        is_blocked = np.abs(clipped_step - step) > 1e-12 * np.abs(step)
+        along_bounds = self._step_along_bounds(clipped_step * self.scale, is_blocked, on_boundary) / self.scale
+
+        def predict_reduction(steps: np.ndarray) -> np.ndarray:
+            return self._predicted_reduction(steps * self.scale)
+
+        return box.best_projected_step(x, [step, along_bounds, downhill], predict_reduction)
+
     def _newton_gain_for(self, gradient: np.ndarray) -> np.float64:
         """The reduction of Newton's step for another gradient; with negative curvature, that of a gradient step."""
         gradient = gradient / self.scale
@@ -122,10 +131,11 @@ class FactorizedModel:
     def _minimize_within_radius(self, radius: float) -> tuple[np.ndarray, bool]:
         """Return the scaled step that minimizes the model within about the radius, and whether it is on the boundary.
 
-        On the boundary it is s = −(H + μI)⁻¹g. A safeguarded Newton iteration finds the shift μ between `low` and
-        `high` (Moré and Sorensen). `self.eigenvalue_error` is the rounding error of the eigenvalues, and
-        `self.norm_bound` bounds their magnitudes. The last factorization and shift are kept in `self.shifted_factor`
-        and `self.shift`.
+        With the scaled Hessian H and the scaled gradient g, a step on the boundary is
+
+            s = −(H + μI)⁻¹ g.
+
+        Moré and Sorensen's safeguarded Newton iteration finds the shift μ in the bracket from `low` to `high`.
         """
         if self.is_convex and np.linalg.norm(self.newton_step) <= _MAX_LENGTH_TO_RADIUS * radius:
             return self.newton_step, False

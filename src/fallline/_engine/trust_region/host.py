@@ -84,44 +84,46 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
 def _run_iterations(
     oracle: _HostOracle, box: Box, current: Iterate, steps_at_zero: int, monitor: IterationMonitor
 ) -> None:
-    """Take trust-region steps from the iterate `current`, and report each to the `monitor`, until that ends the run.
+    """Take trust-region steps from the iterate `current`, and report each step until the `monitor` ends the run.
 
-    `steps_at_zero` counts the consecutive iterations so far whose value is 0 up to the rounding errors of the first
-    value. After too many of them the run counts as converged.
+    `steps_at_zero` counts the consecutive iterations so far whose value is negligible compared with the first value.
+    After too many such iterations the run counts as converged.
     """
     function = oracle.objective.function
     uses_products = choose_plan(oracle.problem, current.x).linear_algebra is LinearAlgebra.PRODUCTS
     propose_step = _step_by_products if uses_products else _step_by_matrices
     has_many_residuals = oracle.is_squares and len(function.values(current.x)) > _MANY_RESIDUALS
 
-    while not monitor.has_ended:  # at its step limit at the latest
-        # A large fit gets its exact Hessian only once Gauss–Newton has proved slow, and none by finite differences.
-        is_worth_hessian = not has_many_residuals or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
-        oracle.may_use_hessian = is_worth_hessian and not function.is_approximate
+    while not monitor.has_ended:
+        # A large fit gets its exact Hessian only after Gauss–Newton steps have proved slow.
+        is_hessian_worthwhile = not has_many_residuals or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
+        oracle.may_use_hessian = is_hessian_worthwhile and not function.is_approximate
         model, trial = propose_step(oracle, box, current)
 
         # If the Hessian has jumps, a line search may keep only a fraction of the step.
         fraction = 1.0
         if oracle.is_piecewise:
             trial, fraction = shorten_step(oracle, current, trial)
-        current = accept_or_reject_step(oracle, box, current, model, trial)  # accepts or rejects the step
+        current = accept_or_reject_step(oracle, box, current, model, trial)
 
         is_at_zero = abs(current.value) <= oracle.rounding**2 * abs(current.first_value)
         steps_at_zero = steps_at_zero + 1 if is_at_zero else 0
-        done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO
-
-        # Finite differences give no more digits after a tiny Newton step.
-        is_newton_step = trial.is_convex and not trial.on_boundary
-        if function.is_approximate and not oracle.is_squares and is_newton_step:
-            done = done or np.all(np.abs(trial.step) <= _MIN_RESOLVED_STEP * np.minimum(np.abs(current.x), 1))
+        done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
 
         gradient_norm = np.linalg.norm(box.projected_gradient(current.x, current.gradient))
         scalars = {"radius": current.radius, "is_new": current.is_new, "first_gradient": current.first_gradient}
         has_ended = monitor(current.x, current.value, gradient_norm, done=done, fraction=fraction, **scalars)
-
-        # After an accepted step (`is_new`), offer a checkpoint.
-        if current.is_new and not has_ended:
+        was_accepted = current.is_new
+        if was_accepted and not has_ended:
             monitor.mark_restart_point(functools.partial(_restart_state, current, steps_at_zero))
+
+
+def _is_below_resolution(oracle: _HostOracle, current: Iterate, trial: TrialStep) -> bool:
+    """Return whether a scalar objective with finite differences has a Newton step too short to give more digits."""
+    is_newton_step = trial.is_convex and not trial.on_boundary
+    if oracle.objective.function.is_approximate and not oracle.is_squares and is_newton_step:
+        return bool(np.all(np.abs(trial.step) <= _MIN_RESOLVED_STEP * np.minimum(np.abs(current.x), 1)))
+    return False
 
 
 def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: IterationMonitor) -> Iterate | None:
@@ -232,21 +234,20 @@ class _HostOracle:
 def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model | FactorizedModel, TrialStep]:
     """Return the quadratic model at the iterate and its trust-region step, from a dense or sparse Hessian.
 
-    The step comes from eigenvalues (`spectral_step`) where these are cheap, or needed for negative curvature, and else
-    from factorizations. `current.is_new` says that the last step was accepted. After a rejected one, the iterate's
-    model still holds and is reused.
+    The step comes from eigenvalues for a small problem, and for a medium problem with negative curvature. Otherwise
+    it comes from factorizations. A model is built only at a new point, and is reused after a rejected step.
     """
     n = len(current.x)
     model = current.model
     is_small = n <= (MAX_DENSE_VARIABLES if oracle.is_squares else MAX_SMALL_MATRIX_ROWS)
     has_eigenvalues = isinstance(model, Model) and not current.is_new  # from the step that was just rejected
     if is_small or has_eigenvalues:
-        return spectral_step(oracle, box, current)[:2]  # without the flag for a Hessian's use
+        return _step_by_eigenvalues(oracle, box, current)
 
     if current.is_new:
         model = _factorized_model(oracle, box, current)
         if n <= MAX_DENSE_VARIABLES and not model.is_convex:
-            return spectral_step(oracle, box, current)[:2]
+            return _step_by_eigenvalues(oracle, box, current)
     assert isinstance(model, FactorizedModel)
 
     radius = current_or_initial_radius(oracle, current, model.scale, np.linalg.norm(model.gradient))
@@ -260,6 +261,12 @@ def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[
         excess = step_length_excess(current.x, trial.step)
         if excess > 1:
             trial = model.trial(box, current, radius / excess)
+    return model, trial
+
+
+def _step_by_eigenvalues(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model, TrialStep]:
+    """Return the diagonalized quadratic model at the iterate, and its trust-region step."""
+    model, trial, _used_hessian = spectral_step(oracle, box, current)
     return model, trial
 
 

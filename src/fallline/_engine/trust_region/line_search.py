@@ -68,8 +68,8 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
 def _minimize_in_bracket(evaluate: Callable[[float], _LinePoint], start: _LinePoint, end: _LinePoint) -> _LinePoint:
     """Narrow the bracket from `start` to `end` around a minimum along a line, and return the lowest point found.
 
-    A point has its position on the line, its value, and its derivative (`derivative`), which is negative at `start`.
-    The search ends at a new lowest point whose derivative is a small fraction of that one.
+    The derivative must be negative at `start`. The search ends at a new lowest point whose derivative is a small
+    fraction of the derivative at `start`.
     """
     low = start
     high = end
@@ -90,14 +90,20 @@ def _minimize_in_bracket(evaluate: Callable[[float], _LinePoint], start: _LinePo
 
 
 def _interpolate_minimum(low: _LinePoint, high: _LinePoint) -> float:
-    """Estimate the minimum in a bracket: that of a parabola if one fits, and otherwise where the tangents cross."""
+    """Estimate the position of the minimum between the two ends of a bracket, from their values and derivatives.
+
+    The estimate is the vertex of a parabola if a parabola fits, and otherwise the point where the tangents cross.
+    """
     width = high.fraction - low.fraction
-    slope_change = high.derivative - low.derivative
-    if not (high.derivative > 0 and np.isfinite(high.value + slope_change)):
+    derivative_change = high.derivative - low.derivative
+    can_interpolate = high.derivative > 0 and np.isfinite(high.value + derivative_change)
+    if not can_interpolate:
         return low.fraction + width / 2
 
-    # The tangents of a parabola cross in the middle of the bracket.
-    crossing = (low.value - high.value + high.derivative * width) / (slope_change * width)
+    # These positions run from 0 at `low` to 1 at `high`. The tangents of a parabola cross at 0.5.
+    crossing = (low.value - high.value + high.derivative * width) / (derivative_change * width)
     is_parabola = abs(crossing - 0.5) < 0.05
-    position = -low.derivative / slope_change if is_parabola else crossing
-    return low.fraction + width * float(np.clip(position, 1e-3, 1 - 1e-3))  # strictly inside, so that it shrinks
+    position = -low.derivative / derivative_change if is_parabola else crossing
+
+    # The estimate stays strictly inside, so that the bracket shrinks.
+    return low.fraction + width * float(np.clip(position, 1e-3, 1 - 1e-3))

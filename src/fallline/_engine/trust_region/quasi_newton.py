@@ -37,8 +37,8 @@ class _Point(NamedTuple):
 def run_bounded_lbfgs(problem: HostProblem, box: Box, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
     """Run L-BFGS within the bounds from `x` until it stops making progress, and return its last point.
 
-    Newton's method takes over from there. The `monitor` records each iterate and may end the run, in which case
-    `_report_iteration` returns True. If it has a `restart_state` from a checkpoint, the run continues from that.
+    The `monitor` records each iterate and may end the run. If the monitor has a state from a checkpoint, the run
+    continues from that state.
     """
     state = monitor.restart_state
     if state is None:

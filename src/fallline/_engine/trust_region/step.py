@@ -167,56 +167,73 @@ class TrialStep(NamedTuple):
 def accept_or_reject_step(oracle: Oracle, box: Box, current: Iterate, model: object, trial: TrialStep) -> Iterate:
     """Evaluate a `trial` step, accept or reject it, choose the next radius, and test for convergence.
 
-    This is Algorithm 4.1 of Nocedal and Wright. Return the next iterate, which keeps `model`, and whose `is_new` says
-    whether the step was accepted. `xp`, `select` and `cond` are those of NumPy or JAX, whichever the point belongs to.
+    This is Algorithm 4.1 of Nocedal and Wright.
+
+    Return the next iterate. It stores `model`, and its flag `is_new` says whether the step was accepted.
     """
-    xp, select, cond, _ = backend_of(current.x)
+    xp, select, _, _ = backend_of(current.x)
     eps = oracle.rounding
 
-    # A sum that began at f₀ and comes to f is exact to eps |f|, and below eps² f₀ nothing is left of it.
+    # The error of the value is relative to the value, with a floor for a value that has fallen almost to 0.
     value_scale = xp.maximum(xp.abs(current.value), eps**2 * xp.abs(current.first_value))
     value_error = 10 * eps * value_scale + oracle.noise(current.x)
 
-    # Evaluate the step's end, moved onto the bounds that it nearly meets. The oracle may skip the gradient where the
-    # value is above its second argument.
-    new_x = box.snap_to_bounds(current.x, oracle.rounded(current.x + trial.step), eps)
-    new_x = select(xp.isfinite(new_x).all(), new_x, current.x)
+    # Evaluate the end of the step. The oracle may skip the gradient if the value is clearly higher.
+    snapped_x = box.snap_to_bounds(current.x, oracle.rounded(current.x + trial.step), eps)
+    new_x = select(xp.isfinite(snapped_x).all(), snapped_x, current.x)
     has_moved = (new_x != current.x).any()
-    is_unmeasurable = ~(trial.predicted_without_bounds > value_error) | ~has_moved  # also for a model with NaN
-    value, gradient = oracle.first_order(new_x, current.value + value_error)
-    projected_gradient = box.projected_gradient(new_x, gradient)
+    is_unmeasurable = ~(trial.predicted_without_bounds > value_error) | ~has_moved  # NaN is unmeasurable too.
+    new_value, new_gradient = oracle.first_order(new_x, above=current.value + value_error)
+    projected_gradient = box.projected_gradient(new_x, new_gradient)
 
-    # Where the predicted reduction is within the errors of the value, a step must halve the Newton decrement instead.
-    # That quarters the gain that Newton's step promises.
-    needs_decrement = is_unmeasurable & (value <= current.value + value_error)
-    halves_decrement = cond(
-        needs_decrement,
-        lambda: trial.newton_gain_for(projected_gradient) < 0.25 * trial.newton_gain,
-        lambda: needs_decrement,
-    )
-    ratio = select(is_unmeasurable, xp.ones_like(value), (current.value - value) / trial.predicted_reduction)
-    is_better = select(
-        is_unmeasurable, halves_decrement, (ratio > MIN_REDUCTION_RATIO) & (trial.predicted_reduction > 0)
-    )
-    is_accepted = is_better & has_moved & xp.isfinite(value) & xp.isfinite(projected_gradient).all()
+    # If the values cannot measure the predicted reduction, the step must halve the Newton decrement instead.
+    needs_decrement = is_unmeasurable & (new_value <= current.value + value_error)
+    halves_decrement = _halves_newton_decrement(current, trial, projected_gradient, is_needed=needs_decrement)
+    ratio = select(is_unmeasurable, xp.ones_like(new_value), (current.value - new_value) / trial.predicted_reduction)
+    lowers_value = (ratio > MIN_REDUCTION_RATIO) & (trial.predicted_reduction > 0)
+    is_better = select(is_unmeasurable, halves_decrement, lowers_value)
+    is_accepted = is_better & has_moved & xp.isfinite(new_value) & xp.isfinite(projected_gradient).all()
+    radius = _choose_next_radius(oracle, current, trial, new_value, ratio, is_accepted)
 
-    # A rejected step counts with the ratio −1. After a Gauss–Newton step inside the radius, the next may be only a
-    # little longer, since nothing has tested the model further out.
-    ratio = select(is_accepted, ratio, -xp.ones_like(ratio))
-    radius = next_radius(
-        trial.radius, trial.scaled_length, trial.on_boundary, ratio, trial.directional_derivative, value - current.value
-    )
-    if oracle.is_squares:
-        is_interior = is_accepted & xp.logical_not(trial.on_boundary)
-        radius = select(is_interior, xp.minimum(radius, INTERIOR_RADIUS_GROWTH * trial.scaled_length), radius)
-
-    # The run is done if Newton's step would gain only a rounding error, or if no step can be measured to help.
+    # The run is done if Newton's step would gain only a rounding error, or if an unmeasurable step was rejected.
     is_at_minimum = (trial.newton_gain <= eps * value_scale) & trial.is_convex
     done = is_at_minimum | (is_unmeasurable & ~is_accepted)
-    new_x, value, gradient = select(is_accepted, (new_x, value, gradient), (current.x, current.value, current.gradient))
-    return current._replace(
-        x=new_x, value=value, gradient=gradient, model=model, radius=radius, is_new=is_accepted, done=done
+    x, value, gradient = select(
+        is_accepted, (new_x, new_value, new_gradient), (current.x, current.value, current.gradient)
     )
+    return current._replace(
+        x=x, value=value, gradient=gradient, model=model, radius=radius, is_new=is_accepted, done=done
+    )
+
+
+def _halves_newton_decrement(current: Iterate, trial: TrialStep, new_gradient: Array, *, is_needed: Array) -> Array:
+    """Return whether a trial step halves the Newton decrement. Unless `is_needed`, return False without the test.
+
+    Halving the decrement quarters the gain that Newton's step promises. `new_gradient` is taken at the step's end.
+    """
+    _, _, cond, _ = backend_of(current.x)
+    return cond(is_needed, lambda: trial.newton_gain_for(new_gradient) < 0.25 * trial.newton_gain, lambda: is_needed)
+
+
+def _choose_next_radius(
+    oracle: Oracle, current: Iterate, trial: TrialStep, new_value: Array, ratio: Array, is_accepted: Array
+) -> Array:
+    """Return the trust-region radius after a trial step, whose `ratio` is the actual over the predicted reduction."""
+    xp, select, _, _ = backend_of(current.x)
+
+    # A rejected step counts with the ratio −1.
+    counted_ratio = select(is_accepted, ratio, -xp.ones_like(ratio))
+    value_change = new_value - current.value
+    radius = next_radius(
+        trial.radius, trial.scaled_length, trial.on_boundary, counted_ratio, trial.directional_derivative, value_change
+    )
+    if not oracle.is_squares:
+        return radius
+
+    # After a Gauss–Newton step inside the radius, the next step may be only a little longer, because nothing has tested
+    # the model further out.
+    is_interior = is_accepted & xp.logical_not(trial.on_boundary)
+    return select(is_interior, xp.minimum(radius, INTERIOR_RADIUS_GROWTH * trial.scaled_length), radius)
 
 
 def current_or_initial_radius(oracle: Oracle, current: Iterate, scale: Array, gradient_norm: Array) -> Array:
@@ -287,41 +304,28 @@ def _drop_noisy_gradient(
 def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, TrialStep, Array]:
     """Minimize the diagonalized quadratic model at the iterate, within the trust region and the bounds.
 
-    Return the model, the trial step, and whether the exact Hessian was computed. The model is built only at a new point
-    (`current.is_new`), and is reused after a rejected step. Its `slopes` are the gradient in its scaled eigenbasis, and
-    eigenvalues up to its `flat` are rounding errors.
+    The model is built only at a new point, and is reused after a rejected step. `model.slopes` is the gradient in the
+    model's eigenbasis, and `model.flat` is the rounding error of the eigenvalues.
+
+    Return the model, the trial step, and whether the exact Hessian was computed.
     """
     xp, _, cond, _ = backend_of(current.x)
-    free = box.is_free(current.x, current.gradient)
+    is_free = box.is_free(current.x, current.gradient)
     model, used_hessian = cond(
-        current.is_new, lambda: _choose_model(oracle, current, free), lambda: (current.model, xp.bool_(False))
+        current.is_new, lambda: _choose_model(oracle, current, is_free), lambda: (current.model, xp.bool_(False))
     )
+    radius = _radius_for_model(oracle, current, model)
 
-    radius = current_or_initial_radius(oracle, current, model.scale, xp.linalg.norm(model.slopes))
-    is_indefinite = model.eigenvalues[0] < -model.flat
-    radius = cond(
-        is_indefinite, lambda: xp.minimum(radius, _radius_at_negative_curvature(current, model)), lambda: radius
-    )
-
-    # `coordinates` is the step in the eigenbasis. The `shift` of the Hessian is positive if the radius limits it.
+    # `coordinates` is the step in the eigenbasis. The `shift` of the Hessian is positive if the radius limits the step.
     coordinates, shift = boundary_step(model.eigenvalues, model.slopes, radius, model.flat)
     predicted_without_bounds = decrease_of(coordinates, model.eigenvalues, model.slopes)
     predicted = predicted_without_bounds
-    velocity = model.vectors @ coordinates / model.scale  # the step in the user's variables
-
-    step = velocity
-
-    # A sum of squares gets geodesic acceleration, except for an interior step in a round valley.
+    step = model.vectors @ coordinates / model.scale
     if oracle.is_squares:
-        is_curved = (shift > 0) | (model.eigenvalues[0] < NARROW_VALLEY_RATIO * model.eigenvalues[-1])
-        step = cond(
-            is_curved,
-            lambda: velocity + _geodesic_correction(oracle, box, current.x, velocity, model, shift),
-            lambda: velocity,
-        )
+        step = _accelerate_step(oracle, box, current.x, step, model, shift)
 
     if box.lower is not None:
-        step = _project_step_into_bounds(box, current.x, free, model, xp.where(free, step, 0), radius, shift)
+        step = _project_step_into_bounds(box, current.x, is_free, model, xp.where(is_free, step, 0), radius, shift)
         coordinates = (model.scale * step) @ model.vectors
         predicted = model.reduction(step)
 
@@ -340,6 +344,28 @@ def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, Tr
     return model, trial, used_hessian
 
 
+def _radius_for_model(oracle: Oracle, current: Iterate, model: Model) -> Array:
+    """Return the trust-region radius for the next step, which is reduced if the model has negative curvature."""
+    xp, _, cond, _ = backend_of(current.x)
+    radius = current_or_initial_radius(oracle, current, model.scale, xp.linalg.norm(model.slopes))
+    is_indefinite = model.eigenvalues[0] < -model.flat
+    return cond(
+        is_indefinite, lambda: xp.minimum(radius, _radius_at_negative_curvature(current, model)), lambda: radius
+    )
+
+
+def _accelerate_step(oracle: Oracle, box: Box, x: Array, step: Array, model: Model, shift: Array) -> Array:
+    """Add geodesic acceleration to a least-squares step that is in a narrow valley or is limited by the radius.
+
+    `shift` is the multiplier of the trust region, which is positive if the radius limits the step.
+    """
+    _, _, cond, _ = backend_of(x)
+    needs_acceleration = (shift > 0) | (model.eigenvalues[0] < NARROW_VALLEY_RATIO * model.eigenvalues[-1])
+    return cond(
+        needs_acceleration, lambda: step + _geodesic_correction(oracle, box, x, step, model, shift), lambda: step
+    )
+
+
 def step_length_excess(x: Array, step: Array) -> Array:
     """Return the factor by which a step from `x` is longer than is allowed at negative curvature."""
     xp = backend_of(x).xp
@@ -347,13 +373,14 @@ def step_length_excess(x: Array, step: Array) -> Array:
 
 
 def _radius_at_negative_curvature(current: Iterate, model: Model) -> Array:
-    """Return the largest trust-region radius for a model with negative curvature, which no minimum limits.
+    """Return the largest trust-region radius for a model with negative curvature.
 
-    The radius is the length of the step with the shift 2|λ_min|. That is an implicit Euler step of the gradient flow
-    which resolves its instability (Higham 1999), and so stays in the basin of the point. Without this limit, a decrease
-    elsewhere would pay for throwing a variable to where it has no effect.
+    Such a model has no minimum, so a long step could leave the basin of the point. The radius is the length of
 
-    `model.slopes` is the gradient in the scaled eigenbasis, whose first axis belongs to λ_min.
+        (H + 2|λ_min| I)⁻¹ g,
+
+    where H and g are the scaled Hessian and gradient. This is an implicit Euler step that follows the gradient flow
+    (Higham 1999). `model.slopes` is g in the eigenbasis of H, whose first axis belongs to the lowest eigenvalue λ_min.
     """
     xp, select, _, _ = backend_of(current.x)
     flow_step = model.slopes / (model.eigenvalues - 2 * xp.minimum(model.eigenvalues[0], -model.flat))
@@ -442,43 +469,48 @@ def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array
     """
     xp = backend_of(current.x).xp
     eps = oracle.rounding
-    has_bounds = is_free is not True
-
-    hessian = oracle.hessian(current.x)
-    gradient = current.gradient
-    if has_bounds:  # at a bound, the derivatives of a variable that cannot move may be infinite
-        hessian = xp.where(xp.outer(is_free, is_free), hessian, 0)
-        gradient = xp.where(is_free, gradient, 0)
-
-    # The second derivatives of a square root are infinite too, where it leaves its bound.
-    hessian = xp.where(xp.isfinite(hessian), hessian, 0)
-
+    hessian, gradient = _derivatives_of_free_variables(oracle, current, is_free)
     if scale is None:
         scale = newton_scale(xp.diagonal(hessian), current.x, gradient, eps)
+
     scaled_hessian = hessian / scale / xp.expand_dims(scale, 1)
-    if has_bounds:  # a variable that cannot move is decoupled, with curvature 1 and derivative 0
+    has_bounds = is_free is not True
+    if has_bounds:  # A variable that cannot move gets the curvature 1.
         scaled_hessian = scaled_hessian + xp.diag(xp.where(is_free, 0, xp.ones_like(scale)))
     eigenvalues, vectors = xp.linalg.eigh((scaled_hessian + scaled_hessian.T) / 2)
 
-    # Estimate the curvature and the slope that rounding errors alone may cause. The slope's error grows with the size
-    # of the point.
+    # The gradient's rounding error is the eigenvalues' error times the size of the scaled point. The narrow zones of a
+    # piecewise function would inflate that size, so its value gives the size instead.
     eigenvalue_error = current.x.size * eps * xp.abs(eigenvalues).max()
-
-    # But the large curvature in a piecewise function's narrow zones leaves no such error, so its value gives the size.
     point_size = xp.sqrt(xp.abs(current.value)) if oracle.is_piecewise else xp.linalg.norm(scale * current.x)
     flat_curvature = xp.maximum(eigenvalue_error, _smallest_normal(current.x) / eps)
-    slope_noise = eigenvalue_error * point_size
+    gradient_error = eigenvalue_error * point_size
 
-    # Express the gradient in the eigenbasis, with 0 along the directions in which both are mere errors.
-    slopes = _drop_noisy_gradient(vectors.T @ (gradient / scale), eigenvalues, flat_curvature, slope_noise)
-    return Model(scale, eigenvalues, vectors, slopes, flat_curvature, slope_noise)
+    # The slopes are the gradient in the eigenbasis, with 0 where both gradient and curvature are rounding errors.
+    slopes = _drop_noisy_gradient(vectors.T @ (gradient / scale), eigenvalues, flat_curvature, gradient_error)
+    return Model(scale, eigenvalues, vectors, slopes, flat=flat_curvature, noise=gradient_error)
+
+
+def _derivatives_of_free_variables(oracle: Oracle, current: Iterate, is_free: Array) -> tuple[Array, Array]:
+    """Return the Hessian and the gradient at the iterate, with zeros for the variables that cannot move.
+
+    Entries of the Hessian that are not finite also become 0. They occur where a square root leaves its bound.
+    """
+    xp = backend_of(current.x).xp
+    hessian = oracle.hessian(current.x)
+    gradient = current.gradient
+    has_bounds = is_free is not True
+    if has_bounds:
+        hessian = xp.where(xp.outer(is_free, is_free), hessian, 0)
+        gradient = xp.where(is_free, gradient, 0)
+    return xp.where(xp.isfinite(hessian), hessian, 0), gradient
 
 
 def _gauss_newton_model(oracle: Oracle, current: Iterate, is_free: Array) -> Model:
     """Return the Gauss–Newton model ½‖r + J s‖² at the iterate, scaled and diagonalized.
 
-    It comes from the SVD of J, since forming JᵀJ would lose half of the digits. `is_free` masks the variables that no
-    bound holds. `current.model` still belongs to the previous point, and supplies the earlier scale.
+    The model comes from the SVD of J, because forming JᵀJ would lose half of the digits. `is_free` masks the variables
+    that no bound holds.
     """
     xp = backend_of(current.x).xp
     eps = oracle.rounding
@@ -487,26 +519,28 @@ def _gauss_newton_model(oracle: Oracle, current: Iterate, is_free: Array) -> Mod
     residual_norm = xp.sqrt(2 * xp.abs(current.value))
     column_norms = xp.linalg.norm(triangle[:, :n], axis=0)
 
-    # The scale never falls, so that a variable that had an effect is not moved far where it has none (Moré 1978).
-    scale = xp.maximum(current.model.scale, column_norms)
-    scale = xp.where(scale > 0, scale, 1)
+    # The scale of a variable is the largest norm that its column of J has had so far (Moré 1978).
+    largest_norms = xp.maximum(current.model.scale, column_norms)
+    scale = xp.where(largest_norms > 0, largest_norms, 1)
 
-    # A variable whose effect is lost in rounding errors stays where it is: any step that counts for it would be huge.
+    # A variable's effect is the change of the residuals when the variable moves by its size. A variable cannot move if
+    # its effect is lost in rounding errors.
     effects = column_norms * xp.maximum(xp.abs(current.x), 1)
     can_move = (effects > 100 * eps * xp.minimum(residual_norm, effects.max())) & is_free
-
     left, singular_values, right = xp.linalg.svd(xp.where(can_move, triangle[:, :n] / scale, 0))
 
-    # `flat` and `noise` are the curvature and the slope that rounding errors alone may cause. The slopes are the
-    # gradient Jᵀr in the basis of the right singular vectors, with 0 where both are mere errors.
     singular_value_error = n * eps * singular_values[0]
-    flat = xp.maximum(singular_value_error**2, _smallest_normal(current.x) / eps)
-    noise = singular_value_error * residual_norm
-    slopes = _drop_noisy_gradient(singular_values * (left.T @ triangle[:, n]), singular_values**2, flat, noise)
+    eigenvalue_error = xp.maximum(singular_value_error**2, _smallest_normal(current.x) / eps)
+    gradient_error = singular_value_error * residual_norm
+
+    # The slopes are the gradient Jᵀr in the basis of the right singular vectors.
+    raw_slopes = singular_values * (left.T @ triangle[:, n])
+    slopes = _drop_noisy_gradient(raw_slopes, singular_values**2, eigenvalue_error, gradient_error)
 
     # The singular values descend, but the eigenvalues of a model ascend.
     vectors = xp.where(can_move[:, None], right[::-1].T, 0)
-    return Model(scale, singular_values[::-1] ** 2, vectors, slopes[::-1], flat, noise)
+    eigenvalues = singular_values[::-1] ** 2
+    return Model(scale, eigenvalues, vectors, slopes[::-1], flat=eigenvalue_error, noise=gradient_error)
 
 
 def _geodesic_correction(oracle: Oracle, box: Box, x: Array, velocity: Array, model: Model, shift: Array) -> Array:
@@ -525,28 +559,33 @@ def _geodesic_correction(oracle: Oracle, box: Box, x: Array, velocity: Array, mo
 def equilibrating_scale(hessian_product: Callable[[Array], Array], scale: Array, sweeps: int) -> tuple[Array, int]:
     """Improve the variables' `scale` D, so that the rows of D⁻¹HD⁻¹ get equal norms (Bradley and Murray 2011).
 
-    `hessian_product` multiplies by the Hessian H. Each of the `sweeps` estimates the row norms as the root mean square
-    of a few products with random signs, and multiplies D by their square roots. The signs are the same in every call,
-    so that D settles where H does. Return D and the number of products.
+    Each of the `sweeps` estimates the row norms from a few products of the Hessian H with random signs. It then
+    multiplies D by the square roots of the norms. Every call uses the same signs, so that D converges if H does.
+
+    Return D and the number of products.
     """
     xp, select, _, while_loop = backend_of(scale)
     signs = xp.asarray(np.random.default_rng(0).choice(np.array([-1, 1], np.int8), (_NUM_PROBES, len(scale))))
     num_products = sweeps * _NUM_PROBES
 
-    def add_probe(state: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        """Add one product to the sums of squares. After the last one of a sweep, update the scale."""
-        count, scale, squares = state
-        squares = squares + (hessian_product(signs[count % _NUM_PROBES] / scale) / scale) ** 2
+    def has_products_left(state: tuple[Array, Array, Array]) -> Array:
+        count, _, _ = state
+        return count < num_products
 
-        row_norms = xp.sqrt(squares / _NUM_PROBES)
-        new_scale = scale * xp.sqrt(xp.where((row_norms > 0) & xp.isfinite(row_norms), row_norms, 1))
+    def add_product(state: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+        """Add one squared product to the sums. At the end of a sweep, update the scale and clear the sums."""
+        count, old_scale, old_sums = state
+        sums = old_sums + (hessian_product(signs[count % _NUM_PROBES] / old_scale) / old_scale) ** 2
+
+        row_norms = xp.sqrt(sums / _NUM_PROBES)
+        improved_scale = old_scale * xp.sqrt(xp.where((row_norms > 0) & xp.isfinite(row_norms), row_norms, 1))
         ends_sweep = count % _NUM_PROBES == _NUM_PROBES - 1
-        return count + 1, *select(ends_sweep, (new_scale, xp.zeros_like(squares)), (scale, squares))
+        next_count = count + 1
+        next_scale, next_sums = select(ends_sweep, (improved_scale, xp.zeros_like(sums)), (old_scale, sums))
+        return next_count, next_scale, next_sums
 
-    # All sweeps form one loop, whose state is (products so far, scale, sums of squares).
-    initial_state = (xp.int32(0), scale, xp.zeros_like(scale))
-    _, scale, _ = while_loop(lambda state: state[0] < num_products, add_probe, initial_state)
-    return scale, num_products
+    _, final_scale, _ = while_loop(has_products_left, add_product, (xp.int32(0), scale, xp.zeros_like(scale)))
+    return final_scale, num_products
 
 
 def truncated_cg_step(

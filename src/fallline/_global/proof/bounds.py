@@ -127,8 +127,7 @@ class IntervalBounder:
         """Split the objective into Σ weight · residual² + rest, and schedule the evaluation of all these parts.
 
         `objective` and `constraints` are nodes of the expression `graph`, and `limits` are those of the constraints.
-        The residuals and the constraints together are called the rows. `group_rows` says where the evaluation of the
-        schedule leaves the results for given nodes.
+        The residuals and the constraints together are called the rows.
         """
         # Write the objective as offset + Σ weight · node, and pick out the squares with positive weights.
         weights, offset = expand_linear(graph, objective)
@@ -144,9 +143,7 @@ class IntervalBounder:
         self._row_groups = self._schedule.group_rows(rows)
         self._constraint_groups = self._schedule.group_rows(constraints)
         self._limits = limits
-        self._residual_weights = np.array(
-            [round_factor(weight) for weight in squares.values()]
-        )  # exact weights as floats
+        self._residual_weights = np.array([round_factor(weight) for weight in squares.values()])
 
     @property
     def integer_variables(self) -> list[int]:
@@ -167,9 +164,8 @@ class IntervalBounder:
     def __call__(self, boxes: Interval, cutoff: float) -> BoxBounds:
         """Bound the objective from below on boxes, whose corners have the shape `(boxes, variables)`.
 
-        A box whose bound exceeds `cutoff` will be discarded. The others are open, and each costlier stage gets only
-        those. `bounds.improve_affine_bounds` takes over an affine lower bound, given as its minimum and its gradient,
-        where it is better.
+        A box whose bound exceeds `cutoff` will be discarded. The other boxes are called open. The bounds are improved
+        in stages of growing cost, and each stage treats only the boxes that are still open.
         """
         n = boxes.lower.shape[1]
 
@@ -189,21 +185,34 @@ class IntervalBounder:
         if not np.isfinite(cutoff) or len(open_boxes) == 0:
             return bounds
 
-        # With residuals or constraints (the rows), a Lagrangian bounds the objective. Its first n terms are the linear
-        # ones.
-        if self._row_groups:
-            lagrangian = self._build_lagrangian(models, open_boxes, n, cutoff)
-            bounds.improve_affine_bounds(open_boxes, lagrangian.lower_bound, lagrangian.terms[:, :n])
-            is_open = bounds.lower[open_boxes] <= cutoff
-            open_boxes = open_boxes[is_open]
-            if self._constraint_groups:
-                lagrangian = lagrangian._replace(center=lagrangian.center[is_open], terms=lagrangian.terms[is_open])
-                bounds.improve_affine_bounds(open_boxes, *_bound_by_convexity(lagrangian, n, cutoff))
+        if self._row_groups:  # The problem has squared residuals or constraints.
+            open_boxes = self._improve_by_lagrangian(bounds, models, open_boxes, n, cutoff)
 
         # Finally, minimize the convex part of a quadratic that lies below the objective itself.
         minorant = self._build_minorant(models, open_boxes, n)
         bounds.improve_affine_bounds(open_boxes, *_bound_by_convexity(minorant, n, cutoff))
         return bounds
+
+    def _improve_by_lagrangian(
+        self, bounds: BoxBounds, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float
+    ) -> np.ndarray:
+        """Improve the `bounds` in place, by a quadratic Lagrangian in `n` variables that lies below the objective.
+
+        `step_models` holds the Taylor models of the computation, and `boxes` the indices of the boxes to treat.
+
+        Return the indices of the boxes whose bound was still at most `cutoff` after the Lagrangian's affine bound.
+        """
+        lagrangian = self._build_lagrangian(step_models, boxes, n, cutoff)
+        linear_terms = lagrangian.terms[:, :n]
+        bounds.improve_affine_bounds(boxes, lagrangian.lower_bound, linear_terms)
+        is_open = bounds.lower[boxes] <= cutoff
+        open_boxes = boxes[is_open]
+
+        # With constraints, the convex part of the Lagrangian may give a better bound.
+        if self._constraint_groups:
+            on_open_boxes = lagrangian._replace(center=lagrangian.center[is_open], terms=lagrangian.terms[is_open])
+            bounds.improve_affine_bounds(open_boxes, *_bound_by_convexity(on_open_boxes, n, cutoff))
+        return open_boxes
 
     def _bound_by_ranges(self, step_models: list[TaylorModel], boxes: Interval) -> BoxBounds:
         """Return the first bounds on the `boxes`, from the ranges of the objective and of the constraints alone.
@@ -214,20 +223,19 @@ class IntervalBounder:
         """
         count, n = boxes.lower.shape
         objective = gather_operand_models(step_models, self._objective.operand)
-        lower = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)[0]
-        lower = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(lower, count))
+        objective_lower = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)[0]
+        lower = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(objective_lower, count))
 
         steps = zip(self._schedule.steps, step_models, strict=True)
+        numbers_per_box = sum(step.num_nodes * (len(model.terms) + _NUM_FIXED_ARRAYS) for step, model in steps)
         return BoxBounds(
             lower=lower,
             narrowed_boxes=boxes.map(np.ndarray.copy),
             affine_gradient=np.zeros((count, n)),
-            affine_minimum=np.full(count, -np.inf),  # no affine bound yet
+            affine_minimum=np.full(count, -np.inf),  # There is no affine bound yet.
             looseness=np.zeros((count, n)),
             midpoint_estimate=np.broadcast_to(objective.center[0] + objective.error[0], count),
-            work_per_box=sum(
-                step.num_nodes * (len(model.terms) + _NUM_FIXED_ARRAYS) for step, model in steps
-            ),  # numbers for each box
+            work_per_box=numbers_per_box,
         )
 
     def _select_limits(self, constraints: RowGroup) -> Interval:
@@ -264,16 +272,17 @@ class IntervalBounder:
     def _build_lagrangian(self, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float) -> _Minorant:
         """Return a quadratic polynomial for each box that is below the objective at all feasible points.
 
-        It is the Lagrangian rest + Σ λᵢ rowᵢ − ½ Σ hᵢλᵢ², less all errors, which is such a bound for any multipliers λ.
-        The objective is Σ weight · residual² + rest. The rows are its residuals, with h = 1 / (2 weight), and the
-        constraints, with h = 0.
+        The objective is Σ weight · residual² + rest. For any multipliers λ, this Lagrangian is such a lower bound:
 
-        `step_models` has the Taylor models (center + terms ± error) of the computation in `n` variables, and `boxes`
-        the indices of the boxes to treat. The multipliers are chosen to lift the bound above `cutoff` if possible.
+            rest + Σ λᵢ rowᵢ − ½ Σ hᵢλᵢ²
+
+        The rows are the residuals, with h = 1 / (2 weight), and the constraints, with h = 0. The multipliers are chosen
+        to lift the bound above `cutoff` if possible. All errors of the Taylor models are subtracted.
+
+        `step_models` holds the Taylor models in `n` variables, and `boxes` the indices of the boxes to treat.
         """
-        monomials = _list_monomials(
-            [step_models[group.operand.step_index] for group in (self._rest, *self._row_groups)], n
-        )
+        used_models = [step_models[group.operand.step_index] for group in (self._rest, *self._row_groups)]
+        monomials = _list_monomials(used_models, n)
 
         # The rest is a single function, so its axis of functions is dropped.
         rest = _DenseModels(*(array[:, 0] for array in _to_dense(step_models, [self._rest], boxes, monomials)))
@@ -358,15 +367,16 @@ class IntervalBounder:
     ) -> np.ndarray:
         """Score each of the `n` variables by how much nonlinearity it causes on each box, to choose the one to split.
 
-        `step_models` has the Taylor models of the computation, and `boxes` the indices of the boxes to score. The
-        objective is Σ weight · residual² + rest, and the residuals and constraints are the rows. The rest and each row
-        get an
-        importance from 0 to 1, which `model.attribute_to_variables` shares among the variables. Return an array of the
-        shape (boxes, n).
+        The objective is Σ weight · residual² + rest. The rest, each residual and each constraint get an importance from
+        0 to 1. Each importance is then shared among the variables that cause the nonlinearity.
+
+        `step_models` holds the Taylor models of the computation, and `boxes` the indices of the boxes to score.
+
+        Return an array of the shape (boxes, n).
         """
         looseness = np.zeros((len(boxes), n))
 
-        # Without rows, the convex bound makes up for most of the quadratic terms, so they count less.
+        # Without residuals and constraints, the convex bound covers most of the quadratic terms, so they count less.
         quadratic_weight = 1.0 if self._row_groups else _CONVEX_WEIGHT
         for group in (self._rest, *self._row_groups):
             model = gather_operand_models(step_models, group.operand).map(lambda array: _select_boxes(array, boxes))
@@ -381,7 +391,8 @@ class IntervalBounder:
             else:
                 importance = np.ones((1, 1))
 
-            for variable, fraction in model.attribute_to_variables(0.0, quadratic_weight).items():
+            fractions = model.attribute_to_variables(linear_weight=0.0, quadratic_weight=quadratic_weight)
+            for variable, fraction in fractions.items():
                 looseness[:, variable] += np.sum(importance * fraction, axis=0)
         return looseness
 
@@ -433,9 +444,10 @@ def _to_dense(
 ) -> _DenseModels:
     """Collect the Taylor models of some functions in dense arrays, for the boxes with the indices `boxes`.
 
-    `step_models` has the models of all steps of the computation, with arrays of the shape (entries, boxes). Each of the
-    `groups` says where in these some functions are (`operand`), and which `positions` they get in the output. That has
-    the axes (box, function), and its `terms` a third one for the `monomials`.
+    `step_models` holds the models of all steps of the computation. Each of the `groups` selects some functions from
+    one step, and says which positions these functions get in the output.
+
+    The returned arrays have the axes (box, function). The `terms` have a third axis for the `monomials`.
     """
     function_count = sum(len(group.positions) for group in groups)
     center, error, lower, upper = np.zeros((4, len(boxes), function_count))
@@ -474,12 +486,7 @@ def _bound_by_convexity(minorant: _Minorant, n: int, cutoff: float) -> tuple[np.
     if n > _MAX_CONVEX_VARIABLES or is_linear or len(treated) == 0:
         return lower_bound, gradient
 
-    # Assemble the Hessian. Each quadratic monomial is a pair of variable indices.
-    rows, columns = np.transpose(minorant.monomials[n:])
-    entries = minorant.terms[treated, n:] * np.where(rows == columns, 4, 1)  # the second derivative of 2d² − 1 is 4
-    hessian = np.zeros((len(treated), n, n))
-    hessian[:, rows, columns] = entries
-    hessian[:, columns, rows] = entries
+    hessian = _assemble_hessians(minorant.terms[treated, n:], minorant.monomials[n:], n)
     convex_bound, tangent = _bound_quadratic(
         midpoint_value[treated], minorant.terms[treated, :n], hessian, magnitude[treated], cutoff
     )
@@ -490,14 +497,31 @@ def _bound_by_convexity(minorant: _Minorant, n: int, cutoff: float) -> tuple[np.
     return lower_bound, gradient
 
 
+def _assemble_hessians(coefficients: np.ndarray, monomials: list[Monomial], n: int) -> np.ndarray:
+    """Return the n × n Hessian of a quadratic for each box, from a row of `coefficients` of its quadratic monomials.
+
+    The monomial (i, j) stands for dᵢdⱼ. The monomial (i, i) stands for 2dᵢ² − 1, whose second derivative is 4.
+    """
+    rows, columns = np.transpose(monomials)
+    entries = coefficients * np.where(rows == columns, 4, 1)
+    hessians = np.zeros((len(coefficients), n, n))
+    hessians[:, rows, columns] = entries
+    hessians[:, columns, rows] = entries
+    return hessians
+
+
 def _bound_quadratic(
     constant: np.ndarray, gradient: np.ndarray, hessian: np.ndarray, magnitude: np.ndarray, cutoff: float
 ) -> tuple[np.ndarray, np.ndarray]:
     """Bound constant + gᵀd + ½ dᵀHd from below on d ∈ [−1, 1]ⁿ, for each box on the first axis.
 
-    Split H = FFᵀ + N into its convex part, as far as `eigh` finds it, and a remainder. For any vector y, ½ dᵀHd ≥ yᵀFᵀd
-    − ½ yᵀy + ½ dᵀNd, which gives an affine lower bound. Return its minimum and its gradient. `magnitude` is that of the
-    polynomial's terms, for the rounding errors.
+    The Hessian is split as H = FFᵀ + N, into its convex part and a remainder. Any vector y then gives an affine bound:
+
+        ½ dᵀHd ≥ yᵀFᵀd − ½ yᵀy + ½ dᵀNd
+
+    `magnitude` is the size of the polynomial's terms, which bounds the rounding errors.
+
+    Return the minimum and the gradient of the affine lower bound.
     """
     count, n = gradient.shape
     eigenvalues, eigenvectors = np.linalg.eigh(hessian)

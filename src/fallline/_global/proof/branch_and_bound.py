@@ -66,9 +66,8 @@ class BranchAndBound:
     def step(self, cutoff: float) -> np.ndarray:
         """Bound a batch of open boxes, discard those whose lower bound exceeds `cutoff`, and shrink and split the rest.
 
-        Return the midpoints of a few promising boxes as rows: those with the lowest bounds, and those with the lowest
-        estimated values. A batch has the corners `lower` and `upper`, and each box's lower bound so far in
-        `value_bounds`. In the bounder's `result`, `lower` is the new bound.
+        Return the midpoints of a few promising boxes as rows: the boxes with the lowest bounds, and the boxes with the
+        lowest estimated values.
         """
         batch = self._take_batch(cutoff)
         if len(batch.value_bounds) == 0:
@@ -87,15 +86,15 @@ class BranchAndBound:
             is_open = (box_bounds <= cutoff) & (box_bounds < np.inf) & ~is_empty
             self._record_closed_bounds(box_bounds[~is_open])  # their bounds still count for the overall bound
 
-            result = result.select(is_open)
-            batch = batch._replace(value_bounds=box_bounds).select(is_open)
-            batch, looseness = self._contract_boxes(batch, result, cutoff)
-            self._open_boxes.put(self._bisect(batch, looseness))
+            open_result = result.select(is_open)
+            open_batch = batch._replace(value_bounds=box_bounds).select(is_open)
+            contracted, looseness = self._contract_boxes(open_batch, open_result, cutoff)
+            self._open_boxes.put(self._bisect(contracted, looseness))
 
-        promising = np.union1d(
-            np.argsort(result.midpoint_estimate)[:_NUM_CANDIDATES], np.argsort(result.lower)[:_NUM_CANDIDATES]
-        )
-        return batch.lower[promising] / 2 + batch.upper[promising] / 2
+        lowest_by_estimate = np.argsort(open_result.midpoint_estimate)[:_NUM_CANDIDATES]
+        lowest_by_bound = np.argsort(open_result.lower)[:_NUM_CANDIDATES]
+        promising = np.union1d(lowest_by_estimate, lowest_by_bound)
+        return contracted.lower[promising] / 2 + contracted.upper[promising] / 2
 
     def _take_batch(self, cutoff: float) -> BoxBatch:
         """Take the next open boxes, without those that the cutoff has overtaken or that lack a required integer."""
@@ -115,10 +114,10 @@ class BranchAndBound:
     def _contract_boxes(self, batch: BoxBatch, box_bounds: BoxBounds, cutoff: float) -> tuple[BoxBatch, np.ndarray]:
         """Cut off the parts of the boxes in which the objective is proved to exceed `cutoff`, or no point is feasible.
 
-        `box_bounds` gives two such proofs: the boxes that constraint propagation has `narrowed_boxes`, and an affine
-        lower bound
-        with the slopes `affine_gradient`, in coordinates from −1 to 1, and the minimum `affine_minimum`. Return the
-        smaller boxes, and each variable's looseness (its score for being split), scaled down with its width.
+        `box_bounds` gives two such proofs. One is the boxes that constraint propagation has narrowed. The other is an
+        affine lower bound of the objective, in coordinates that run from −1 to 1 over each box.
+
+        Return the smaller boxes, and each variable's score for being split (looseness), scaled down with its width.
         """
         boxes = Interval(batch.lower, batch.upper)
         midpoint, radius = boxes.midpoint_and_radius()

@@ -53,7 +53,10 @@ def compare_with_jax(translation: Translation, box: Interval) -> None:
 
 
 def _check_equation(equation: TranslatedEquation, centers: np.ndarray, radii: np.ndarray) -> None:
-    """Raise `Untranslatable` unless JAX agrees with the graph's values, centers ± radii by node and point."""
+    """Raise `Untranslatable` unless JAX agrees with the graph on one equation (JAX operation) at the test points.
+
+    The graph's values are `centers` ± `radii`, with a row for each node and a column for each point.
+    """
     try:
         agreements = [
             _agrees_at_point(equation, centers[:, point], radii[:, point]) for point in range(_NUM_TEST_POINTS)
@@ -61,9 +64,13 @@ def _check_equation(equation: TranslatedEquation, centers: np.ndarray, radii: np
     except Exception as error:
         raise Untranslatable(f"`{equation.name}` cannot be compared with JAX ({summarize_error(error)})") from error
 
+    # An agreement is None at a point where the comparison is impossible.
+    agrees_somewhere = True in agreements
+    differs_somewhere = False in agreements
+
     # Inside the body of a loop or branch, rounding may take the other side of a jump at some of the points.
-    is_excused = equation.has_body and True in agreements
-    if False in agreements and not is_excused:
+    is_excused = equation.has_body and agrees_somewhere
+    if differs_somewhere and not is_excused:
         raise Untranslatable(f"the interval rule of `{equation.name}` differs from JAX at a sampled point")
 
 

@@ -182,9 +182,11 @@ def _bound_softplus_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
 def _tabulate_functions() -> dict[str, ElementaryFunction]:
     """Return the table of the elementary functions g for interval arithmetic, by name.
 
-    The first field of an entry is g itself. The second is a function of an interval t and a radius r that bounds r³ ·
-    max|g‴| over t. The others give g's domain, its image and its poles, and `add_extrema` widens a range by the extrema
-    inside an interval. `t.mignitude` and `t.magnitude` are the smallest and the largest |t|.
+    Each entry holds g itself, then a function of an interval t and a radius r that bounds
+
+        r³ · max|g‴| over t,
+
+    and then g's domain, image, poles and extrema. `t.mignitude` is the smallest |t|, and `t.magnitude` the largest.
     """
     from scipy import special
 

@@ -56,9 +56,14 @@ def _transposed_matvec(matrices: np.ndarray, vectors: np.ndarray) -> np.ndarray:
 def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.ndarray:
     """Find multipliers λ for each box that give a high lower bound on its convex problem, by an interior-point method.
 
-    The problem is min gᵀz + Σ vᵢ² / (2hᵢ) with v = c + Az + e∘ξ and z, ξ ∈ [−1, 1]. Any λ gives a valid bound, its dual
-    value. Return the best λ found, of the shape (boxes, rows). Work on a box ends once it is clear on which side of its
-    `target_bound` the minimum lies.
+    The problem of a box is
+
+        minimize gᵀz + Σ vᵢ² / (2hᵢ), where v = c + Az + e∘ξ and z, ξ ∈ [−1, 1].
+
+    The dual value of any λ is a valid lower bound. The work on a box ends once it is clear whether the minimum is above
+    or below the box's `target_bound`.
+
+    Return the best λ found, of the shape (boxes, rows).
     """
     best_multipliers = np.zeros(problem.c.shape)
     best_bound = -np.abs(problem.g).sum(axis=1)  # that of λ = 0
@@ -92,13 +97,18 @@ def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.
 
 
 def _initialize(problem: ConvexRelaxation, target_bound: np.ndarray) -> tuple[np.ndarray, _Iterate]:
-    """Replace each constraint (h = 0) by a stiff penalty, and start at the center x = 0. Return that h and the start.
+    """Choose the starting point of the interior-point method, and replace each constraint by a stiff penalty.
 
-    The dual variables get the size of the objective's gradient at the center.
+    The problem is to minimize gᵀz + Σ vᵢ² / (2hᵢ), where v = c + Az + e∘ξ. A row with h = 0 is the constraint vᵢ = 0.
+
+    Return h with a small positive number for each constraint, and the first iterate, at x = (z, ξ) = 0.
     """
     g, a, c, e, h = problem
-    variable_count = a.shape[1] + a.shape[2]
+    _, num_rows, num_columns = a.shape
+    variable_count = num_rows + num_columns
     is_constraint = h == 0
+
+    # The dual variables start at the size of the objective's gradient at z = 0. The multipliers there are v / h.
     multipliers = np.where(is_constraint, 0, np.sign(c) * np.maximum(np.abs(c) - e, 0) / h)
     gradient_norm = np.abs(g + _transposed_matvec(a, multipliers)).sum(axis=1) + (e * np.abs(multipliers)).sum(axis=1)
     dual_scale = ((gradient_norm + np.abs(target_bound)) / variable_count + _MIN_SCALE**2)[:, None]

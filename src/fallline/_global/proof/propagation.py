@@ -26,12 +26,16 @@ def narrow_boxes(
     allowed_ranges: Sequence[tuple[Operand, Interval]],
     boxes: Interval,
 ) -> Interval:
-    """Shrink each box to the part in which some results of a computation can lie in their `allowed_ranges` ranges.
+    """Shrink each box to the part in which some results of a computation can lie in their allowed ranges.
 
-    `steps` are the computation's operations in order, and `ranges` has each step's range on these boxes, of the shape
-    (rows, boxes). `allowed_ranges` pairs results with the ranges that they must lie in (their targets). One backward
-    pass carries the targets from each step to its operands, and at last to the variables. The corners of a returned box
-    cross if no part of it is left.
+    One backward pass carries the allowed ranges (targets) from each step to its operands, and at last to the variables.
+
+    **Arguments:**
+    - `steps`: the operations of the computation, in order.
+    - `ranges`: the range of each step on these boxes, of the shape (rows, boxes).
+    - `allowed_ranges`: pairs of a result and the range that it must lie in.
+
+    Return the narrowed boxes. A box of which nothing is left has a lower corner above its upper corner.
     """
     targets = _TargetRanges(steps, ranges, num_boxes=len(boxes.lower))
     for operand, bounds in allowed_ranges:

@@ -209,8 +209,13 @@ class Schedule:
         # Each exact offset is enclosed between two floats, (lower, upper).
         offsets = np.array([_enclose_fraction(combination.offset) for combination in combinations])
 
+        def location_of(term: tuple[int, Fraction]) -> NodeLocation:
+            node, _ = term
+            return self.locations[node]
+
+        term_lists = [sorted(combination.weights.items(), key=location_of) for combination in combinations]
+
         # These arrays have a row for each term, in the order of the steps, and a column for each combination.
-        term_lists = [sorted(c.weights.items(), key=lambda term: self.locations[term[0]]) for c in combinations]
         rows = np.array([[self.locations[node].row for node, _ in terms] for terms in term_lists], int).T
         weights = np.array([[round_factor(weight) for _, weight in terms] for terms in term_lists]).T
         is_sign = np.array([[weight in (1, -1) for _, weight in terms] for terms in term_lists], bool).T

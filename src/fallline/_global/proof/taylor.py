@@ -154,9 +154,10 @@ def _normalize_to_fractions(amounts: dict[int, np.ndarray]) -> Attribution:
 def combine_attributions(
     parts: Iterable[tuple[np.ndarray, Attribution]], reduce: Callable[[np.ndarray], np.ndarray] = lambda a: a
 ) -> Attribution:
-    """Attribute a sum of amounts to the variables, given each amount with the fractions that the variables cause.
+    """Return the fraction of a sum of amounts that each variable causes.
 
-    `reduce` adds up any further axes of the amounts.
+    Each of the `parts` is an amount with the fraction of it that each variable causes. `reduce` adds up any further
+    axes of the amounts.
     """
     parts = list(parts)
     variables = {index for _, fractions in parts for index in fractions}
@@ -205,23 +206,24 @@ def where(condition: np.ndarray, a: TaylorModel, b: TaylorModel) -> TaylorModel:
         """Choose between two dictionaries of arrays, in which a missing key stands for 0."""
         return {key: np.where(condition, first.get(key, 0.0), second.get(key, 0.0)) for key in first | second}
 
+    # The allowance keeps the sum of the fractions positive.
     fractions = choose_entries(a.error_sources, b.error_sources)
+    error_sources = {index: fraction + UNDERFLOW_ALLOWANCE for index, fraction in fractions.items()}
     return TaylorModel(
         range=intervals.where(condition, a.range, b.range),
         center=np.where(condition, a.center, b.center),
         terms=choose_entries(a.terms, b.terms),
         error=np.where(condition, a.error, b.error),
-        error_sources={
-            index: fraction + UNDERFLOW_ALLOWANCE for index, fraction in fractions.items()
-        },  # their sum must be positive
+        error_sources=error_sources,
         defined=np.where(condition, a.defined, b.defined),
     )
 
 
 def _tighten_range(model: TaylorModel, attribute_width: Callable[[], Attribution]) -> TaylorModel:
-    """Intersect a model's range with that of its polynomial. Where the error exceeds the range, keep only the range.
+    """Intersect the range of a Taylor model with the range of its polynomial ± error.
 
-    In that case `attribute_width` says which variables cause the width of the range.
+    Where the error is wider than the range, the model is replaced by the range alone. `attribute_width()` then says
+    which variables cause the width of the range.
     """
     radius = (model.linear_bound + model.quadratic_bound + model.error) * (1 + 4 * EPS) + 2 * EPS * np.abs(model.center)
     center = np.where(np.isfinite(radius), model.center, np.nan)  # `fmax` and `fmin` skip NaN
@@ -231,9 +233,11 @@ def _tighten_range(model: TaylorModel, attribute_width: Callable[[], Attribution
 
     is_better_than_range = np.isfinite(radius) & (model.error <= upper / 2 - lower / 2)
     if is_better_than_range.all():
-        vars(tightened).update(linear_bound=model.linear_bound, quadratic_bound=model.quadratic_bound)  # keep the cache
+        # The terms are unchanged, so the cached bounds on them are copied.
+        vars(tightened).update(linear_bound=model.linear_bound, quadratic_bound=model.quadratic_bound)
         return tightened
-    return where(is_better_than_range, tightened, from_range(tightened.range, attribute_width(), model.defined))
+    range_only = from_range(tightened.range, attribute_width(), model.defined)
+    return where(is_better_than_range, tightened, range_only)
 
 
 class Summand(NamedTuple):
@@ -253,9 +257,9 @@ def linear_combination(
 ) -> TaylorModel:
     """Return the Taylor model of Σ weights · operands over all `summands`, plus a number from the interval `offset`.
 
-    A model is center + Σ terms · monomials ± error, with a range. Each summand has arrays of weights and models whose
-    first axis is summed. The caller passes `known_range` if it has a better range than interval arithmetic gives.
-    `error_sources` attributes the error to the variables, to guide the splitting of boxes.
+    A model is center + Σ terms · monomials ± error, with a range. Each summand has arrays of weights and of models,
+    whose first axis is summed. `known_range` replaces the range from interval arithmetic, if the caller has a better
+    range.
     """
     center, error = offset.midpoint_and_radius()
     bounds = offset
@@ -284,8 +288,9 @@ def linear_combination(
     additions = sum(len(summand.weights) for summand in summands)
     error = error + (additions + 4) * EPS * magnitude + UNDERFLOW_ALLOWANCE
     error_sources = combine_attributions(error_parts, _sum_first_axis)
-    model = TaylorModel(bounds if known_range is None else known_range, center, terms, error, error_sources, defined)
-    return _tighten_range(model, lambda: model.width_sources)  # intersects the range with the polynomial's
+    result_range = bounds if known_range is None else known_range
+    model = TaylorModel(result_range, center, terms, error, error_sources, defined)
+    return _tighten_range(model, attribute_width=lambda: model.width_sources)
 
 
 def _list_linear_terms(terms: dict[Monomial, np.ndarray]) -> list[tuple[int, np.ndarray]]:
@@ -296,34 +301,15 @@ def _list_linear_terms(terms: dict[Monomial, np.ndarray]) -> list[tuple[int, np.
 def multiply_models(a: TaylorModel, b: TaylorModel) -> TaylorModel:
     """Return the Taylor model of the product of two models. Terms above the second order go into the error.
 
-    A model is center + Σ terms · monomials ± error, with a range. `linear_bound` and `quadratic_bound` bound the
-    magnitudes of its two kinds of terms, and `total_bound` that of all of it. `error_sources` and `width_sources`
-    attribute its error and its width to the variables, to guide the splitting of boxes.
+    A model is center + Σ terms · monomials ± error, with a range. The error is also attributed to the variables, which
+    guides the splitting of boxes.
     """
-    # Multiply each center with the other's terms, and bound the products of third and fourth order.
-    center = a.center * b.center
-    terms = {monomial: b.center * term for monomial, term in a.terms.items()}
-    for monomial, term in b.terms.items():
-        _accumulate(terms, monomial, a.center * term)
-    truncation = a.linear_bound * b.quadratic_bound + a.quadratic_bound * (b.linear_bound + b.quadratic_bound)
-
-    # Products of two linear terms are kept, unless there are too many.
-    linear_a = _list_linear_terms(a.terms)
-    linear_b = _list_linear_terms(b.terms)
-    if len(linear_a) * len(linear_b) > _MAX_TERM_PRODUCTS:
-        truncation = truncation + a.linear_bound * b.linear_bound
-        linear_a = []
-    for (j, a_j), (k, b_k) in itertools.product(linear_a, linear_b):
-        term = a_j * b_k
-        if j == k:  # the basis has 2d² − 1, and d² = ½ + ½(2d² − 1)
-            term = term / 2
-            center = center + term
-        _accumulate(terms, (min(j, k), max(j, k)), term)
+    center, terms, truncation, num_linear_terms = _multiply_polynomials(a, b)
 
     # With polynomials P, Q and errors ε, δ: (P + ε)·b = P·Q + P·δ + ε·b.
     error_from_a = a.error * b.range.magnitude
     error_from_b = b.error * (np.abs(a.center) + a.linear_bound + a.quadratic_bound)
-    rounding = (len(linear_a) + 8) * EPS * (a.total_bound * b.total_bound + error_from_a) + UNDERFLOW_ALLOWANCE
+    rounding = (num_linear_terms + 8) * EPS * (a.total_bound * b.total_bound + error_from_a) + UNDERFLOW_ALLOWANCE
     error = truncation + error_from_a + error_from_b + rounding
     error_sources = combine_attributions(
         [
@@ -333,12 +319,44 @@ def multiply_models(a: TaylorModel, b: TaylorModel) -> TaylorModel:
             (truncation / 2, b.width_sources),
         ]
     )
-    model = TaylorModel(
-        intervals.multiply(a.range, b.range), center, terms, error, error_sources, np.minimum(a.defined, b.defined)
-    )
+    defined = np.minimum(a.defined, b.defined)
+    model = TaylorModel(intervals.multiply(a.range, b.range), center, terms, error, error_sources, defined)
 
-    # Intersect the range with the polynomial's. If only the range is kept, each factor is blamed by its relative width.
-    return _tighten_range(model, lambda: combine_attributions((_log_width(u.range), u.width_sources) for u in (a, b)))
+    def attribute_width() -> Attribution:
+        """Attribute the width of the product to the two factors, by their relative widths."""
+        return combine_attributions((_log_width(factor.range), factor.width_sources) for factor in (a, b))
+
+    return _tighten_range(model, attribute_width)
+
+
+def _multiply_polynomials(
+    a: TaylorModel, b: TaylorModel
+) -> tuple[np.ndarray, dict[Monomial, np.ndarray], np.ndarray, int]:
+    """Multiply the quadratic polynomials of two Taylor models, and truncate the product after the second order.
+
+    Return the product's center and terms, a bound on the truncated terms, and the number of linear terms of `a` that
+    were multiplied out.
+    """
+    # Multiply each center with the terms of the other model, and bound the products of third and fourth order.
+    center = a.center * b.center
+    terms = {monomial: b.center * term for monomial, term in a.terms.items()}
+    for monomial, term in b.terms.items():
+        _accumulate(terms, monomial, a.center * term)
+    truncation = a.linear_bound * b.quadratic_bound + a.quadratic_bound * (b.linear_bound + b.quadratic_bound)
+
+    # The products of two linear terms are truncated too if there are too many.
+    linear_a = _list_linear_terms(a.terms)
+    linear_b = _list_linear_terms(b.terms)
+    if len(linear_a) * len(linear_b) > _MAX_TERM_PRODUCTS:
+        return center, terms, truncation + a.linear_bound * b.linear_bound, 0
+
+    for (j, a_j), (k, b_k) in itertools.product(linear_a, linear_b):
+        term = a_j * b_k
+        if j == k:  # The monomial of a square is 2d² − 1, and d² = ½ + ½(2d² − 1).
+            term = term / 2
+            center = center + term
+        _accumulate(terms, (min(j, k), max(j, k)), term)
+    return center, terms, truncation, len(linear_a)
 
 
 def _log_width(bounds: Interval) -> np.ndarray:
@@ -367,18 +385,24 @@ def square_model(u: TaylorModel) -> TaylorModel:
 
 
 def compose(function: ElementaryFunction, u: TaylorModel) -> TaylorModel:
-    """Return the model of g(u), from the parabola through the function g at the ends and the midpoint of u's range."""
+    """Return the Taylor model of g(u), for an elementary function g and a Taylor model u.
+
+    g is replaced by the parabola that interpolates it at the ends and the midpoint of u's range.
+    """
+    # g(u) is defined on a whole box if u's range there lies within g's domain, and contains no pole.
     domain_lower, domain_upper = function.domain
     is_inside = (u.range.lower >= domain_lower) & (u.range.upper <= domain_upper)
     for pole in function.poles:
         is_inside &= (u.range.lower > pole) | (u.range.upper < pole)
     is_outside = (u.range.upper < domain_lower) | (u.range.lower > domain_upper)
-    defined = np.minimum(u.defined, np.where(is_inside, EVERYWHERE, np.where(is_outside, NOWHERE, SOMEWHERE)))
+    function_defined = np.where(is_inside, EVERYWHERE, np.where(is_outside, NOWHERE, SOMEWHERE))
+    defined = np.minimum(u.defined, function_defined)  # The levels ascend from NOWHERE to EVERYWHERE.
 
     argument = function.clip_to_domain(u.range)
     end_values = function.value(argument.lower), function.value(argument.upper)
-    bounds = function.range(argument, end_values)
-    return _substitute_into_parabola(u, _interpolate_by_parabola(function, argument, end_values), bounds, defined)
+    result_range = function.range(argument, end_values)
+    parabola = _interpolate_by_parabola(function, argument, end_values)
+    return _substitute_into_parabola(u, parabola, result_range, defined)
 
 
 def _interpolate_by_parabola(
@@ -459,7 +483,12 @@ def _add_square(
     factor: np.ndarray,
     linear_terms: list[tuple[int, np.ndarray]],
 ) -> np.ndarray:
-    """Add factor · (Σ cⱼ dⱼ)² to a polynomial, for the sorted pairs (j, cⱼ). Update `terms`, and return the center."""
+    """Add factor · (Σ cⱼ dⱼ)² to the polynomial with this constant `center` and these `terms`.
+
+    `linear_terms` holds the pairs (j, cⱼ), sorted by j. The dictionary `terms` is updated in place.
+
+    Return the new center.
+    """
     for position, (j, c_j) in enumerate(linear_terms):
         scaled = factor * c_j
         half_square = scaled * c_j / 2  # the basis has 2d² − 1, and d² = ½ + ½(2d² − 1)

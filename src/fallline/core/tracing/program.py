@@ -100,7 +100,7 @@ class JaxprKeyBuilder:
         if isinstance(value, float | complex):  # by text, so that NaN equals NaN, and −0 differs from 0
             return (type_name, repr(value))
         if isinstance(value, jex.ClosedJaxpr):
-            return ("closed", self.jaxpr_key(value.jaxpr_key), tuple(map(self.array_key, value.consts)))
+            return ("closed", self.jaxpr_key(value.jaxpr), tuple(map(self.array_key, value.consts)))
         if isinstance(value, jex.Jaxpr):
             return ("jaxpr", self.jaxpr_key(value))
         if isinstance(value, tuple | list):

@@ -30,40 +30,39 @@ class RemedyTestResult(NamedTuple):
 def run_remedy_trials(
     passes: PassRecorder, sign: FaultSign, steps: int, training_batches: range, held_out_batches: range
 ) -> RemedyTestResult | None:
-    """Test the remedy of a suspected fault: train for `steps` with and without it, and compare held-out losses.
+    """Test the remedy of a suspected fault by training with and without it, and comparing the held-out losses.
 
-    `training_batches` and `held_out_batches` are ranges of batch indices. Both trials start at the present weights; if
-    that shows no gain they start again at new ones, since a fault may have done lasting damage. Return the first
-    comparison in which the remedy helps, or else the first one made. Return None if there is no remedy that can be
-    applied.
+    Both trials make `steps` steps from the current weights. If the remedy shows no gain, both trials are repeated from
+    new weights, since the fault may have done lasting damage. The two ranges hold batch indices.
+
+    Return the comparison in which the remedy helps, or else the first comparison. Return None if no remedy applies.
     """
     remedy = sign.remedy
     repaired_training = None if remedy is None else passes.make_repaired_training(remedy)
     if remedy is None or repaired_training is None:
         return None
 
-    if remedy.changes_loss_unit:  # it rescales the data, so the present weights no longer fit
+    if remedy.changes_loss_unit:  # the remedy rescales the data, so the current weights no longer fit
         new_weight_choices = [True]
-    elif sign.frozen:  # new weights would overwrite frozen, possibly pretrained ones
+    elif sign.frozen:  # new weights would overwrite frozen weights, which may be pretrained
         new_weight_choices = [False]
     else:
         new_weight_choices = [False, True]
 
-    # With sorted examples, the last batches hold labels that the others lack. So a trial of shuffling trains on all
-    # batches.
-    changes_order = remedy.transform_batches is not None and not remedy.changes_loss_unit
+    # Sorted data have labels that occur only in the last batches. So a trial of shuffling trains on all batches.
+    is_shuffling = remedy.transform_batches is not None and not remedy.changes_loss_unit
 
     first_outcome = None
     for uses_new_weights in new_weight_choices:
-        # The held-out losses without the remedy, and then with it.
         losses: list[np.ndarray] = []
         for training in (passes.training, repaired_training):
             start = training.begun(layers.reinitialize_parameters(training)) if uses_new_weights else training.run
-            batch_indices = range(len(training.batches)) if changes_order else training_batches
+            batch_indices = range(len(training.batches)) if is_shuffling else training_batches
             x = trials.run_trial(training, start, steps, batch_indices)
             losses.append(_compute_held_out_losses(passes, training, repaired_training, remedy, x, held_out_batches))
+        usual_losses, repaired_losses = losses
 
-        outcome = _judge_remedy(sign, remedy, losses[0], losses[1], steps, from_new_weights=uses_new_weights)
+        outcome = _judge_remedy(sign, remedy, usual_losses, repaired_losses, steps, from_new_weights=uses_new_weights)
         if outcome.does_remedy_help:
             return outcome
         first_outcome = first_outcome or outcome
@@ -98,24 +97,19 @@ def _judge_remedy(
     *,
     from_new_weights: bool,
 ) -> RemedyTestResult:
-    """Decide from the held-out losses after training without and with a remedy whether the remedy helps.
+    """Decide whether a remedy helps, from the held-out losses after training without it and with it.
 
-    It helps if the gain exceeds two standard errors and a minimal fraction of the loss. Return that verdict, both
-    trials, and `sign` with the outcome added to its finding. `from_new_weights` says that the trials started at new
-    weights.
+    The remedy helps if its gain exceeds both two standard errors and a minimal fraction of the loss.
+
+    Return the verdict, both trials, and `sign` with a sentence on the outcome added to its finding.
     """
-    usual = Trial(
-        steps, measurements.estimate_mean(usual_losses), measurements.estimate_loss_gain(usual_losses, usual_losses)
-    )
-    repaired = Trial(
-        steps,
-        measurements.estimate_mean(repaired_losses),
-        measurements.estimate_loss_gain(repaired_losses, usual_losses),
-    )
+    zero_gain = measurements.estimate_loss_gain(usual_losses, baseline_losses=usual_losses)
+    gain = measurements.estimate_loss_gain(repaired_losses, baseline_losses=usual_losses)
+    usual = Trial(steps, loss=measurements.estimate_mean(usual_losses), gain=zero_gain)
+    repaired = Trial(steps, loss=measurements.estimate_mean(repaired_losses), gain=gain)
 
     # An uncertain sign also occurs in healthy trainings, so it needs a larger gain, unless it concerns frozen layers.
     min_fraction = MIN_RELEVANT_GAIN if sign.is_certain or sign.frozen else 3 * MIN_CLEAR_GAIN
-    gain = repaired.gain
     is_large = gain.value >= min_fraction * abs(usual.loss.value) or np.isinf(gain.value)
     helps = gain.value > 2 * gain.error and is_large
 
@@ -127,4 +121,4 @@ def _judge_remedy(
     )
     finding = dataclasses.replace(sign.finding, trial=sentence)
     named_trials = {f"{sign.finding.name}, as it is": usual, remedy.name: repaired}
-    return RemedyTestResult(sign._replace(finding=finding), helps, named_trials)
+    return RemedyTestResult(sign._replace(finding=finding), does_remedy_help=helps, trials=named_trials)

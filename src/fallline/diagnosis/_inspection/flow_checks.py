@@ -57,51 +57,59 @@ class ModelRerunner(NamedTuple):
 def find_gradient_cuts(
     trace: Trace, names_without_gradient: Collection[str], affects_all_parameters: bool
 ) -> Iterator[FaultSign]:
-    """Yield a sign if the loss depends on parameters only through a cut: an operation, like `detach`, without gradient.
+    """Yield a sign if the loss depends on parameters only through a cut, such as `detach`, which passes no gradient.
 
-    `names_without_gradient` names the parameters that should learn but have no gradient, and `affects_all_parameters`
-    says that no parameter
-    has one. `walk_ancestors` walks back through the recorded graph; `trace.loss_ancestors` are all nodes behind the
-    loss, and `trace.escaping_nodes` the operations, like `item`, that took a value out of the framework.
+    **Arguments:**
+    - `trace`: the recorded graph of a pass.
+    - `names_without_gradient`: the parameters that should learn but have no gradient.
+    - `affects_all_parameters`: whether no parameter at all has a gradient.
     """
     if trace.loss_node is None or not names_without_gradient:
         return
 
-    reached_by_gradient = set(walk_ancestors([trace.loss_node], lambda node: node.passes_gradient))
-    candidates = [*trace.loss_ancestors, *trace.escaping_nodes] if affects_all_parameters else trace.loss_ancestors
-    cuts = [
-        node
-        for node in candidates
-        if not node.passes_gradient and any(operand.passes_gradient for operand in node.inputs)
-    ]
+    reached_by_gradient = set(walk_ancestors([trace.loss_node], should_descend=lambda node: node.passes_gradient))
 
-    def list_parameters_behind(cuts: list[Node]) -> list[str]:
-        """Return the names of the gradient-less parameters that feed into these cuts."""
+    def list_parameters_behind(nodes: list[Node]) -> list[str]:
+        """Return the names of the parameters without a gradient that feed into these nodes."""
         cut_off = {
-            node.name for node in walk_ancestors(cuts) if node.op == "parameter" and node not in reached_by_gradient
+            node.name for node in walk_ancestors(nodes) if node.op == "parameter" and node not in reached_by_gradient
         }
         return [name for name in names_without_gradient if name in cut_off]
 
-    # `stop_gradient` may freeze a part of a model on purpose, so it is judged last, and apart from the others.
+    # A `stop_gradient` may freeze a part of a model on purpose, so it is judged separately, after the other cuts.
+    cuts = _list_cuts(trace, includes_escapes=affects_all_parameters)
     stop_gradients = [] if affects_all_parameters else [cut for cut in cuts if cut.op == "stop_gradient"]
+    other_cuts = [cut for cut in cuts if cut not in stop_gradients]
 
-    # Blame one cut: preferably one that the loss depends on, and of those the last in the pass.
-    for cut in sorted(cuts, key=lambda node: (node not in trace.loss_ancestors, -node.index)):
-        names = [] if cut in stop_gradients else list_parameters_behind([cut])
+    # Blame only one cut. Prefer cuts that the loss depends on, and among them the last cut of the pass.
+    for cut in sorted(other_cuts, key=lambda node: (node not in trace.loss_ancestors, -node.index)):
+        names = list_parameters_behind([cut])
         if names:
             yield _blame_gradient_cut(trace, cut, names, affects_all_parameters)
             return
 
     stopped_names = list_parameters_behind(stop_gradients)
     if stopped_names:
-        yield _blame_stop_gradient(
-            trace, [stop for stop in stop_gradients if list_parameters_behind([stop])], stopped_names
-        )
+        effective_stops = [stop for stop in stop_gradients if list_parameters_behind([stop])]
+        yield _blame_stop_gradient(trace, effective_stops, stopped_names)
 
     if affects_all_parameters and not any(node.op == "parameter" for node in trace.loss_ancestors):
         sentence = "the loss is not connected with any parameter of the model, so none gets a gradient"
         advice = "do not wrap the output or the loss in a new tensor or Variable, and check which model the loss calls"
         yield make_fault_sign("no gradient", sentence, advice, trace.loss_node.location)
+
+
+def _list_cuts(trace: Trace, *, includes_escapes: bool) -> list[Node]:
+    """Return the ancestors of the loss that pass no gradient, although one of their operands passes a gradient.
+
+    With `includes_escapes`, operations that take a value out of the framework, such as `item`, are considered too.
+    """
+    candidates = [*trace.loss_ancestors, *trace.escaping_nodes] if includes_escapes else trace.loss_ancestors
+    return [
+        node
+        for node in candidates
+        if not node.passes_gradient and any(operand.passes_gradient for operand in node.inputs)
+    ]
 
 
 def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affects_all_parameters: bool) -> FaultSign:
@@ -122,38 +130,35 @@ def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affe
 
 
 def _blame_stop_gradient(trace: Trace, stop_gradient_nodes: list[Node], names: list[str]) -> FaultSign:
-    """Return an uncertain sign for the parameters `names`, which the `stop_gradient_nodes` cut off.
+    """Return an uncertain sign for the named parameters, whose gradient the `stop_gradient_nodes` cut off.
 
-    The sign becomes a fault if a trial without the stops does better. That trial removes only stops that feed a
-    trainable layer. The others produce targets, and training through those would lower the loss to no purpose.
+    The remedy of the sign removes the stops, so that a trial can test whether they do harm. Only stops that feed a
+    trainable layer are removed. The other stops produce targets, and training the targets would be cheating.
     """
 
-    def is_layer(node: Node) -> bool:
-        """Return whether a node applies weights to data (it has `batch_input_paths`) and passes a gradient."""
-        has_frozen_weights = any(
+    def is_trainable_layer(node: Node) -> bool:
+        """Return whether a node applies weights to data from the batch, and passes a gradient."""
+        has_stopped_weights = any(
             find_producer(operand) in stop_gradient_nodes and not operand.batch_input_paths for operand in node.inputs
         )
-        return (
-            node.passes_gradient
-            and bool(node.batch_input_paths)
-            and (has_parameter_operand(node) or has_frozen_weights)
-        )
+        depends_on_batch = bool(node.batch_input_paths)
+        return node.passes_gradient and depends_on_batch and (has_parameter_operand(node) or has_stopped_weights)
 
-    before_layers = set(walk_ancestors(filter(is_layer, trace.loss_ancestors)))
+    before_layers = set(walk_ancestors(filter(is_trainable_layer, trace.loss_ancestors)))
     edits = [make_operation_edit(trace.nodes, stop, "skip") for stop in stop_gradient_nodes if stop in before_layers]
-    remedy = None
 
-    # One edit skips them all: it identifies the first stop by `occurrence_index`, and the others by `further`.
+    # A remedy holds a single edit, so merge the other edits into the first.
+    remedy = None
     if edits:
-        further_numbers = tuple(edit.occurrence_index for edit in edits[1:])
-        remedy = Remedy("without the stop_gradient", edits[0]._replace(further=further_numbers))
+        first_edit, *other_edits = edits
+        merged_edit = first_edit._replace(further=tuple(edit.occurrence_index for edit in other_edits))
+        remedy = Remedy("without the stop_gradient", merged_edit)
 
     sentence = f"the loss depends on {format_name_list(names)}, but no gradient reaches them: stop_gradient passes none"
     advice = "remove it; if they are to stay frozen, say so to the optimizer, as by optax.set_to_zero"
-    uncertain_sign = make_fault_sign(
-        "no gradient", sentence, advice, stop_gradient_nodes[0].location, is_certain=False, remedy=remedy
-    )
-    return uncertain_sign._replace(frozen=tuple(names))
+    location = stop_gradient_nodes[0].location
+    sign = make_fault_sign("no gradient", sentence, advice, location, is_certain=False, remedy=remedy)
+    return sign._replace(frozen=tuple(names))
 
 
 def _find_changed_entries(before: np.ndarray, after: np.ndarray, tolerance: float) -> np.ndarray:
@@ -234,22 +239,25 @@ def _find_active_dropout(training_trace: Trace, evaluation_trace: Trace) -> Iter
 
 
 def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, input_path: str) -> Iterator[FaultSign]:
-    """If the labels are the input tokens at some offset, check that offset, and that the model cannot see ahead.
+    """Check that a language model's labels are the next input tokens, and that the model cannot see those tokens.
 
-    `input_path` locates the batch's first input, which is used if the array of those tokens cannot be identified.
+    Nothing is checked unless the labels repeat the input tokens at some offset. `input_path` locates the batch's first
+    input array, which serves as the tokens if no better array is found.
     """
     embedding_by_offset = find_label_offsets(trace, trace.loss_function_calls[0])
     if not embedding_by_offset:
         return
 
-    # Find the array that feeds that embedding. Only it must be read causally, and not the input of an encoder.
+    # Find the array whose tokens the labels repeat. Other inputs, such as that of an encoder, need not be causal.
     arrays = arrays_by_path(experiment.probe.batch)
-    embedded_paths = next(iter(embedding_by_offset.values())).batch_input_paths
-    token_path = next((path for path in arrays if path in embedded_paths and arrays[path].ndim == 2), input_path)
+    embedding = next(iter(embedding_by_offset.values()))
+    token_paths = (path for path in arrays if path in embedding.batch_input_paths and arrays[path].ndim == 2)
+    token_path = next(token_paths, input_path)
     tokens = batch_array_to_numpy(arrays[token_path])
 
-    is_causal = None
-    if tokens.dtype.kind in "iu":
+    is_causal = None  # unknown
+    has_integer_tokens = tokens.dtype.kind in "iu"
+    if has_integer_tokens:
         is_causal = _is_causal(tokens, functools.partial(experiment.mark_changed_predictions, token_path))
     yield from check_label_shift(trace, is_causal)
 
@@ -283,7 +291,7 @@ def _is_causal(tokens: np.ndarray, find_changes: Callable[[np.ndarray], np.ndarr
 
 
 def _check_independent_examples(experiment: _InputPerturbationTest, input_path: str) -> FaultSign | None:
-    """Replace the batch's first example by another, and return a sign if the predictions respond wrongly.
+    """Replace the batch's first example by another example, and return a sign if the predictions respond wrongly.
 
     Two faults can show: the predictions of other examples change too, or all examples get the same prediction.
     `input_path` locates the input array in the batch.
@@ -302,25 +310,37 @@ def _check_independent_examples(experiment: _InputPerturbationTest, input_path: 
 
     # One example owns 1 / example_count of the predictions. If clearly more have changed, examples are mixed.
     changed_rows = np.asarray(changes.any(axis=-1))
-    changed_fraction = changed_rows.mean()
-    is_mixed = changed_fraction > _MIXING_THRESHOLD / example_count and changed_rows.size % example_count == 0
-
-    # All is well if examples are not mixed and their predictions differ.
-    if not is_mixed and np.ptp(predictions.reshape(-1, predictions.shape[-1]), axis=0).any():
+    is_mixed = changed_rows.mean() > _MIXING_THRESHOLD / example_count and changed_rows.size % example_count == 0
+    prediction_rows = predictions.reshape(-1, predictions.shape[-1])
+    is_healthy = not is_mixed and np.ptp(prediction_rows, axis=0).any()
+    if is_healthy:
         return None
 
     # To find the operation that is to blame, rerun both passes with samples of every intermediate result.
-    original_trace, _ = probe.run(probe.batch, True)
-    altered_trace, _ = probe.run(experiment.replace_input(input_path, new_inputs), True)
-    if [node.op for node in original_trace.nodes] != [node.op for node in altered_trace.nodes]:
+    keeps_samples = True
+    original_trace, _ = probe.run(probe.batch, keeps_samples)
+    altered_trace, _ = probe.run(experiment.replace_input(input_path, new_inputs), keeps_samples)
+    changed_fractions = _compare_intermediate_results(original_trace, altered_trace, tolerance)
+    if changed_fractions is None:
         return None
-    changed_fractions = {
-        original: _estimate_changed_fraction(original, altered, tolerance)
-        for original, altered in zip(original_trace.nodes, altered_trace.nodes, strict=True)
-    }
     if is_mixed:
         return _blame_example_mixing(original_trace, changed_fractions, changed_rows, example_count, probe.batch_size)
     return _blame_constant_result(original_trace, changed_fractions)
+
+
+def _compare_intermediate_results(
+    original_trace: Trace, altered_trace: Trace, tolerance: float
+) -> dict[Node, float | None] | None:
+    """Estimate, for each node of the original pass, the fraction of its entries that differ in the altered pass.
+
+    Return None if the two passes consist of different operations.
+    """
+    if [node.op for node in original_trace.nodes] != [node.op for node in altered_trace.nodes]:
+        return None
+    return {
+        original: _estimate_changed_fraction(original, altered, tolerance)
+        for original, altered in zip(original_trace.nodes, altered_trace.nodes, strict=True)
+    }
 
 
 def _estimate_changed_fraction(before: Node, after: Node, tolerance: float) -> float | None:
@@ -339,38 +359,23 @@ def _blame_example_mixing(
 ) -> FaultSign | None:
     """Return a sign for the first operation that spreads a change of one example over the whole batch.
 
-    `changed_fractions` has, for each node, the estimated fraction of its entries that changed when one example was
-    replaced, and `changed_rows` marks the predictions that changed. Return None for an operation that may mix on
-    purpose, such as a batch statistic. `DATA_MOVEMENT_OPS` are operations that only rearrange entries, and a node has
-    `batch_input_paths` if it depends on the batch.
+    One example of the batch has been replaced. `changed_fractions` has the fraction of each node's entries that have
+    changed, and `changed_rows` marks the predictions that have changed.
+
+    Return None if the operation may mix examples on purpose, as a batch statistic does.
     """
-    # Without mixing, 1 / example_count of the entries change. Allow for the sampling error of the estimate.
-    five_standard_errors = 5 / (num_examples * SAMPLE_SIZE) ** 0.5
-    min_fraction = max(_MIXING_THRESHOLD / num_examples, 1 / num_examples + five_standard_errors)
-    mixing_nodes = (
-        candidate
-        for candidate in trace.nodes
-        if candidate.size >= num_examples and (changed_fractions[candidate] or 0) > min_fraction
-    )
-    node = next(mixing_nodes, None)
+    node = _find_first_mixing_node(trace, changed_fractions, num_examples)
     if node is None or node.op in DATA_MOVEMENT_OPS:
         return None
 
-    # The input's first axis might count positions, which may rightly be mixed. Collect evidence that it counts
-    # examples.
+    # The first axis might count positions, which may rightly be mixed. Collect evidence that it counts examples.
     is_batch_axis_known = loader_batch_size == num_examples
     has_one_row_per_example = changed_rows.size == num_examples
 
-    # A reshape just before the node that moves the examples from axis 0 to axis 1 is to blame instead of the layer.
-    reshapes = [
-        candidate
-        for candidate in walk_ancestors(node.inputs, lambda candidate: candidate.op in DATA_MOVEMENT_OPS)
-        if candidate.op in RESHAPE_OPS and candidate.batch_input_paths
-    ]
-    moves_batch_axis = any(
-        candidate.inputs[0].shape[:1] == candidate.shape[1:2] == (num_examples,) != candidate.shape[:1]
-        for candidate in reshapes
-    )
+    # A reshape of the data just before the node may be to blame instead of the node.
+    rearrangements = walk_ancestors(node.inputs, should_descend=lambda ancestor: ancestor.op in DATA_MOVEMENT_OPS)
+    reshapes = [ancestor for ancestor in rearrangements if ancestor.op in RESHAPE_OPS and ancestor.batch_input_paths]
+    moves_batch_axis = any(_moves_examples_to_second_axis(reshape, num_examples) for reshape in reshapes)
     data_shapes = {operand.shape for operand in node.inputs if operand.batch_input_paths}
 
     if node.op in _SEQUENCE_OPS and not moves_batch_axis:
@@ -385,6 +390,25 @@ def _blame_example_mixing(
         return None
     evidence = f"changing one of {num_examples} examples changes {changed_rows.mean():.0%} of the predictions"
     return sign.with_sentence(f"{evidence}: {sign.finding.sentence}")
+
+
+def _find_first_mixing_node(
+    trace: Trace, changed_fractions: Mapping[Node, float | None], num_examples: int
+) -> Node | None:
+    """Return the first node in which clearly more entries have changed than one example accounts for, or None."""
+    # Without mixing, 1 / num_examples of the entries change. Allow for the sampling error of the estimated fractions.
+    five_standard_errors = 5 / (num_examples * SAMPLE_SIZE) ** 0.5
+    min_fraction = max(_MIXING_THRESHOLD / num_examples, 1 / num_examples + five_standard_errors)
+    for node in trace.nodes:
+        if node.size >= num_examples and (changed_fractions[node] or 0) > min_fraction:
+            return node
+    return None
+
+
+def _moves_examples_to_second_axis(reshape: Node, num_examples: int) -> bool:
+    """Return whether a reshape turns the shape (num_examples, ...) into (m, num_examples, ...) with another m."""
+    batch_axis = (num_examples,)
+    return reshape.inputs[0].shape[:1] == reshape.shape[1:2] == batch_axis and reshape.shape[:1] != batch_axis
 
 
 def _blame_sequence_layer(node: Node, is_batch_axis_known: bool, has_one_row_per_example: bool) -> FaultSign:
@@ -431,17 +455,24 @@ def _blame_reshape(reshapes: list[Node]) -> FaultSign | None:
 
 
 def _blame_constant_result(trace: Trace, changed_fractions: Mapping[Node, float | None]) -> FaultSign | None:
-    """Return a sign for the operation after which nothing changes with the input any more."""
-    changing = [node for node in trace.nodes if changed_fractions[node]]
-    if not changing:
+    """Return a sign for the operation after which the results no longer depend on the model's input.
+
+    `changed_fractions` has the fraction of each node's entries that changed when one example was replaced.
+    """
+    changed_nodes = [node for node in trace.nodes if changed_fractions[node]]
+    if not changed_nodes:
         return None
-    node = next((a for a in trace.nodes if changing[-1] in a.inputs and changed_fractions[a] == 0), None)
-    if node is None:
+    last_changed = changed_nodes[-1]
+    unchanged_consumers = (node for node in trace.nodes if last_changed in node.inputs and changed_fractions[node] == 0)
+    culprit = next(unchanged_consumers, None)
+    if culprit is None:
         return None
 
-    sentence = f"all examples get the same prediction: the input of {node} changes with them, and its output does not"
+    sentence = (
+        f"all examples get the same prediction: the input of {culprit} changes with them, and its output does not"
+    )
     advice = "look for units that are dead or saturated there, weights of 0, or a normalization over a single entry"
-    normalizes_one_entry = "norm" in node.op and node.shape[-1:] == (1,)
+    normalizes_one_entry = "norm" in culprit.op and culprit.shape[-1:] == (1,)
     return make_fault_sign(
-        "predictions ignore the inputs", sentence, advice, node.location, is_certain=normalizes_one_entry
+        "predictions ignore the inputs", sentence, advice, culprit.location, is_certain=normalizes_one_entry
     )

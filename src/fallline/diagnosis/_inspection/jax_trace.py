@@ -51,37 +51,22 @@ class LossJaxpr:
     def __init__(
         self, function: Callable[[PyTree, PyTree], Array], x: PyTree, batch: PyTree, parameter_names: Sequence[str]
     ):
-        """Trace `function(x, batch)` to a jaxpr, inline its nested calls, and group its primitives.
+        """Trace the loss `function(x, batch)` to a flat list of primitives, and group the primitives by operation.
 
-        `parameter_names` has a name for each leaf of the parameters `x`.
+        `parameter_names` has a name for each leaf of the parameters `x`. Variables are identified by their numbers.
         """
-        # Only the arrays of the batch are arguments of the jaxpr. Its other leaves, such as strings, stay as they are.
-        leaves, structure = jax.tree_util.tree_flatten_with_path(batch)
-        array_paths = [jax.tree_util.keystr(path) for path, leaf in leaves if _is_array(leaf)]
-
-        def loss_of_arrays(x: PyTree, arrays: list[Array]) -> Array:
-            """Put `arrays` back into the batch, in place of its array leaves, and evaluate the loss."""
-            remaining = iter(arrays)
-            return function(
-                x, structure.unflatten([next(remaining) if _is_array(leaf) else leaf for _, leaf in leaves])
-            )
-
-        # `InlinedProgram` flattens the jaxpr to a list of primitives on numbered variables, each with its origin from
-        # `_find_operation_origin`.
-        inlined = InlinedProgram(
-            jax.make_jaxpr(loss_of_arrays)(x, _list_arrays(batch)), _find_operation_origin, _OperationOrigin()
-        )
-        self._constants = inlined.constants
-        self._variable_types = inlined.types
-        self._argument_variables = inlined.arguments
-        (self._result,) = inlined.results
+        program, array_paths = _trace_inlined_loss(function, x, batch)
+        self._constants = program.constants
+        self._variable_types = program.types
+        self._argument_variables = program.arguments
+        (self._result,) = program.results
 
         # Consecutive primitives from the same call of a known function, such as a softmax, form one group.
         self._primitive_groups = [
-            list(group) for _, group in itertools.groupby(inlined.steps, lambda step: step.origin.call_id)
+            list(group) for _, group in itertools.groupby(program.steps, key=lambda step: step.origin.call_id)
         ]
 
-        # A graph node for each argument of the jaxpr: first the parameters, then the arrays of the batch.
+        # Make a graph node for each argument: first for the parameters, and then for the arrays of the batch.
         self._leaf_nodes = [
             Node("parameter", name=name, depends_on_parameters=True, passes_gradient=True) for name in parameter_names
         ]
@@ -89,11 +74,11 @@ class LossJaxpr:
 
         # Find all variables that depend on the parameters.
         self._parameter_dependent_variables = set(self._argument_variables[: len(parameter_names)])
-        for step in inlined.steps:
+        for step in program.steps:
             if self._parameter_dependent_variables.intersection(step.inputs):
                 self._parameter_dependent_variables.update(step.outputs)
 
-        # The compiled passes of `trace`, by its options (checks, samples).
+        # The method `trace` caches its compiled passes here, under its options (checks, samples).
         self._compiled_passes: dict[tuple[bool, bool], Callable[..., PyTree]] = {}
 
     # ---- reading -----------------------------------------------------------------------------------
@@ -167,34 +152,41 @@ class LossJaxpr:
     def _evaluate(
         self, x: PyTree, batch: PyTree, edit: OperationEdit | None = None, shifts: dict[int, Array] | None = None
     ) -> dict[int, Array]:
-        """Interpret the jaxpr on parameters `x` and a batch, and return the value of each variable, by its number.
+        """Interpret the jaxpr on the parameters `x` and a batch, and return the value of each variable by its number.
 
-        `edit` changes the operations of the kind `edit.op` that have the given ordinal numbers. The change "only" makes
-        such a result the loss, and then nothing else is returned. `shifts` maps variables to arrays that are added to
-        them, so that a caller can differentiate with respect to intermediate results.
+        **Arguments:**
+        - `edit`: a change to some operations. The change "only" makes the result of an operation the whole loss. Then
+          the returned dictionary holds only the loss.
+        - `shifts`: arrays to add to some variables. They let a caller differentiate with respect to those variables.
         """
         arguments = [*jax.tree.leaves(x), *_list_arrays(batch)]
-        values: dict[int, PyTree] = {**self._constants, **dict(zip(self._argument_variables, arguments, strict=True))}
-        edited_groups: list[list[_Step]] = []
-        if edit is not None:
-            groups_of_op = [group for group in self._primitive_groups if group[-1].origin.op == edit.op]
-            edited_groups = [groups_of_op[number] for number in (edit.occurrence_index, *edit.further)]
+        values: dict[int, PyTree] = dict(self._constants)
+        values.update(zip(self._argument_variables, arguments, strict=True))
+        edited_groups = [] if edit is None else self._find_edited_groups(edit)
 
+        # Each group of primitives is one operation, whose results are the outputs of its last primitive.
         for group in self._primitive_groups:
             for step in group:
-                results = step.operation([values[variable] for variable in step.inputs])
-                values.update(zip(step.outputs, results, strict=True))
-            for variable in group[-1].outputs:
+                step_values = step.operation([values[variable] for variable in step.inputs])
+                values.update(zip(step.outputs, step_values, strict=True))
+
+            result_variables = group[-1].outputs
+            for variable in result_variables:
                 if shifts and variable in shifts:
                     values[variable] = values[variable] + shifts[variable]
 
             if edit is not None and any(group is edited for edited in edited_groups):
-                result = group[-1].outputs[0]
+                edited_variable = result_variables[0]
                 if edit.change == "only":
-                    return {self._result: values[result]}
-                operand = values[self._list_operands(group)[0]]
-                values[result] = _apply_edit(edit, operand, values[result])
+                    return {self._result: values[edited_variable]}
+                first_operand = values[self._list_operands(group)[0]]
+                values[edited_variable] = _apply_edit(edit, first_operand, values[edited_variable])
         return values
+
+    def _find_edited_groups(self, edit: OperationEdit) -> list[list[_Step]]:
+        """Return the groups of primitives that make up the operations which `edit` changes."""
+        groups_of_op = [group for group in self._primitive_groups if group[-1].origin.op == edit.op]
+        return [groups_of_op[occurrence] for occurrence in (edit.occurrence_index, *edit.further)]
 
     def evaluate_edited_loss(self, x: PyTree, batch: PyTree, edit: OperationEdit) -> Array:
         """Return the loss with one operation changed."""
@@ -239,14 +231,28 @@ class LossJaxpr:
     ) -> Node | None:
         """Return the operation at which the backward pass first becomes NaN or inf, or None if it stays finite.
 
-        That is the last one whose result has a finite gradient while one of its operands does not. `arrays` are those
-        of the batch, and `nodes` maps each variable's number to its node in `trace`.
+        `x` holds the parameters, and `arrays` the arrays of the batch. `nodes` maps the number of each variable to its
+        node in `trace`.
         """
-        results = [variable for group in self._primitive_groups for variable in group[-1].outputs]
+        is_finite = self._mark_finite_gradients(x, arrays, nodes)
+        bad_nodes = {nodes[variable] for variable in is_finite if not is_finite[variable]}
+
+        # The culprit receives a finite gradient for its result, but computes a non-finite gradient for an operand.
+        for node in reversed(trace.nodes):
+            if node.passes_gradient and node not in bad_nodes and bad_nodes.intersection(node.inputs):
+                return node
+        return None
+
+    def _mark_finite_gradients(self, x: PyTree, arrays: list[Array], nodes: dict[int, Node]) -> dict[int, bool]:
+        """Return whether the loss's gradient is finite, for each parameter and each differentiable intermediate result.
+
+        The keys of the result and of `nodes` are the numbers of the variables. `arrays` are the arrays of the batch.
+        """
+        result_variables = [variable for group in self._primitive_groups for variable in group[-1].outputs]
         differentiable_types = {
-            v: self._variable_types[v]
-            for v in results
-            if nodes[v].passes_gradient and _is_floating(self._variable_types[v])
+            variable: self._variable_types[variable]
+            for variable in result_variables
+            if nodes[variable].passes_gradient and _is_floating(self._variable_types[variable])
         }
 
         def shifted_loss(x: PyTree, shifts: dict[int, Array]) -> Array:
@@ -254,72 +260,90 @@ class LossJaxpr:
 
         @jax.jit
         def check_gradients(x: PyTree) -> PyTree:
-            # To get the gradient with respect to an intermediate result, add a zero to it and differentiate by that
-            # zero.
+            # The gradient with respect to an intermediate result equals that with respect to a zero added to it.
             shifts = {variable: jnp.zeros(aval.shape, aval.dtype) for variable, aval in differentiable_types.items()}
             gradients = jax.grad(shifted_loss, argnums=(0, 1))(x, shifts)
             return jax.tree.map(lambda gradient: jnp.isfinite(gradient).all(), gradients)
 
-        finite_by_parameters, finite_by_results = jax.device_get(check_gradients(x))
+        parameter_flags, flags_by_result = jax.device_get(check_gradients(x))
 
         # The parameters are the first arguments of the jaxpr, so `zip` pairs them with their flags and drops the data.
-        is_finite = (
-            dict(zip(self._argument_variables, jax.tree.leaves(finite_by_parameters), strict=False)) | finite_by_results
-        )
-        nodes_with_bad_gradient = {nodes[variable] for variable in is_finite if not is_finite[variable]}
-        for node in reversed(trace.nodes):
-            if (
-                node.passes_gradient
-                and node not in nodes_with_bad_gradient
-                and nodes_with_bad_gradient.intersection(node.inputs)
-            ):
-                return node
-        return None
+        flags_by_parameter = dict(zip(self._argument_variables, jax.tree.leaves(parameter_flags), strict=False))
+        return flags_by_parameter | flags_by_result
 
 
 def _find_operation_origin(operation: Operation, outer: _OperationOrigin) -> _OperationOrigin:
-    """Return the origin of an operation inside a call whose origin is `outer`. What is known of the call prevails."""
-    op, call, line = _read_traceback(operation)
-    if outer.op:
-        op, call = outer.op, outer.call_id
-    if operation.body is None:  # a primitive, which outside a known function is a group of its own
-        name = _OP_ALIASES.get(operation.name, operation.name)
-        return _OperationOrigin(op or name, call or object(), outer.source_line or line)
+    """Return the origin of an operation: the known function that it belongs to, and the user's source line.
 
-    # JAX caches the jaxprs of its own functions with the traceback of their first call, so they take this call's line.
+    `outer` is the origin of the call that encloses the operation. If `outer` has a function or a line, they take
+    precedence over those in the operation's own traceback.
+    """
+    op, call_id, line = _read_traceback(operation)
+    if outer.op:
+        op, call_id = outer.op, outer.call_id
+
+    # A primitive outside any known function keeps its own name, and gets a unique call id.
+    is_primitive = operation.body is None
+    if is_primitive:
+        name = _OP_ALIASES.get(operation.name, operation.name)
+        return _OperationOrigin(op=op or name, call_id=call_id or object(), source_line=outer.source_line or line)
+
+    # JAX caches the jaxpr of a library function with the traceback of its first call. So the operations inside a
+    # library function must inherit the line of the current call.
     is_library_function = not graph.is_user_file(operation.body_file or "<frozen")
-    return _OperationOrigin(op, call, outer.source_line or (line if is_library_function else ""))
+    inherited_line = line if is_library_function else ""
+    return _OperationOrigin(op=op, call_id=call_id, source_line=outer.source_line or inherited_line)
+
+
+def _trace_inlined_loss(
+    function: Callable[[PyTree, PyTree], Array], x: PyTree, batch: PyTree
+) -> tuple[InlinedProgram[_OperationOrigin], list[str]]:
+    """Trace the loss `function(x, batch)` to a program without nested calls.
+
+    The arguments of the program are the leaves of `x`, followed by the arrays of the batch. Other leaves of the batch,
+    such as strings, stay constant.
+
+    Return the program, and the path of each array in the batch.
+    """
+    leaves, structure = jax.tree_util.tree_flatten_with_path(batch)
+    array_paths = [jax.tree_util.keystr(path) for path, leaf in leaves if _is_array(leaf)]
+
+    def loss_of_arrays(x: PyTree, arrays: list[Array]) -> Array:
+        """Put `arrays` back into the batch, in place of its array leaves, and evaluate the loss."""
+        remaining = iter(arrays)
+        new_leaves = [next(remaining) if _is_array(leaf) else leaf for _, leaf in leaves]
+        return function(x, structure.unflatten(new_leaves))
+
+    jaxpr = jax.make_jaxpr(loss_of_arrays)(x, _list_arrays(batch))
+    return InlinedProgram(jaxpr, _find_operation_origin, _OperationOrigin()), array_paths
 
 
 def _read_traceback(operation: Operation) -> _OperationOrigin:
     """Read from an operation's traceback which known function it belongs to, and which line of the user's led to it.
 
-    Known functions are the losses and activations of JAX and Optax; of nested ones the outermost counts. In the result,
-    `op` is that function's name or empty, `call_id` is equal for all operations of one call, and `place` is the user's
-    innermost line.
+    The known functions are the losses and activations of JAX and Optax. If they are nested, the outermost counts.
+
+    In the result, `op` is the function's name, or is empty. All operations of one call have the same `call_id`.
     """
     # The frames are ordered from the innermost outward.
     frames = [] if operation.traceback is None else operation.traceback.frames
     library_frames = list(itertools.takewhile(lambda frame: not graph.is_user_file(frame.file_name), frames))
-    place = ""
+    source_line = ""
     if len(library_frames) < len(frames):
         user_frame = frames[len(library_frames)]
-        place = graph.format_source_line(user_frame.file_name, user_frame.line_num)
+        source_line = graph.format_source_line(user_frame.file_name, user_frame.line_num)
 
     for frame in reversed(library_frames):
-        if frame.function_name in _LOSSES_AND_ACTIVATIONS and any(
-            package in frame.file_name for package in _KNOWN_PACKAGES
-        ):
-            return _OperationOrigin(frame.function_name, call_id=(frame.function_name, place), source_line=place)
+        name = frame.function_name
+        if name in _LOSSES_AND_ACTIVATIONS and any(package in frame.file_name for package in _KNOWN_PACKAGES):
+            return _OperationOrigin(name, call_id=(name, source_line), source_line=source_line)
 
     # A function under `jit` or with a custom derivative has its name in the parameters of the operation.
     debug_info = getattr(operation.parameters.get("call_jaxpr"), "debug_info", None)
-    name = operation.parameters.get("name") or getattr(debug_info, "func_name", "")
-    return (
-        _OperationOrigin(name, call_id=object(), source_line=place)
-        if name in _LOSSES_AND_ACTIVATIONS
-        else _OperationOrigin(source_line=place)
-    )
+    called_name = operation.parameters.get("name") or getattr(debug_info, "func_name", "")
+    if called_name in _LOSSES_AND_ACTIVATIONS:
+        return _OperationOrigin(called_name, call_id=object(), source_line=source_line)
+    return _OperationOrigin(source_line=source_line)
 
 
 def _is_array(leaf: object) -> bool:
@@ -342,17 +366,23 @@ def _widen_to_float32(array: Array | None) -> Array | None:
 
 
 def _read_operands(node: Node, operands: list[Array]) -> _NodeFieldValues:
-    """Return the first rows of an embedding's tokens, or those of a loss function's operands and its outline."""
+    """Return the samples of a node's operands that the checks need, under the names of the node's fields.
+
+    An embedding keeps the first rows of its tokens. A loss function keeps the first rows of its predictions and
+    targets as "operands", and a few classes of every prediction as "outline".
+    """
     if node.op == "embedding":
         tokens = operands[1][..., 0]  # `gather` has an extra axis of length 1
         return {"operands": (graph.take_first_rows(tokens),)}
     if not graph.needs_operand_values(node):
         return {}
+
     predictions = next(
         operand for operand, parent in zip(operands, node.inputs, strict=True) if parent.depends_on_parameters
     )
-    rows = tuple(_widen_to_float32(graph.take_first_rows(operand)) for operand in operands[:2])
-    return {"operands": rows, "outline": _widen_to_float32(graph.sample_class_columns(predictions, node.class_axis))}
+    first_rows = tuple(_widen_to_float32(graph.take_first_rows(operand)) for operand in operands[:2])
+    sampled_classes = _widen_to_float32(graph.sample_class_columns(predictions, node.class_axis))
+    return {"operands": first_rows, "outline": sampled_classes}
 
 
 def _read_result(result: Array, *, checks: bool, samples: bool) -> _NodeFieldValues:

@@ -23,26 +23,28 @@ def check_padding_invariance(
 ) -> Iterator[FaultSign]:
     """Yield a sign if the prediction for the shortest text of a batch changes when its padding is removed.
 
-    `predictions` are those for the whole batch, with the classes on the last axis, and `predict` computes them for
-    another batch. `tolerance` is the relative change that rounding can cause. If the padding matters, it is also moved
-    to the other side, which shows whether the side is to blame.
+    **Arguments:**
+    - `predictions`: the predictions for the whole `batch`, with the classes on the last axis.
+    - `predict`: computes the predictions for another batch.
+    - `tolerance`: the relative change that rounding can cause.
     """
     # `is_text` has the shape (examples, tokens), and is False at padding. The predictions must split evenly by example.
     is_text = _find_text_mask(batch)
-    if is_text is None or predictions[..., 0].size % len(is_text):
+    if is_text is None or predictions[..., 0].size % len(is_text) != 0:
         return
 
     row = int(np.argmin(is_text.sum(axis=1)))
     text_positions = np.flatnonzero(is_text[row])
-    padding = np.flatnonzero(~is_text[row])
+    padding_positions = np.flatnonzero(~is_text[row])
+    padding_length = len(padding_positions)
     is_contiguous = len(text_positions) > 1 and np.ptp(text_positions) < len(text_positions)
-    if not padding.size or not is_contiguous:
+    if not padding_length or not is_contiguous:
         return
 
     class_count = predictions.shape[-1]
 
     def predict_row(positions: np.ndarray) -> np.ndarray | None:
-        """Return the predictions, one row for each target, for the example with only its tokens at `positions`."""
+        """Return the predictions for the shortest text, when it consists of only the tokens at `positions`."""
         result = predict(_make_single_example_batch(batch, is_text.shape, row, positions, text_positions))
         if result is None or result.shape[-1] != class_count:
             return None
@@ -50,33 +52,43 @@ def check_padding_invariance(
 
     unpadded = predict_row(text_positions)
     padded = predictions.reshape(len(is_text), -1, class_count)[row].astype(float)
-
-    # A change counts if it is a sizable part of the usual spread between predictions, and above rounding.
-    prediction_spread = np.sqrt(np.mean(np.var(predictions.reshape(-1, class_count).astype(float), axis=0)))
-    rounding_error = tolerance * np.sqrt(np.mean(np.square(predictions, dtype=float)))
-    threshold = max(_MAX_HARMLESS_CHANGE * prediction_spread, rounding_error)
-    change = _measure_padding_effect(padded, unpadded, text_positions[0], len(padding))
-    if not change > threshold > 0:
+    prediction_spread, threshold = _measure_spread_and_threshold(predictions, tolerance)
+    change = _measure_padding_effect(padded, unpadded, text_positions[0], padding_length)
+    does_padding_matter = change > threshold > 0
+    if not does_padding_matter:
         return
 
-    is_padded_left = text_positions[0] > 0
-    side, other_side = ("left", "right") if is_padded_left else ("right", "left")
+    if text_positions[0] > 0:
+        side, other_side = "left", "right"
+        swapped_positions = np.concatenate([text_positions, padding_positions])
+        swapped_text_start = 0
+    else:
+        side, other_side = "right", "left"
+        swapped_positions = np.concatenate([padding_positions, text_positions])
+        swapped_text_start = padding_length
     sentence = (
-        f"without its {len(padding)} tokens of padding on the {side}, an example's prediction changes by {change:.2g}, "
+        f"without its {padding_length} tokens of padding on the {side}, an example's prediction changes by {change:.2g}, "
         f"where predictions differ by {prediction_spread:.2g}"
     )
     advice = "pass the attention mask on and pool with it; check the pad_token_id of the model's configuration"
 
-    with_padding_moved = predict_row(
-        np.concatenate([text_positions, padding] if is_padded_left else [padding, text_positions])
-    )
-    if (
-        _measure_padding_effect(with_padding_moved, unpadded, 0 if is_padded_left else len(padding), len(padding))
-        <= threshold
-    ):
+    # If padding on the other side is harmless, only the side is to blame.
+    swapped = predict_row(swapped_positions)
+    if _measure_padding_effect(swapped, unpadded, swapped_text_start, padding_length) <= threshold:
         sentence += f"; with the padding on the {other_side} it does not"
         advice = f"pad on the {other_side}, or compute the position_ids and the pooled token from the attention mask"
     yield make_fault_sign("predictions depend on the padding", sentence, advice)
+
+
+def _measure_spread_and_threshold(predictions: np.ndarray, tolerance: float) -> tuple[float, float]:
+    """Return the standard deviation between predictions, and the largest change of a prediction that is harmless.
+
+    A change is harmless if it is a small part of that standard deviation, or within the relative `tolerance`.
+    """
+    class_count = predictions.shape[-1]
+    spread = np.sqrt(np.mean(np.var(predictions.reshape(-1, class_count).astype(float), axis=0)))
+    rounding_error = tolerance * np.sqrt(np.mean(np.square(predictions, dtype=float)))
+    return spread, max(_MAX_HARMLESS_CHANGE * spread, rounding_error)
 
 
 def _measure_padding_effect(
@@ -98,26 +110,28 @@ def _measure_padding_effect(
 
 
 def _find_text_mask(batch: PyTree) -> np.ndarray | None:
-    """Return a boolean matrix (examples, tokens) that is True at text and False at padding; None if that is unknown.
+    """Return a mask of shape (examples, tokens) that is True at text and False at padding, or None if it is unknown.
 
-    An attention mask is recognized by its content: it has only zeros and ones, leaves some text in every row, and
-    covers a single repeated token where it is 0. Only integer tokens count, since speech models do see their padding.
+    The attention mask is recognized by its content. It has only zeros and ones, it leaves some text in every row, and
+    all tokens that it hides are equal. Only integer tokens count, since speech models do see their padding.
     """
-    matrices = {
-        path: batch_array_to_numpy(array)
-        for path, array in arrays_by_path(batch).items()
-        if array.ndim == 2 and not getattr(array, "is_sparse", False) and "label" not in path and "decoder" not in path
-    }
+    matrices: dict[str, np.ndarray] = {}
+    for path, array in arrays_by_path(batch).items():
+        is_dense_matrix = array.ndim == 2 and not getattr(array, "is_sparse", False)
+        if is_dense_matrix and "label" not in path and "decoder" not in path:
+            matrices[path] = batch_array_to_numpy(array)
     masks = [matrix.astype(bool) for matrix in matrices.values() if np.isin(matrix, (0, 1)).all()]
+
     for path, tokens in matrices.items():
-        # Skip matrices that cannot be tokens: floats, negative numbers, and the masks themselves.
-        if tokens.dtype.kind not in "iu" or not tokens.size or tokens.min() < 0 or tokens.max() <= 1:
+        # Tokens are nonnegative integers, and unlike a mask they include values above 1.
+        can_be_tokens = tokens.dtype.kind in "iu" and tokens.size > 0 and tokens.min() >= 0 and tokens.max() > 1
+        if not can_be_tokens:
             continue
         for mask in masks:
             if mask.shape == tokens.shape and mask.any(axis=1).all() and len(np.unique(tokens[~mask])) == 1:
                 return mask
 
-        # No mask fits; it may have been forgotten, or be 1 everywhere. Guess the padding from the tokens.
+        # The attention mask is missing, or is 1 everywhere. Guess the padding from the tokens.
         if path.endswith("['input_ids']"):
             return _infer_text_mask(tokens)
     return None
@@ -138,21 +152,29 @@ def _infer_text_mask(tokens: np.ndarray) -> np.ndarray | None:
 def _make_single_example_batch(
     batch: PyTree, shape: tuple[int, ...], row: int, positions: np.ndarray, text_mask: np.ndarray
 ) -> PyTree:
-    """Batch `_NUM_EXAMPLE_COPIES` copies of the example `row`, with only the token `positions`, in that order.
+    """Return a batch of `_NUM_EXAMPLE_COPIES` copies of one example, with only some of its tokens.
 
-    `shape` is (examples, tokens). Arrays of that shape are cut to `positions`, except those of a decoder; other arrays
-    with a row per example are only repeated. `text_mask` has the row's positions that are not padding.
+    **Arguments:**
+    - `shape`: the shape (examples, tokens) of the input tokens in `batch`.
+    - `row`: the index of the example.
+    - `positions`: the positions of the tokens to keep, in their new order. The arrays of a decoder keep all positions.
+    - `text_mask`: the indices of the example's positions that are not padding.
     """
 
     def select(path: str, array: PyTree) -> PyTree:
-        """Return the new version of one array, computed in NumPy and converted back to its original type."""
-        if not array.ndim or len(array) != shape[0]:
+        """Return the new version of one array of the batch, in its original array type."""
+        has_row_per_example = array.ndim and len(array) == shape[0]
+        if not has_row_per_example:
             return array
         values = batch_array_to_numpy(array)[[row] * _NUM_EXAMPLE_COPIES]
-        if values.shape[1:2] != shape[1:] or "decoder" in path:
+
+        has_column_per_token = values.shape[1:2] == shape[1:]
+        if not has_column_per_token or "decoder" in path:
             return convert_to_match(values, array)
-        # Labels that count beyond the text are those of a decoder, which happen to be as long as the source.
-        if "label" in path and values.dtype.kind == "i" and np.any(np.delete(values, text_mask, axis=1) > 0):
+
+        # Positive labels outside the text belong to a decoder whose sequences happen to be as long as the input.
+        are_integer_labels = "label" in path and values.dtype.kind == "i"
+        if are_integer_labels and np.any(np.delete(values, text_mask, axis=1) > 0):
             return convert_to_match(values, array)
         return convert_to_match(values[:, positions], array)
 

@@ -162,13 +162,14 @@ def _check_decoder_labels(
 def _check_causal_labels(
     texts: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
 ) -> Iterator[FaultSign]:
-    """Yield signs of faults in the labels of a language model, where labels repeat the input tokens.
+    """Yield signs of faults in the labels of a language model whose labels repeat the input tokens.
 
-    A negative label is one that the loss ignores, as in a prompt.
+    The loss counts only nonnegative labels. The tokens of a prompt, for example, have negative labels.
     """
     labeled_texts = [text for text in texts if np.any(text.labels >= 0)]
     unlabeled_count = len(texts) - len(labeled_texts)
-    if labeled_texts and len(texts) >= MIN_EXAMPLES_FOR_PATTERN and 2 * unlabeled_count >= len(texts):
+    is_half_unlabeled = 2 * unlabeled_count >= len(texts)
+    if labeled_texts and len(texts) >= MIN_EXAMPLES_FOR_PATTERN and is_half_unlabeled:
         sentence = f"{unlabeled_count} of {len(texts)} examples have no label that the loss counts"
         advice = "check that truncation leaves the answer, and that the template of the response is found"
         yield make_fault_sign("all labels ignored", sentence, advice)
@@ -176,21 +177,21 @@ def _check_causal_labels(
         return
 
     # A model that predicts tokens but cannot generate is a masked language model, whose inputs must hide the labels.
-    is_masked_model = not getattr(model, "can_generate", lambda: True)() and _find_output_layer(model) is not None
-    if is_masked_model:
+    can_generate = getattr(model, "can_generate", lambda: True)()
+    if not can_generate and _find_output_layer(model) is not None:
         sentence = "no token is masked: each label is the input token at its position, so the model learns to copy"
-        yield make_fault_sign(
-            "labels shifted wrongly", sentence, "replace the tokens to be predicted, as mlm=True does"
-        )
+        advice = "replace the tokens to be predicted, as mlm=True does"
+        yield make_fault_sign("labels shifted wrongly", sentence, advice)
         return
 
     counted_labels = [text.labels[text.labels >= 0] for text in labeled_texts]
     yield from _find_ignored_eos_token(labeled_texts, model, tokenizer)
 
-    # Blocks that are cut from one long text have equal lengths and no prompt, and need no end token. The index of the
-    # first counted label is the length of the prompt.
-    has_prompts = any(np.argmax(text.labels >= 0) >= _MIN_PROMPT_LENGTH for text in labeled_texts)
-    if has_prompts or len({len(text.tokens) for text in labeled_texts}) > 1:
+    # Blocks that are cut from one long text need no end token. Such blocks have no prompts and equal lengths.
+    prompt_lengths = (np.argmax(text.labels >= 0) for text in labeled_texts)
+    has_prompts = any(length >= _MIN_PROMPT_LENGTH for length in prompt_lengths)
+    do_lengths_vary = len({len(text.tokens) for text in labeled_texts}) > 1
+    if has_prompts or do_lengths_vary:
         yield from _find_missing_eos_token(counted_labels, model)
     yield from _find_ignored_first_word(labeled_texts, tokenizer)
     yield from _find_equal_output_rows(np.unique(np.concatenate(counted_labels)), model, tokenizer)
@@ -276,16 +277,18 @@ def _find_output_layer(model: nn.Module) -> nn.Module | None:
 
 
 def _find_equal_output_rows(labels: np.ndarray, model: nn.Module, tokenizer: Tokenizer | None) -> Iterator[FaultSign]:
-    """Find one of the sorted `labels` whose frozen output row equals another token's, so that their logits agree."""
+    """Yield a sign if a label shares its row of a frozen output layer with another token.
+
+    The two tokens then always have equal logits, so the label cannot be learned. `labels` must be sorted.
+    """
     layer = _find_output_layer(model)
     if layer is None or type(layer) is not import_torch().nn.Linear:
         return
-    for label, twins in _find_duplicate_frozen_rows(labels, layer):
+    for label, equal_tokens in _find_duplicate_frozen_rows(labels, layer):
         name = _name_layer(model, layer)
         sentence = (
             f"the token {describe_token(label, tokenizer)} is a label, but its row of {name} is frozen "
-            "and equals those of "
-            f"{len(twins)} other tokens, so it can never become the most likely one"
+            f"and equals those of {len(equal_tokens)} other tokens, so it can never become the most likely one"
         )
         yield make_fault_sign("token cannot be learned", sentence, _make_unfreeze_advice(name), f"layer {name}")
         return

@@ -71,47 +71,49 @@ def find_unregistered_weights(
 ) -> Iterator[FaultSign]:
     """Yield a sign if the loss depends on weights that no module has registered, so that no optimizer trains them.
 
-    `unregistered_tensors` maps leaves of the recorded pass to tensors that require gradients but are no parameters.
-    They count as weights if a module stores them, or if the pass initializes them; others are inputs whose gradient is
-    wanted.
+    `unregistered_tensors` maps leaves of the recorded pass to tensors that require gradients but are not parameters.
+    Such a tensor counts as weights if a module stores it, or if the pass initializes it. Otherwise it is taken for an
+    input whose gradient the user wants.
     """
     ancestors = set(trace.loss_ancestors)
     untrained = {
-        node: a for node, a in unregistered_tensors.items() if node in ancestors and id(a) not in ids_in_optimizers
+        leaf: tensor
+        for leaf, tensor in unregistered_tensors.items()
+        if leaf in ancestors and id(tensor) not in ids_in_optimizers
     }
     if not untrained:
         return
 
-    # `paths` maps a tensor's id to the attribute that holds it. Messages point to an operation that uses the tensor.
-    paths = {key: path for module in modules for key, path in _find_attribute_tensors(module).items()}
+    # For the messages, find the attribute that holds each tensor, and an operation that uses it.
+    path_by_id: dict[int, str] = {}
+    for module in modules:
+        path_by_id.update(_find_attribute_tensors(module))
     consumer_by_leaf = {
         leaf: node for node in reversed(trace.loss_ancestors) for leaf in node.inputs if leaf in untrained
     }
+    used_leaves = [leaf for leaf in untrained if leaf in consumer_by_leaf]
 
-    stored_leaves = [leaf for leaf, tensor in untrained.items() if id(tensor) in paths and leaf in consumer_by_leaf]
+    # The first fault is weights that a module stores in a plain attribute or container.
+    stored_leaves = [leaf for leaf in used_leaves if id(untrained[leaf]) in path_by_id]
     if stored_leaves:
         tensors = tuple(untrained[leaf] for leaf in stored_leaves)
-        names = format_name_list([paths[id(tensor)] for tensor in tensors])
+        names = format_name_list([path_by_id[id(tensor)] for tensor in tensors])
         sentence = f"{names} get gradients, but are not registered in the module, so nothing trains them"
         advice = "keep layers in an nn.Module, nn.ModuleList or nn.ModuleDict, and tensors in nn.Parameter"
         remedy = Remedy("with them trained", extra_parameters=tensors)
-        yield make_fault_sign(
-            "parameters not registered", sentence, advice, consumer_by_leaf[stored_leaves[0]].location, remedy=remedy
-        )
+        location = consumer_by_leaf[stored_leaves[0]].location
+        yield make_fault_sign("parameters not registered", sentence, advice, location, remedy=remedy)
         return
 
-    initialized = {leaf for node in trace.nodes if node.op in _INITIALIZERS for leaf in node.inputs}
-    created_leaves = [leaf for leaf in untrained if leaf in initialized and leaf in consumer_by_leaf]
+    # The second fault is weights that are created during the forward pass.
+    initialized_leaves = {leaf for node in trace.nodes if node.op in _INITIALIZERS for leaf in node.inputs}
+    created_leaves = [leaf for leaf in used_leaves if leaf in initialized_leaves]
     if created_leaves:
         sentence = (
             f"{len(created_leaves)} arrays of weights are initialized during the pass, so each step has new random ones"
         )
-        yield make_fault_sign(
-            "layer made in forward",
-            sentence,
-            "create the layer in __init__",
-            consumer_by_leaf[created_leaves[0]].location,
-        )
+        location = consumer_by_leaf[created_leaves[0]].location
+        yield make_fault_sign("layer made in forward", sentence, "create the layer in __init__", location)
 
 
 def find_unoptimized_parameters(
@@ -240,13 +242,12 @@ def _estimate_rounded_fraction(weights: Tensor, step: float) -> float:
 def find_uncleared_gradients(
     parameters: Mapping[str, Tensor], optimizer: Optimizer, largest_norm: float
 ) -> Iterator[FaultSign]:
-    """Yield a sign if the gradients that the user's loop left in the parameters have piled up, for lack of `zero_grad`.
+    """Yield a sign if gradients have piled up in the parameters, because the user's loop never calls `zero_grad`.
 
     `largest_norm` is the largest gradient norm of a single batch. The sign is certain if the leftover gradients also
     point along the optimizer's momentum, as a sum over many steps does.
     """
-    # The keys of the optimizer's state are the parameters that it has updated. If it has no state, take all that it
-    # holds.
+    # The keys of the state are the parameters that the optimizer has updated. Without a state, take all its parameters.
     optimized_ids = {id(p) for p in optimizer.state or list_optimized_parameters(optimizer)}
     leftovers = [
         (p, p.grad)
@@ -254,21 +255,23 @@ def find_uncleared_gradients(
         if p.grad is not None and not p.grad.is_sparse and id(p) in optimized_ids
     ]
     norm = _compute_joint_norm([gradient for _, gradient in leftovers])
-    if not norm > _ACCUMULATED_NORM_FACTOR * largest_norm > 0:
+    have_piled_up = norm > _ACCUMULATED_NORM_FACTOR * largest_norm > 0
+    if not have_piled_up:
         return
 
     sentence = (
         f"the gradients that your loop left in the parameters are {norm / largest_norm:.3g} times those of a batch"
     )
-    is_certain = _is_aligned_with_momentum(leftovers, norm, optimizer)
-    if is_certain:
+    is_aligned = _is_aligned_with_momentum(leftovers, norm, optimizer)
+    if is_aligned:
         sentence += ", and hardly changed over the last steps"
 
-    # Otherwise deliberate accumulation may explain the size. Report it only if it is extreme, or no momentum can be
-    # checked.
-    if is_certain or norm > _CERTAIN_ACCUMULATION_FACTOR * largest_norm or not optimizer.state:
+    # Deliberate accumulation may explain gradients that are not aligned. So report them only if they are extreme, or
+    # if the optimizer has no state to compare with.
+    is_extreme = norm > _CERTAIN_ACCUMULATION_FACTOR * largest_norm
+    if is_aligned or is_extreme or not optimizer.state:
         advice = "call optimizer.zero_grad() before each backward pass"
-        yield make_fault_sign("gradients accumulate", sentence, advice, is_certain=is_certain)
+        yield make_fault_sign("gradients accumulate", sentence, advice, is_certain=is_aligned)
 
 
 def _compute_joint_norm(tensors: Sequence[Tensor]) -> float:
@@ -325,33 +328,36 @@ class SchedulerState(NamedTuple):
 def check_scheduler_step_counts(schedules: Sequence[SchedulerState], optimizer_steps: int) -> Iterator[FaultSign]:
     """Yield a sign for each learning rate scheduler that is stepped too rarely or too often.
 
-    A `SchedulerState` has the scheduler's class name, its number of steps so far, the present and the peak rate, and
-    its planned length in steps, if any. `optimizer_steps` is the number of steps of the optimizer.
+    `optimizer_steps` is the number of steps that the optimizer has made.
     """
     if optimizer_steps < _STEPS_TO_SETTLE_AVERAGES:
         return
-    for name, step_count, rate, peak, length in schedules:
+    for class_name, scheduler_steps, rate, peak_rate, planned_steps in schedules:
         sentence = (
-            f"after {optimizer_steps} steps of the optimizer {name or 'the scheduler'} has made {step_count}, "
-            f"and the rate is {rate:.3g}, with a peak of {peak:.3g}"
+            f"after {optimizer_steps} steps of the optimizer {class_name or 'the scheduler'} "
+            f"has made {scheduler_steps}, and the rate is {rate:.3g}, with a peak of {peak_rate:.3g}"
         )
 
-        # A planned length near the optimizer's step count shows that the schedule is meant to step with each batch. It
-        # is behind if it has made under a tenth of those steps.
+        # A schedule that is planned for about as many steps as the optimizer has made is meant to step with each batch.
         is_behind = False
-        if length is not None:
-            should_count_batches = length / 2 < optimizer_steps <= 2 * length
-            is_behind = should_count_batches and 10 * step_count < min(optimizer_steps, length)
-        is_stepped_each_batch = 2 * step_count > optimizer_steps
+        if planned_steps is not None:
+            should_step_each_batch = planned_steps / 2 < optimizer_steps <= 2 * planned_steps
+            is_behind = should_step_each_batch and 10 * scheduler_steps < min(optimizer_steps, planned_steps)
+        is_stepped_each_batch = 2 * scheduler_steps > optimizer_steps
 
-        if step_count <= 0 or is_behind:
+        if scheduler_steps <= 0 or is_behind:
             advice = "call scheduler.step() after each optimizer.step(), or after each epoch if it counts epochs"
-            is_certain = is_behind or rate <= _WARM_UP_START_FRACTION * peak
+            is_certain = is_behind or rate <= _WARM_UP_START_FRACTION * peak_rate
             yield make_fault_sign("scheduler not stepped", sentence, advice, is_certain=is_certain)
         elif is_stepped_each_batch:
-            # Its settings may count epochs instead. Then it has run far past its length, or has decayed to nothing.
+            # If the schedule was meant to count epochs, it has run far past its end, or its rate has decayed to 0.
             advice = "call scheduler.step() once an epoch, if its settings count epochs"
-            if length is not None and step_count > _MAX_SCHEDULE_CYCLES * length:
-                yield make_fault_sign("schedule ended early", f"{sentence}; it has cycled since step {length}", advice)
-            elif rate <= NEGLIGIBLE_RATE_FRACTION * peak and name in ("StepLR", "ExponentialLR", "MultiStepLR"):
+            if planned_steps is not None and scheduler_steps > _MAX_SCHEDULE_CYCLES * planned_steps:
+                sentence += f"; it has cycled since step {planned_steps}"
+                yield make_fault_sign("schedule ended early", sentence, advice)
+            elif rate <= NEGLIGIBLE_RATE_FRACTION * peak_rate and class_name in (
+                "StepLR",
+                "ExponentialLR",
+                "MultiStepLR",
+            ):
                 yield make_fault_sign("schedule ended early", sentence, advice, is_certain=False)

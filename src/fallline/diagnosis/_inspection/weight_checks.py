@@ -41,8 +41,8 @@ def check_state_dict_keys(module: nn.Module, given_keys: Collection[str], locati
 def check_pretrained_weights(model: nn.Module) -> Iterator[FaultSign]:
     """Yield a sign if a Hugging Face Transformers model has no pretrained weights.
 
-    That shows in its normalization layers, which then all have their initial weights. It is a certain fault if the
-    model names a folder whose checkpoint shares no key with it. Otherwise it may be meant to learn from scratch.
+    Such a model still has the initial weights in all its normalization layers. The fault is certain if the model names
+    a checkpoint whose keys do not match. Otherwise the model may be meant to learn from scratch.
     """
     transformer = next((part for part in model.modules() if hasattr(part, "_init_weights") and _has_config(part)), None)
     if transformer is None or not _has_untrained_norm_layers(transformer):
@@ -51,25 +51,29 @@ def check_pretrained_weights(model: nn.Module) -> Iterator[FaultSign]:
     sentence = f"the normalization layers of {name} have their initial weights, so it is not a pretrained model"
     folder = str(getattr(transformer, "name_or_path", ""))
 
-    # Compare the keys without the base model's prefix, which checkpoints may or may not have.
     stored_keys = _read_checkpoint_keys(Path(folder)) if folder else []
-    prefix = f"{getattr(transformer, 'base_model_prefix', '')}."
-    model_keys = {key.removeprefix(prefix) for key in transformer.state_dict()}
-    if stored_keys and model_keys.isdisjoint(key.removeprefix(prefix) for key in stored_keys):
+    if _are_all_keys_foreign(stored_keys, transformer):
         sentence += (
             f": none of the {len(stored_keys)} keys of its checkpoint, such as {stored_keys[0]!r}, is one of its"
         )
         advice = "load the checkpoint with the class that saved it, or remove the prefix of its keys"
-        yield make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, name)
+        yield make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name)
         return
 
-    advice = "to fine-tune, use from_pretrained and not the configuration, and load checkpoints with strict=True"
-
-    # A named checkpoint, or frozen parameters, suggest fine-tuning. Only then does the sign cast doubt on the training.
+    # The missing weights are suspicious only in fine-tuning, which a named checkpoint or frozen parameters suggest.
     is_partly_frozen = any(not parameter.requires_grad for parameter in transformer.parameters())
-    is_meant_to_be_loaded = bool(folder) or is_partly_frozen
-    note = make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, name, is_certain=False)
-    yield note._replace(is_doubt=is_meant_to_be_loaded, can_explain_stall=is_meant_to_be_loaded)
+    seems_fine_tuned = bool(folder) or is_partly_frozen
+    advice = "to fine-tune, use from_pretrained and not the configuration, and load checkpoints with strict=True"
+    sign = make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name, is_certain=False)
+    yield sign._replace(is_doubt=seems_fine_tuned, can_explain_stall=seems_fine_tuned)
+
+
+def _are_all_keys_foreign(stored_keys: Collection[str], transformer: nn.Module) -> bool:
+    """Return whether a checkpoint has keys, and none of them names an entry of the model's state dictionary."""
+    # Compare the keys without the base model's prefix, which checkpoints may or may not have.
+    prefix = f"{getattr(transformer, 'base_model_prefix', '')}."
+    model_keys = {key.removeprefix(prefix) for key in transformer.state_dict()}
+    return bool(stored_keys) and model_keys.isdisjoint(key.removeprefix(prefix) for key in stored_keys)
 
 
 def _has_config(module: nn.Module) -> bool:
@@ -142,29 +146,30 @@ def _is_freshly_initialized(parameter: Tensor, deviation: float) -> bool:
 def find_matrices_without_gradient(
     parameters: Mapping[str, Tensor], names_without_gradient: Collection[str], *, are_gradients_zero: bool = False
 ) -> Iterator[FaultSign]:
-    """Yield a sign if most trainable weight matrices get no gradient, while some other parameters do.
+    """Yield a sign if most trainable weight matrices get no gradient, while some other parameters get a gradient.
 
-    `names_without_gradient` names the parameters without a gradient, and `are_gradients_zero` says that theirs exists
-    but is exactly 0. A model may carry parts that it does not use, so the sign needs either such zeros, or a model that
-    is partly frozen, whose trainable parameters were chosen on purpose.
+    `are_gradients_zero` says that the gradients of `names_without_gradient` exist, but are exactly 0.
     """
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     matrices = [name for name in trainable if parameters[name].ndim > 1]
-    silent_matrices = [name for name in matrices if name in names_without_gradient]
-    if len(silent_matrices) <= _MIN_NO_GRADIENT_FRACTION * len(matrices) or all(
-        name in names_without_gradient for name in trainable
-    ):
+    affected = [name for name in matrices if name in names_without_gradient]
+    if len(affected) <= _MIN_NO_GRADIENT_FRACTION * len(matrices):
         return
-    is_partly_frozen = len(trainable) < len(parameters)
-    if not are_gradients_zero and not is_partly_frozen:
+    if all(name in names_without_gradient for name in trainable):
         return
 
-    sentence = (
-        f"{len(silent_matrices)} of the {len(matrices)} trainable matrices, {format_name_list(silent_matrices)}, "
-    )
+    # A model may carry parts that it does not use. But unused parts have no gradient at all, rather than zeros. And in
+    # a partly frozen model, the trainable parts were chosen on purpose.
+    is_partly_frozen = len(trainable) < len(parameters)
+    is_suspicious = are_gradients_zero or is_partly_frozen
+    if not is_suspicious:
+        return
+
+    sentence = f"{len(affected)} of the {len(matrices)} trainable matrices, {format_name_list(affected)}, "
     sentence += "have a gradient of exactly 0" if are_gradients_zero else "get no gradient"
     advice = (
         "look for adapters that are disabled, merged or initialized to 0; "
         "with gradient checkpointing, pass use_reentrant=False or call enable_input_require_grads()"
     )
-    yield make_warning_sign("no gradient", sentence, advice, silent_matrices[0])._replace(is_certain=is_partly_frozen)
+    sign = make_warning_sign("no gradient", sentence, advice, location=affected[0])
+    yield sign._replace(is_certain=is_partly_frozen)

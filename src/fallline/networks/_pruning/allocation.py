@@ -31,59 +31,65 @@ class TradeoffModel(NamedTuple):
     overlap: np.ndarray
 
     def predict_error_and_time(self, levels: Sequence[np.ndarray | int]) -> tuple[np.ndarray, np.ndarray]:
-        """Predict the harm of an architecture, and its running time as a fraction of the dense model's.
+        """Predict the output error of a pruned architecture, and its running time relative to the dense model.
 
-        The harm is the error of the model's outputs. `levels` has an index into the curve of each width, and then the
-        number of blocks deleted from each stack. Arrays of levels broadcast against each other.
+        A width is a set of layers that are narrowed together, and a stack is a sequence of residual blocks. Each has a
+        curve of measured errors and saved times. The prediction adds up one point of each curve.
+
+        **Arguments:**
+        - `levels`: an index into the curve of each width, followed by the number of blocks deleted from each stack.
+          Arrays of levels broadcast against each other.
         """
         width_levels = levels[: len(self.width_curves)]
         deleted_counts = levels[len(self.width_curves) :]
-        harm = np.zeros(())
+        error = np.zeros(())
         time = np.ones(())
-        for curve, level in zip(self.stack_curves, deleted_counts, strict=True):
-            harm = harm + curve.output_error[level]
-            time = time - curve.time_saved[level]
+        for curve, deleted_count in zip(self.stack_curves, deleted_counts, strict=True):
+            error = error + curve.output_error[deleted_count]
+            time = time - curve.time_saved[deleted_count]
 
-        # Narrowing a layer neither harms nor saves time once its block is deleted. `overlaps` has, for each stack, the
-        # fraction of this width's layers that lies in one of its blocks.
+        # Narrowing has no effect in a deleted block. `self.overlap[w, s]` is the fraction of width w that lies in one
+        # block of stack s.
         for curve, level, overlaps in zip(self.width_curves, width_levels, self.overlap, strict=True):
-            surviving_fraction = 1 - sum(
-                overlap * blocks for overlap, blocks in zip(overlaps, deleted_counts, strict=True)
-            )
-            harm = harm + surviving_fraction * curve.output_error[level]
+            deleted_fraction = sum(overlap * count for overlap, count in zip(overlaps, deleted_counts, strict=True))
+            surviving_fraction = 1 - deleted_fraction
+            error = error + surviving_fraction * curve.output_error[level]
             time = time - surviving_fraction * curve.time_saved[level]
-        return harm, time
+        return error, time
 
 
 def choose_pruning_levels(tradeoff_model: TradeoffModel, max_time_fraction: float) -> tuple[list[int], float]:
-    """Choose how far to shrink each width and stack, for the least predicted harm within a fraction of the dense time.
+    """Minimize the predicted output error subject to a limit on the running time, by block coordinate descent.
 
-    Return a level for each, which is an index into its curve, and the harm. The method is block coordinate descent from
-    the smallest model. If even that is too slow, its levels are returned with infinite harm.
+    Each coordinate is an integer level that says how far one layer width or one stack of blocks shrinks. Level 0 is the
+    dense model, and the last level is the smallest model. The descent starts at the smallest model.
+
+    Return the levels and their predicted error. If even the smallest model takes more than `max_time_fraction` of the
+    dense model's time, the error is infinite.
     """
-    # A dimension is one width or one stack. Its level 0 is the dense model, and its last level is the smallest.
-    level_counts = [len(curve.output_error) for curve in (*tradeoff_model.width_curves, *tradeoff_model.stack_curves)]
+    curves = (*tradeoff_model.width_curves, *tradeoff_model.stack_curves)
+    level_counts = [len(curve.output_error) for curve in curves]
     levels = [count - 1 for count in level_counts]
-    harm, time = map(float, tradeoff_model.predict_error_and_time(levels))
-    if time > max_time_fraction:
+    best_error, min_time = map(float, tradeoff_model.predict_error_and_time(levels))
+    if min_time > max_time_fraction:
         return levels, np.inf
 
-    # At the time limit one dimension can grow only if another shrinks, so all levels of a pair are tried together.
+    # At the time limit, one part of the model can grow only if another part shrinks. So coordinates move in pairs.
     pairs = list(itertools.combinations(range(len(levels)), min(2, len(levels))))
     has_improved = True
     while has_improved:
         has_improved = False
         for pair in pairs:
-            # The pair's dimensions range over all their levels, while the other dimensions keep their current ones.
-            grids = np.meshgrid(*(np.arange(level_counts[dimension]) for dimension in pair))
-            grid_of = dict(zip(pair, grids, strict=True))
-            trial_levels = [grid_of.get(dimension, level) for dimension, level in enumerate(levels)]
-            harms, times = tradeoff_model.predict_error_and_time(trial_levels)
-            feasible_harms = np.where(times <= max_time_fraction, harms, np.inf)
+            # Evaluate a grid of all levels of the pair, while the other coordinates stay fixed.
+            grids = np.meshgrid(*(np.arange(level_counts[coordinate]) for coordinate in pair))
+            grid_by_coordinate = dict(zip(pair, grids, strict=True))
+            trial_levels = [grid_by_coordinate.get(coordinate, level) for coordinate, level in enumerate(levels)]
+            errors, times = tradeoff_model.predict_error_and_time(trial_levels)
+            feasible_errors = np.where(times <= max_time_fraction, errors, np.inf)
 
-            if feasible_harms.min() < harm:
-                harm = float(feasible_harms.min())
+            if feasible_errors.min() < best_error:
+                best_error = float(feasible_errors.min())
                 has_improved = True
-                for dimension, grid in grid_of.items():
-                    levels[dimension] = int(grid.flat[feasible_harms.argmin()])
-    return levels, harm
+                for coordinate, grid in grid_by_coordinate.items():
+                    levels[coordinate] = int(grid.flat[feasible_errors.argmin()])
+    return levels, best_error

@@ -20,41 +20,55 @@ _EXPECTED_DATA = "batches of inputs: a list or loader of tensors, tuples or mapp
 
 
 def collect_batches(data: Iterable[Batch] | Batch) -> tuple[list[Batch], range, range]:
-    """Read the calibration data into a list of batches, and set some of them aside for validation.
+    """Read the data into a list of batches, and split the list into a calibration set and a validation set.
 
-    Return copies of all batches, the range of those for the calibration, and the range of the held-out ones. A single
-    batch is first cut into smaller ones along its first axis.
+    A single batch is first cut into smaller batches along its first axis.
+
+    Return copies of all batches, the indices of the calibration batches, and the indices of the held-out batches.
     """
-    # Wrap a single batch into a list. An array-like, such as a data frame, becomes an array first.
-    if hasattr(data, "__array__") and not is_array(data):
-        data = np.asarray(data)
-    if is_array(data) or isinstance(data, Mapping) or _is_inputs_and_labels(data):
-        data = [data]
-    is_iterable = isinstance(data, Iterable) or hasattr(data, "__getitem__")
-    if isinstance(data, str | bytes) or not is_iterable:
-        raise InputError("data", got=type(data).__name__, expected=_EXPECTED_DATA)
+    batches = _read_batches(data)
+    if len(batches) == 1:
+        batches = _split_single_batch(batches[0])
 
-    # A stream may have no end. Reading one batch beyond the limit tells whether any are left unused.
-    batches = [map_arrays(_copy_refusing_nan, batch) for batch in itertools.islice(data, _MAX_BATCHES + 1)]
+    # Hold out batches at regular intervals, counted from the end, and move them to the end of the list.
+    held_out = batches[::-_HELD_OUT_EVERY]
+    del batches[::-_HELD_OUT_EVERY]
+    all_batches = batches + held_out
+    return all_batches, range(len(batches)), range(len(batches), len(all_batches))
+
+
+def _read_batches(data: Iterable[Batch] | Batch) -> list[Batch]:
+    """Copy at most `_MAX_BATCHES` batches into a list, and raise `InputError` if they are unusable."""
+    iterable = _as_iterable_of_batches(data)
+
+    # A stream may have no end. Reading one batch beyond the limit tells whether any batches are left unused.
+    batches = [map_arrays(_copy_refusing_nan, batch) for batch in itertools.islice(iterable, _MAX_BATCHES + 1)]
     if len(batches) > _MAX_BATCHES:
         warn_user(f"only the first {_MAX_BATCHES:,} batches of `data` are used")
         batches.pop()
     if not batches:
         raise InputError("data", got="no batch", expected=_EXPECTED_DATA)
+
     for batch in batches:
         has_rows = any(array.ndim and len(array) for array in arrays_by_path(batch).values())
         if not has_rows:
-            raise InputError(
-                "data", got=f"a batch of type {type(batch).__name__} without rows of an array", expected=_EXPECTED_DATA
-            )
-    if len(batches) == 1:
-        batches = _split_single_batch(batches[0])
+            got = f"a batch of type {type(batch).__name__} without rows of an array"
+            raise InputError("data", got=got, expected=_EXPECTED_DATA)
+    return batches
 
-    # Hold out the last batch and every `_HELD_OUT_EVERY`-th before it, and move these to the end of the list.
-    held_out = batches[::-_HELD_OUT_EVERY]
-    del batches[::-_HELD_OUT_EVERY]
-    all_batches = batches + held_out
-    return all_batches, range(len(batches)), range(len(batches), len(all_batches))
+
+def _as_iterable_of_batches(data: Iterable[Batch] | Batch) -> Iterable[Batch]:
+    """Wrap a single batch in a list, and return an iterable of batches unchanged."""
+    # An array-like object, such as a data frame, becomes an array first.
+    if hasattr(data, "__array__") and not is_array(data):
+        data = np.asarray(data)
+    if is_array(data) or isinstance(data, Mapping) or _is_inputs_and_labels(data):
+        return [data]
+
+    is_iterable = isinstance(data, Iterable) or hasattr(data, "__getitem__")
+    if isinstance(data, str | bytes) or not is_iterable:
+        raise InputError("data", got=type(data).__name__, expected=_EXPECTED_DATA)
+    return data
 
 
 def count_examples(batch: Batch) -> int:
@@ -102,22 +116,18 @@ def batch_to_call_arguments(
     required_names = [p.name for p in positional if p.default is p.empty]
 
     if isinstance(batch, Mapping):
-        if len(required_names) == 1 and required_names[0] not in batch:  # the model takes the mapping as a whole
+        takes_whole_mapping = len(required_names) == 1 and required_names[0] not in batch
+        if takes_whole_mapping:
             return (batch,), {}
-        takes_any_keyword = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-        names = [name for name in batch if name in parameters or (takes_any_keyword and is_array(batch[name]))]
-
-        # A decoder that is given its inputs needs no labels either.
-        if not needs_labels or "decoder_input_ids" in batch:
-            names = [name for name in names if name not in ("label", "labels") or name in required_names]
-        return (), {name: batch[name] for name in names}
-
+        return (), _select_keywords(batch, parameters, required_names, needs_labels=needs_labels)
     if not isinstance(batch, tuple | list):
         return (batch,), {}
-    if isinstance(batch[0], Mapping) and len(required_names) < 2:  # a pair of keyword arguments and labels
+
+    is_keywords_and_labels = isinstance(batch[0], Mapping) and len(required_names) < 2
+    if is_keywords_and_labels:
         return batch_to_call_arguments(function, batch[0], needs_labels=needs_labels)
 
-    # The first entries of a tuple fill the required arguments, and the others may be a mask or labels.
+    # The first entries of a tuple fill the required arguments. The later entries may be a mask or labels.
     input_count = max(len(required_names), 1)
     label_name = "labels" if "labels" in parameters else "decoder_input_ids"
     optional_names = [p.name for p in positional[input_count:]]
@@ -125,22 +135,45 @@ def batch_to_call_arguments(
     return tuple(batch[:input_count]), keywords
 
 
+def _select_keywords(
+    batch: Mapping[str, Tensor],
+    parameters: Mapping[str, inspect.Parameter],
+    required_names: Sequence[str],
+    *,
+    needs_labels: bool,
+) -> dict[str, Tensor]:
+    """Return the entries of a batch that a function with these `parameters` accepts as keyword arguments.
+
+    Labels are dropped, unless they are among the `required_names` or the model `needs_labels` as its decoder's input.
+    """
+    takes_any_keyword = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    names = [name for name in batch if name in parameters or (takes_any_keyword and is_array(batch[name]))]
+
+    # A decoder that is given its own inputs does not need the labels.
+    keeps_labels = needs_labels and "decoder_input_ids" not in batch
+    if not keeps_labels:
+        names = [name for name in names if name not in ("label", "labels") or name in required_names]
+    return {name: batch[name] for name in names}
+
+
 def _extras_to_keywords(
     inputs: Tensor, extras: Sequence[Tensor], optional_parameter_names: Sequence[str], label_name: str | None
 ) -> dict[str, Tensor]:
-    """Return keyword arguments for a padding mask and the decoder's tokens, if they are among the `extras` of a batch.
+    """Find a padding mask and the decoder's tokens in a batch, and return them as keyword arguments.
 
-    `extras` are the entries of a batch's tuple after the required arguments, and `inputs` is its first entry.
-    `optional_parameter_names` has the names of the model's remaining parameters. The tokens are passed as `label_name`,
-    or are dropped if that is None.
+    **Arguments:**
+    - `inputs`: the first entry of the batch, which is a tuple.
+    - `extras`: the entries of the batch that follow the required arguments of the model.
+    - `optional_parameter_names`: the names of the model's remaining parameters.
+    - `label_name`: the keyword for the decoder's tokens, or None to drop the tokens.
     """
     mask_names = [name for name in optional_parameter_names if name.endswith(("attention_mask", "padding_mask"))]
     mask_names += [name for name in optional_parameter_names if name == "mask"]
 
-    # The mask is the first matrix of zeros and ones with the shape (examples, tokens) of the inputs. The first other
-    # matrix is taken for the decoder's tokens.
+    # The mask is the first binary matrix of shape (examples, tokens). The first other matrix holds the tokens.
     keywords = {}
-    for matrix in (entry for entry in extras if is_array(entry) and entry.ndim == 2):
+    matrices = (entry for entry in extras if is_array(entry) and entry.ndim == 2)
+    for matrix in matrices:
         has_entry_per_token = matrix.shape == getattr(inputs, "shape", ())[:2]
         is_binary = ((matrix == 0) | (matrix == 1)).all()
         if mask_names and has_entry_per_token and is_binary:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from ...core import models
 from ...core.errors import InputError, join_first_names
+from ...core.running._host_loop import StateLoop
 from .batches import collect_batches
 from .configuration import (
     NOT_LOADABLE_WARNING,
@@ -20,7 +21,7 @@ from .network import Batch, Layer, Model, Network
 from .outcome import UndistilledModel, finish_pruning, run_pruner
 from .result import PrunedModel
 from .selection import count_entries, describe_arrays, describe_unprunable_matrices, select_layers
-from .steps import Pruner, UnitTask, WeightTask
+from .steps import Pruner, State, UnitTask, WeightTask
 from .torch_network import TorchNetwork
 from .unit_groups import UnitGroup, find_unit_groups, remove_units
 
@@ -40,9 +41,11 @@ def prune_with_data(
 ) -> PrunedModel:
     """Prune each layer to a sparsity, refit it on the calibration data, and compare the result with the dense model.
 
-    `pattern` is "units" to remove whole hidden units, "2:4" to keep two of every four consecutive weights, or "weights"
-    to remove any. `where` selects weights by their path, and `distill` asks for a final training toward the dense
-    model, as in `prune`.
+    **Arguments:**
+    - `pattern`: "units" removes whole hidden units, "2:4" keeps two of every four consecutive weights, and "weights"
+      removes arbitrary weights.
+    - `where`: selects the weight arrays by their path.
+    - `distill`: whether the pruned model is then trained to imitate the dense model, or the number of such steps.
     """
     batches, calibration, held_out = collect_batches(data)
     network = TorchNetwork(model, batches) if models.is_torch_module(model) else JaxNetwork(model, batches)
@@ -55,43 +58,56 @@ def prune_with_data(
     if pattern == "units":
         groups, config_changes = _select_unit_groups(model, network, layers, sparsity, warnings)
         layers = [layer for group in groups for layer in group.producers + group.consumers]
-        tasks = [UnitTask(group, group.count_kept_units(sparsity)) for group in groups]
+        tasks = [UnitTask(group, kept=group.count_kept_units(sparsity)) for group in groups]
     else:
-        if pattern == "2:4":
+        is_two_of_four = pattern == "2:4"
+        if is_two_of_four:
             layers = _select_two_of_four_layers(network, layers, warnings)
-        tasks = [
-            WeightTask(same_input, sparsity, pattern == "2:4") for same_input in _group_by_shared_input(network, layers)
-        ]
+        layer_sets = _group_by_shared_input(network, layers)
+        tasks = [WeightTask(layer_set, sparsity, two_of_four=is_two_of_four) for layer_set in layer_sets]
 
-    weight_names = list(dict.fromkeys(layer.weight for layer in layers))
     checkpoint_identity = {"where": [layer.weight for layer in layers]}
     loop = run_pruner(Pruner(network, calibration, held_out, tasks), batches, checkpoint_identity, warnings)
+    pruned = _build_pruned_model(network, loop, groups, config_changes)
 
-    # The loop has only set the removed units' outgoing weights to 0, for the first `loop.step` groups. The arrays
-    # shrink now, and a Transformers configuration gets their new widths.
-    kept_units = dict(zip(groups[: loop.step], loop.state.kept, strict=False))
+    # No block was deleted, so each array keeps its name.
+    names = {layer.weight: layer.weight for layer in layers}
+    draft = UndistilledModel(model=pruned, pruned_name_by_dense_name=names, steps=loop.step, warnings=warnings)
+    return finish_pruning(model, network, draft, calibration, held_out, distill, where)
 
-    # After an early stop the layers would have different widths, which no configuration could describe. The removed
+
+def _build_pruned_model(
+    network: Network, loop: StateLoop[State], groups: list[UnitGroup], config_changes: list[ConfigChange]
+) -> Model:
+    """Build a model from the arrays of a finished pruning loop, and cut the pruned hidden units out of them.
+
+    Step i of the loop has set the outgoing weights of the pruned units of `groups[i]` to 0, but has not resized any
+    array. `config_changes` write the new widths into the configuration of a Transformers model.
+    """
+    finished_groups = groups[: loop.step]
+    kept_units = dict(zip(finished_groups, loop.state.kept, strict=False))
+
+    # After an early stop, the layers would have different widths, which no configuration can describe. The pruned
     # units then stay in the model as zeros.
     if loop.stop_reason and config_changes:
         kept_units = {}
         config_changes = []
     pruned = network.build_model(remove_units(network, loop.state.changed_arrays, kept_units))
     apply_config_changes(pruned, config_changes)
-
-    # No block was deleted, so each array has the same name in the pruned model.
-    draft = UndistilledModel(pruned, {name: name for name in weight_names}, loop.step, warnings)
-    return finish_pruning(model, network, draft, calibration, held_out, distill, where)
+    return pruned
 
 
 def _select_two_of_four_layers(network: Network, layers: list[Layer], notes: list[str]) -> list[Layer]:
-    """Return the layers whose input channels are a multiple of 4. Those that stay dense are added to the notes."""
+    """Return the layers that allow 2:4 sparsity, because their number of input channels is a multiple of 4.
+
+    A warning about the other layers, which stay dense, is appended to `notes`.
+    """
     channels = {layer: network.arrays[layer.weight].shape[layer.input_axes[-1]] for layer in layers}
     divisible = [layer for layer in layers if channels[layer] % _TWO_OF_FOUR_BLOCK_SIZE == 0]
     if not divisible:
         raise InputError("pattern", got="'2:4'", expected="'weights', since no layer has a multiple of 4 inputs")
 
-    # No one expects the pattern of depthwise kernels, or of those for three colors.
+    # Layers with fewer than 4 channels, such as depthwise convolutions or those on RGB images, need no warning.
     skipped = [layer.weight for layer in layers if layer not in divisible and channels[layer] > _TWO_OF_FOUR_BLOCK_SIZE]
     if skipped:
         notes.append(f"left dense, as their inputs are no multiple of 4: {join_first_names(skipped, 3)}")
@@ -101,46 +117,46 @@ def _select_two_of_four_layers(network: Network, layers: list[Layer], notes: lis
 def _select_unit_groups(
     model: Model, network: Network, layers: Sequence[Layer], sparsity: float, notes: list[str]
 ) -> tuple[list[UnitGroup], list[ConfigChange]]:
-    """Choose the groups of hidden units to narrow, among those that `layers` compute.
+    """Choose the groups of hidden units to narrow, among the groups that `layers` compute.
 
-    Return the groups, and the changes of a Transformers configuration that state their new widths. A group whose width
-    the configuration cannot state stays dense. But if it states the width of no dense layer at all, every group is
-    narrowed and the configuration stays as it is. Warnings are appended to `notes`.
+    A Transformers model can be reloaded only if its configuration states the new widths. So a group that has no entry
+    in the configuration is normally skipped. Warnings are appended to `notes`.
+
+    Return the groups, and the changes of the configuration that state their new widths.
     """
-    groups = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
+    groups = _find_candidate_groups(network, layers)
+    shrinking_groups = [group for group in groups if group.count_kept_units(sparsity) < group.num_units]
+    kept_counts = {group: group.count_kept_units(sparsity) for group in shrinking_groups}
+    config_changes = find_config_changes(model, kept_counts)
+    groups_without_entry = find_groups_missing_from_config(model, list(kept_counts), config_changes)
 
-    # Prefer groups with a nonlinearity, which spares the linear bottlenecks of a MobileNet.
-    if any(group.has_activation for group in groups):
-        groups = [group for group in groups if group.has_activation]
+    # The configuration of a convolutional network describes hardly any group. Such a network is narrowed anyway, and
+    # keeps its configuration. It is recognized by having no entry for a dense layer, whose weights have one input axis.
+    configured_groups = [group for change in config_changes for group in change.groups]
+    describes_dense_layers = any(len(group.consumers[0].input_axes) == 1 for group in configured_groups)
+    if groups_without_entry and not describes_dense_layers:
+        notes.append(NOT_LOADABLE_WARNING)
+        return groups, []
+
+    skipped_names = [layer.weight for group in groups_without_entry for layer in group.producers + group.consumers]
+    skipped_size = count_entries(network, skipped_names)
+    total_size = count_entries(network, network.parameter_names)
+    if skipped_size > _MIN_FRACTION_FOR_WARNING * total_size:
+        description = describe_arrays(network, skipped_names)
+        notes.append(f"left dense, as the configuration has no entry for their width: {description}")
+    return [group for group in groups if group not in groups_without_entry], config_changes
+
+
+def _find_candidate_groups(network: Network, layers: Sequence[Layer]) -> list[UnitGroup]:
+    """Return the removable groups of hidden units that only `layers` compute, or raise `InputError` if none exist."""
+    groups = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
     if not groups:
         expected = "two layers with only channel-wise operations between them, or pattern='weights'"
         raise InputError("model", got="one without hidden units that can be removed", expected=expected)
 
-    kept_counts = {
-        group: group.count_kept_units(sparsity)
-        for group in groups
-        if group.count_kept_units(sparsity) < group.num_units
-    }
-    settings = find_config_changes(model, kept_counts)
-    groups_without_setting = find_groups_missing_from_config(model, list(kept_counts), settings)
-
-    # The configuration of a convolutional network sets a stray group at most, such as the stem. A dense layer is
-    # recognized by its weights having a single input axis.
-    describes_dense_layers = any(
-        len(group.consumers[0].input_axes) == 1 for setting in settings for group in setting.groups
-    )
-    if groups_without_setting and not describes_dense_layers:
-        notes.append(NOT_LOADABLE_WARNING)
-        return groups, []
-
-    skipped_names = [layer.weight for group in groups_without_setting for layer in group.producers + group.consumers]
-    if count_entries(network, skipped_names) > _MIN_FRACTION_FOR_WARNING * count_entries(
-        network, network.parameter_names
-    ):
-        notes.append(
-            f"left dense, as the configuration has no entry for their width: {describe_arrays(network, skipped_names)}"
-        )
-    return [group for group in groups if group not in groups_without_setting], settings
+    # Prefer groups with a nonlinearity, which spares the linear bottlenecks of a MobileNet.
+    nonlinear_groups = [group for group in groups if group.has_activation]
+    return nonlinear_groups or groups
 
 
 def _group_by_shared_input(network: Network, layers: Sequence[Layer]) -> list[list[Layer]]:

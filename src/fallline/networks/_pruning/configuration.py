@@ -39,32 +39,31 @@ class ConfigChange(NamedTuple):
 def find_config_changes(model: Model, unit_counts: Mapping[UnitGroup, int]) -> list[ConfigChange]:
     """Find the changes of a Transformers configuration that narrow groups of hidden units to the given `unit_counts`.
 
-    Each entry that may hold a width is changed in turn, and the `ConfigShapeProbe` reports which axes of the parameters
-    change their length. Return a `ConfigChange` for each change that narrows some of the groups and resizes nothing
-    else.
+    It is not known in advance which entry of the configuration sets which width. So each plausible entry is changed on
+    trial, and a `ConfigShapeProbe` reports which axes of the parameters get a new length. A change is accepted if it
+    narrows some of the groups and resizes nothing else.
     """
-    settings = []
+    changes = []
 
-    # Each Transformers model inside `model` has its own configuration, and a prefix of its parameters' names.
+    # Each Transformers model inside `model` has its own configuration. Its parameter names start with `prefix`.
     for prefix, submodel in find_transformers_models(model):
         unmatched_groups = {group for group in unit_counts if group.producers[0].weight.startswith(prefix)}
         old_and_new_widths = sorted({(group.num_units, unit_counts[group]) for group in unmatched_groups})
         probe = ConfigShapeProbe(prefix, submodel)
 
-        # A candidate fits if the axes that it resizes are exactly those of some of the remaining groups.
         for entries in _list_width_entry_candidates(submodel.config, old_and_new_widths):
             if not unmatched_groups:
                 break
             resized_axes = probe.find_resized_axes(entries)
-            expected_axes_of = {
-                group: probe.predict_resized_axes(group, unit_counts[group]) for group in unmatched_groups
-            }
-            resized_groups = frozenset(group for group in unmatched_groups if expected_axes_of[group] <= resized_axes)
-            explained_axes = set().union(*(expected_axes_of[group] for group in resized_groups))
-            if resized_groups and resized_axes == explained_axes:
-                settings.append(ConfigChange(prefix, entries, resized_groups))
-                unmatched_groups -= resized_groups
-    return settings
+
+            # A group is narrowed if all of its axes are among the resized axes.
+            axes_by_group = {group: probe.predict_resized_axes(group, unit_counts[group]) for group in unmatched_groups}
+            narrowed_groups = frozenset(group for group in unmatched_groups if axes_by_group[group] <= resized_axes)
+            axes_of_narrowed_groups = set().union(*(axes_by_group[group] for group in narrowed_groups))
+            if narrowed_groups and resized_axes == axes_of_narrowed_groups:
+                changes.append(ConfigChange(submodule_prefix=prefix, entries=entries, groups=narrowed_groups))
+                unmatched_groups -= narrowed_groups
+    return changes
 
 
 def find_groups_missing_from_config(

@@ -103,55 +103,60 @@ def count_multiplications(network: TorchNetwork, layers: Collection[Layer]) -> i
 
 
 def find_prunable_widths(network: TorchNetwork, layers: Collection[Layer]) -> list[PrunableWidth]:
-    """Find the independent ways to narrow these layers: their numbers of hidden units, and of attention heads.
+    """Find the independent ways to narrow these layers, by removing hidden units or attention heads.
 
-    A `PrunableWidth` has groups of units that must shrink together, and the numbers of units that its first group may
-    have. Widths that account for little work, or that cannot shrink at all, are left out.
+    Each returned `PrunableWidth` holds groups of units that must shrink together, and the sizes to which they may
+    shrink. Widths that account for few multiplications, or that cannot shrink at all, are left out.
     """
-    module = network.module
+    candidates = _find_hidden_widths(network, layers) + _find_attention_widths(network, layers)
 
-    # Candidates are the groups that only these layers compute, with a nonlinearity and enough units to lose some.
-    groups = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
-    groups = [group for group in groups if group.has_activation and group.num_units > WIDTH_MULTIPLE]
-
-    def sort_groups(members: Collection[UnitGroup]) -> tuple[UnitGroup, ...]:
-        """Put the narrowest group first, and equally wide ones into the order of the forward pass."""
-        return tuple(
-            sorted(members, key=lambda group: (group.num_units, network.graph.nodes_by_layer[group.consumers[0]]))
-        )
-
-    # In a Transformers model, groups shrink together if one entry of the configuration halves them all.
-    widths = []
-    settings = find_config_changes(module, {group: group.num_units // 2 for group in groups})
-    for setting in settings:
-        members = sort_groups(setting.groups)
-        widths.append(
-            PrunableWidth(
-                members, _list_allowed_unit_counts(members), setting, units_in_config_change=members[0].num_units // 2
-            )
-        )
-
-    # Outside such a model, equally wide groups shrink together.
-    groups_in_transformers = set(find_groups_missing_from_config(module, groups, settings)).union(
-        *(setting.groups for setting in settings)
-    )
-    other_groups = [group for group in groups if group not in groups_in_transformers]
-    for count in sorted({group.num_units for group in other_groups}):
-        members = sort_groups([group for group in other_groups if group.num_units == count])
-        widths.append(PrunableWidth(members, _list_allowed_unit_counts(members)))
-
-    # Attentions may keep any number of heads, from all of them down to one.
-    for setting in find_head_config_changes(network, layers):
-        members = sort_groups(setting.groups)
-        widths.append(PrunableWidth(members, tuple(range(members[0].num_units, 0, -1)), setting, is_attention=True))
-
-    # The keys of `graph.nodes_by_layer` are all layers of the model.
-    min_multiplications = _MIN_MULTIPLICATION_FRACTION * count_multiplications(network, network.graph.nodes_by_layer)
-    widths = [
-        width for width in widths if count_multiplications(network, list_width_layers(width)) >= min_multiplications
-    ]
-    widths = [_drop_counts_config_rejects(module, width) for width in widths]
+    all_layers = network.graph.nodes_by_layer
+    min_cost = _MIN_MULTIPLICATION_FRACTION * count_multiplications(network, all_layers)
+    costly = [width for width in candidates if count_multiplications(network, list_width_layers(width)) >= min_cost]
+    widths = [_drop_counts_config_rejects(network.module, width) for width in costly]
     return [width for width in widths if len(width.counts) > 1]
+
+
+def _find_hidden_widths(network: TorchNetwork, layers: Collection[Layer]) -> list[PrunableWidth]:
+    """Partition the groups of nonlinear hidden units that `layers` compute into sets that must shrink together."""
+    selected_groups = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
+    groups = [group for group in selected_groups if group.has_activation and group.num_units > WIDTH_MULTIPLE]
+
+    # In a Transformers model, groups shrink together if one change of the configuration halves them all.
+    widths = []
+    halved_counts = {group: group.num_units // 2 for group in groups}
+    config_changes = find_config_changes(network.module, halved_counts)
+    for change in config_changes:
+        members = _sort_groups(network, change.groups)
+        counts = _list_allowed_unit_counts(members)
+        widths.append(PrunableWidth(members, counts, change, units_in_config_change=halved_counts[members[0]]))
+
+    # Outside a Transformers model, groups of equal size shrink together.
+    transformers_groups = set(find_groups_missing_from_config(network.module, groups, config_changes))
+    for change in config_changes:
+        transformers_groups.update(change.groups)
+    other_groups = [group for group in groups if group not in transformers_groups]
+    for size in sorted({group.num_units for group in other_groups}):
+        members = _sort_groups(network, [group for group in other_groups if group.num_units == size])
+        widths.append(PrunableWidth(members, _list_allowed_unit_counts(members)))
+    return widths
+
+
+def _find_attention_widths(network: TorchNetwork, layers: Collection[Layer]) -> list[PrunableWidth]:
+    """Return a width for each set of attentions whose number of heads the configuration sets together."""
+    widths = []
+    for change in find_head_config_changes(network, layers):
+        members = _sort_groups(network, change.groups)
+
+        # An attention may keep any number of heads, from all heads down to one.
+        head_counts = tuple(range(members[0].num_units, 0, -1))
+        widths.append(PrunableWidth(members, head_counts, change, is_attention=True))
+    return widths
+
+
+def _sort_groups(network: TorchNetwork, groups: Collection[UnitGroup]) -> tuple[UnitGroup, ...]:
+    """Sort groups of units by their size, and groups of equal size in the order of the forward pass."""
+    return tuple(sorted(groups, key=lambda group: (group.num_units, network.graph.nodes_by_layer[group.consumers[0]])))
 
 
 def list_width_layers(width: PrunableWidth) -> list[Layer]:
@@ -169,33 +174,30 @@ def _list_allowed_unit_counts(groups: Sequence[UnitGroup]) -> tuple[int, ...]:
 
 
 def _drop_counts_config_rejects(module: Model, width: PrunableWidth) -> PrunableWidth:
-    """Return a copy of `width` with only those numbers of units or heads that the model's configuration accepts.
+    """Return a copy of `width` with only the numbers of units or heads that the model's configuration accepts.
 
-    For instance, a ratio of two widths may have to be an integer, or the number of heads must divide the hidden size.
-    `width.config_change` is the change of the configuration that gives `width.units_in_config_change` units, or None
-    outside a Transformers model.
+    A Transformers configuration restricts these numbers. For example, the number of heads may have to divide the hidden
+    size. Other models have no configuration and accept every number.
     """
     if width.config_change is None:
         return width
 
-    # An entry that is the number of hidden units itself can state any count.
-    is_plain_count = list(width.config_change.entries.values()) == [width.units_in_config_change]
-    if is_plain_count and not width.is_attention:
+    # The configuration gives a number of hidden units either directly or as a ratio. A direct entry accepts any number.
+    is_direct_entry = list(width.config_change.entries.values()) == [width.units_in_config_change]
+    if is_direct_entry and not width.is_attention:
         return width
 
+    # For a ratio, keep the multiples of 1/8 of the dense count. They are exact in binary, so no rounding changes them.
     dense_count, *smaller_counts = width.counts
-
-    # Otherwise the entry of hidden units is a ratio. Multiples of an eighth are exact in binary, so the model cannot
-    # round them to another width.
     if not width.is_attention:
         smaller_counts = [count for count in smaller_counts if 8 * count % dense_count == 0]
 
-    # Try each count by building the Transformers model without weights; None means that it was refused.
-    model = module.get_submodule(width.config_change.submodule_prefix.rstrip("."))
+    # Try to build the model for each count. `build_meta_model` returns None if Transformers refuses the configuration.
+    submodel = module.get_submodule(width.config_change.submodule_prefix.rstrip("."))
     accepted_counts = [dense_count]
     for count in smaller_counts:
-        (setting,) = width.make_config_changes(count)
-        if build_meta_model(model, setting.entries) is not None:
+        (change,) = width.make_config_changes(count)
+        if build_meta_model(submodel, change.entries) is not None:
             accepted_counts.append(count)
     return dataclasses.replace(width, counts=tuple(accepted_counts))
 
@@ -203,41 +205,41 @@ def _drop_counts_config_rejects(module: Model, width: PrunableWidth) -> Prunable
 def find_removable_stacks(network: TorchNetwork, layers: Collection[Layer]) -> list[BlockStack]:
     """Find the innermost stacks of residual blocks from which blocks can be deleted.
 
-    A block is a candidate if each of its layers is among `layers` or is the router of a mixture of experts. In a
-    Transformers model, the configuration must be able to state the new depth. Any other model must run without at least
-    one of the candidates.
+    In a Transformers model, the configuration must have an entry for the depth of the stack. Any other model must still
+    run when one of the blocks is deleted. Only blocks that consist of the selected `layers` are considered.
     """
-    graph = network.graph
-
-    # With a probe, one layer's output is compared in the place of the model's. That layer could be deleted or renamed.
+    # If models are compared by the output of an inner layer, a deletion could remove or rename that layer.
     if network.runner.output_layer_override is not None:
         return []
-
-    def has_only_selected_layers(block: SubmoduleCall) -> bool:
-        block_layers = filter(None, (graph.nodes[number].layer for number in block.nodes))
-        return all(layer in layers or layer.weight in graph.router_weight_names for layer in block_layers)
 
     transformers_by_prefix = dict(find_transformers_models(network.module))
     stacks = []
     for path, blocks in find_residual_stacks(network).items():
-        removable = tuple(block.name for block in blocks if has_only_selected_layers(block))
-        stack = BlockStack(tuple(blocks), removable, len(network.module.get_submodule(path)))
-        prefix = next((prefix for prefix in transformers_by_prefix if f"{path}.".startswith(prefix)), None)
-        if prefix is not None:  # the configuration of a Transformers model must be able to give the new depth
-            described_stack = _find_depth_entry(
-                transformers_by_prefix[prefix], dataclasses.replace(stack, owner=prefix)
-            )
-            if described_stack is not None:
-                stacks.append(described_stack)
+        removable = tuple(block.name for block in blocks if _has_only_selected_layers(network, block, layers))
+        stack = BlockStack(blocks=tuple(blocks), removable=removable, length=len(network.module.get_submodule(path)))
+
+        # The owner is the name prefix of the Transformers model that contains the stack, if there is such a model.
+        owner = next((prefix for prefix in transformers_by_prefix if f"{path}.".startswith(prefix)), None)
+        if owner is not None:
+            stack_with_entry = _find_depth_entry(transformers_by_prefix[owner], dataclasses.replace(stack, owner=owner))
+            if stack_with_entry is not None:
+                stacks.append(stack_with_entry)
         elif any(_can_run_without_block(network, name) for name in removable):
             stacks.append(stack)
+    return [stack for stack in stacks if not _contains_any_stack(stack, stacks)]
 
-    def has_inner_stack(stack: BlockStack) -> bool:
-        return any(
-            is_inside_submodules(other.blocks[0].name, [block.name for block in stack.blocks]) for other in stacks
-        )
 
-    return [stack for stack in stacks if not has_inner_stack(stack)]
+def _has_only_selected_layers(network: TorchNetwork, block: SubmoduleCall, layers: Collection[Layer]) -> bool:
+    """Whether each layer of a block is among `layers`, or is the router of a mixture of experts."""
+    graph = network.graph
+    block_layers = filter(None, (graph.nodes[number].layer for number in block.nodes))
+    return all(layer in layers or layer.weight in graph.router_weight_names for layer in block_layers)
+
+
+def _contains_any_stack(outer: BlockStack, stacks: Sequence[BlockStack]) -> bool:
+    """Whether one of `stacks` is nested inside a block of `outer`."""
+    block_names = [block.name for block in outer.blocks]
+    return any(is_inside_submodules(stack.blocks[0].name, block_names) for stack in stacks)
 
 
 def _can_run_without_block(network: TorchNetwork, block: str) -> bool:
@@ -252,69 +254,71 @@ def _can_run_without_block(network: TorchNetwork, block: str) -> bool:
 
 
 def _find_depth_entry(model: Model, stack: BlockStack) -> BlockStack | None:
-    """Find the entry of a Transformers configuration that holds the number of a stack's blocks, by trying each.
+    """Find the entry of a Transformers configuration that holds the number of a stack's blocks, by trying each entry.
 
-    Return a copy of the stack with that entry, or None if there is none. A block stays removable only if deleting it
-    leaves exactly the parameters, by name and shape, of the model that is configured with one block less.
+    A trial lowers the entry by one and builds a skeleton, which is the model without weights. A block stays removable
+    only if deleting it leaves exactly the parameters of that skeleton, by name and shape.
+
+    Return a copy of the stack with the entry and the removable blocks, or None if no entry fits.
     """
-    # A skeleton is the model built from a configuration without weights, or None if that is refused. A depth can
-    # describe only a container whose children are all blocks.
     dense_skeleton = build_meta_model(model, {})
-    if dense_skeleton is None or not stack.removable or len(stack.blocks) != stack.length:
+    has_only_blocks = len(stack.blocks) == stack.length
+    if dense_skeleton is None or not stack.removable or not has_only_blocks:
         return None
     dense_shapes = list_parameter_shapes(dense_skeleton)
 
-    def predict_shapes(block: str) -> dict[str | None, tuple[int, ...]]:
-        """Return the names and shapes of the parameters that are left without this block."""
+    def predict_shapes_without(block: str) -> dict[str | None, tuple[int, ...]]:
         removed = [block.removeprefix(stack.owner)]
         shapes = {path_after_deletion(name, model, removed): shape for name, shape in dense_shapes.items()}
-
-        # `path_after_deletion` gives None for the parameters of the deleted block.
-        shapes.pop(None, None)
+        shapes.pop(None, None)  # The parameters of the deleted block have the new name None.
         return shapes
 
     for candidate in _list_depth_candidates(model.config, stack):
-        # Lower the candidate entry as if the last removable block were deleted, and see whether parameters vanish.
         (one_block_less,) = candidate.make_config_changes(stack.removable[-1:])
         skeleton = build_meta_model(model, one_block_less.entries)
-        shapes = None if skeleton is None else list_parameter_shapes(skeleton)
-        if shapes is not None and len(shapes) < len(dense_shapes):
-            removable = tuple(block for block in stack.removable if predict_shapes(block) == shapes)
+        if skeleton is None:  # Transformers refuses this configuration.
+            continue
+        shapes = list_parameter_shapes(skeleton)
+        if len(shapes) < len(dense_shapes):
+            removable = tuple(block for block in stack.removable if predict_shapes_without(block) == shapes)
             if removable:
                 return dataclasses.replace(candidate, removable=removable)
     return None
 
 
 def _list_depth_candidates(config: object, stack: BlockStack) -> Iterator[BlockStack]:
-    """Yield a copy of the stack for each configuration entry that equals its length, and so may be its depth.
+    """Yield a copy of the stack for each configuration entry that may hold its number of blocks.
 
-    An entry is named by its path, a tuple of attribute names that may end in a position in a list. Each copy has that
-    path as `depth_entry`, the lists that must shrink with the stack as `block_lists`, and the entries that must be
-    unset for another depth as `derived_entries`.
+    An entry is a candidate if its value equals the length of the stack. Entries are named by paths, which are tuples of
+    attribute names that may end in a list index. Each copy has these fields set:
+
+    - `depth_entry`: the path of the candidate.
+    - `block_lists`: the lists in the configuration that must shrink with the stack.
+    - `derived_entries`: the entries that must be unset when the depth changes.
     """
     entries = list_config_entries(config)
-    list_entries_by_path = {path: value for path, value in entries.items() if isinstance(value, list | tuple)}
+    lists_by_path = {path: value for path, value in entries.items() if isinstance(value, list | tuple)}
     depth_paths = [path for path, value in entries.items() if type(value) is int and value == stack.length]
 
     for depth_path in depth_paths:
-        # A sibling list with an item for each block must shrink too. A list of special tokens may have that length by
-        # chance.
+        # A sibling list with one item per block must shrink too. A list of tokens can have that length only by chance.
         parent_path = depth_path[:-1]
         block_lists = {}
-        for path, items in list_entries_by_path.items():
-            if path[:-1] == parent_path and len(items) == stack.length and "token" not in str(path[-1]):
+        for path, items in lists_by_path.items():
+            is_sibling = path[:-1] == parent_path
+            if is_sibling and len(items) == stack.length and "token" not in str(path[-1]):
                 block_lists[path] = items
 
-        # A backbone of Transformers stores which of its stages it returns. Unset, these default to the last stage.
-        is_backbone = (*parent_path, "stage_names") in list_entries_by_path
+        # A Transformers backbone stores which stages it returns. When these entries are unset, it returns the last one.
+        is_backbone = (*parent_path, "stage_names") in lists_by_path
         derived_paths = ((*parent_path, "_out_features"), (*parent_path, "_out_indices")) if is_backbone else ()
         yield dataclasses.replace(stack, depth_entry=depth_path, block_lists=block_lists, derived_entries=derived_paths)
 
     # A model with several stages has a list of their depths.
-    for path, items in list_entries_by_path.items():
-        for position, item in enumerate(items):
+    for path, items in lists_by_path.items():
+        for index, item in enumerate(items):
             if type(item) is int and item == stack.length:
-                yield dataclasses.replace(stack, depth_entry=(*path, position))
+                yield dataclasses.replace(stack, depth_entry=(*path, index))
 
 
 def list_parameter_shapes(module: Model) -> dict[str, tuple[int, ...]]:

@@ -73,26 +73,29 @@ def distill_model(
 ) -> int:
     """Train the pruned `model` in place to imitate the dense `network`, and return the number of steps taken.
 
-    `removed_blocks` has the paths of the deleted blocks, and weights stay 0 where `mask` is False.
-    `calibration_batches` and
-    `held_out_batches` are numbers of batches. `length` is a number of steps, or True for the default. Layers that
-    `where` does not select are not trained. `model` keeps its old weights unless the new ones are better on the
-    held-out batches.
+    The model keeps its old weights unless the new weights have a lower loss on the held-out batches.
+
+    **Arguments:**
+    - `removed_blocks`: the paths of the blocks that were deleted from the dense model.
+    - `mask`: a boolean array for each parameter. Weights stay 0 where it is False.
+    - `calibration_batches`, `held_out_batches`: the indices of the batches for training and for validation.
+    - `length`: the number of steps, or True for the default.
+    - `where`: selects the layers to train by their path.
     """
-    # The default is one pass over the batches, or up to two if they are few.
-    default_steps = max(len(calibration_batches), min(2 * len(calibration_batches), _MAX_TWO_PASS_STEPS))
+    # The default is one pass over the batches, or up to two passes if there are few batches.
+    batch_count = len(calibration_batches)
+    default_steps = max(batch_count, min(2 * batch_count, _MAX_TWO_PASS_STEPS))
     steps = min(default_steps, _MAX_DEFAULT_STEPS) if length is True else int(length)
 
-    # The student is a working copy of `model`. Its `parameters` are those that are trained.
+    # The student is a trainable copy of the pruned model, and the teacher is the dense model.
     student = _Student(network, model, removed_blocks, mask, where)
     if not student.parameters:
         return 0
     initial_loss = student.evaluate(held_out_batches)
 
-    # Caching the dense model's outputs pays only if a batch is visited twice.
-    student.caches_teacher_outputs = steps > len(calibration_batches)
+    # Caching the teacher's outputs helps only if a batch is visited twice.
+    student.caches_teacher_outputs = steps > batch_count
     trainer = _Trainer(student, calibration_batches, steps)
-
     loop = run_host_loop(
         "distill",
         trainer.init(),
@@ -102,9 +105,8 @@ def distill_model(
         get_point=lambda state: state.parameters,
     )
 
-    # Load the final state into the student, since it may come from a checkpoint.
+    # Load the final state into the student, since the state may come from a checkpoint.
     trainer.load_state(loop.state)
-
     if student.evaluate(held_out_batches) < initial_loss:
         for name, parameter in student.parameters.items():
             model.get_parameter(name).detach().copy_(parameter.detach())
@@ -239,17 +241,19 @@ class _Student:
             self.parameters[name].detach().masked_fill_(is_zero, 0)
 
     def _select_trained_parameters(self, where: Callable[[str], bool] | None) -> list[str]:
-        """Name the dense model's parameters to train: not embeddings, routers, or layers that `where` leaves out."""
+        """Return the names, in the dense model, of the parameters that the distillation trains.
+
+        Embeddings and the routers of mixtures of experts stay frozen. So do the layers whose path `where` rejects.
+        """
         graph = self._network.graph
         frozen = graph.find_embeddings() | graph.router_weight_names
-        if (
-            self.output_role is OutputRole.TOKENS
-        ):  # most rows of this large matrix belong to tokens that the batches lack
+
+        # A language model's output layer has a row for each token, and most tokens never occur in the batches.
+        if self.output_role is OutputRole.TOKENS:
             frozen |= graph.find_output_layer_weights()
         if where is not None:
-            frozen |= {
-                name for layer in graph.nodes_by_layer if not where(layer.weight) for name in (layer.weight, layer.bias)
-            }
+            rejected_layers = [layer for layer in graph.nodes_by_layer if not where(layer.weight)]
+            frozen |= {name for layer in rejected_layers for name in (layer.weight, layer.bias)}
         return [name for name in self._network.parameter_names if name not in frozen]
 
     def _copy_for_training(self, model: Model, trained: Collection[str | None]) -> Model:
@@ -277,25 +281,26 @@ class _Student:
     def _compute_activations(
         self, module: Model, blocks: Sequence[str], batch_index: int, *, with_gradient: bool
     ) -> _Activations:
-        """Run a module on the batch with this number, and return its output and the outputs of the named `blocks`.
+        """Run a module on one batch, and return its output together with the outputs of the submodules `blocks`.
 
-        A block's output is its first tensor, as a matrix with a row for each example, token or pixel, without padding.
+        The output of a block is its first tensor, flattened to a row for each example, token or pixel. Padding tokens
+        are left out. A block that does not run on this batch gets an empty tensor.
         """
         runner = self._network.runner
-        inputs = runner.get_arguments_by_name(*runner.make_call_arguments(module, batch_index))
-        block_outputs = [import_torch().zeros(0)] * len(blocks)  # a block may be skipped for some batches
+        args, kwargs = runner.make_call_arguments(module, batch_index)
+        inputs = runner.get_arguments_by_name(args, kwargs)
+        block_outputs = [import_torch().zeros(0)] * len(blocks)
 
-        def record_block_output(position: int, block: Model, args: tuple, result: object) -> None:
-            """Keep the output of the block at this position in the list, without its padding."""
-            is_token = find_token_mask(inputs, in_decoder=self._is_in_decoder[position])
+        def record_block_output(index: int, block: Model, args: tuple, result: object) -> None:
+            """Store the result of `blocks[index]`. The other arguments are those of a PyTorch forward hook."""
+            is_token = find_token_mask(inputs, in_decoder=self._is_in_decoder[index])
             first_tensor = next(iter(arrays_by_path(result).values()))
-            block_outputs[position] = runner.flatten_features(first_tensor, is_token)
+            block_outputs[index] = runner.flatten_features(first_tensor, is_token)
 
         with contextlib.ExitStack() as hooks:
-            for position, path in enumerate(blocks):
-                hooks.enter_context(
-                    module.get_submodule(path).register_forward_hook(functools.partial(record_block_output, position))
-                )
+            for index, path in enumerate(blocks):
+                hook = functools.partial(record_block_output, index)
+                hooks.enter_context(module.get_submodule(path).register_forward_hook(hook))
             output = runner.read_output(module, batch_index, with_gradient=with_gradient)
         return _Activations(output, block_outputs)
 

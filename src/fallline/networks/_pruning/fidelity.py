@@ -39,38 +39,37 @@ class ShapeMismatch(Exception):
 
 
 def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> FidelityVerdict:
-    """Compare the outputs of the dense and the pruned model, which come in a pair for each held-out batch.
+    """Measure how well a pruned model reproduces the dense model, and decide whether the pruning ruined it.
 
-    The verdict has the quality in the users' terms (agreement of classes, divergence of next tokens or cosine of
-    embeddings), the relative change of the outputs, and an objection: the figure by which the model looks ruined, or
-    None. For plain values, the relative change is also the quality.
+    `output_pairs` has the outputs (dense, pruned) for each held-out batch. The quality is a metric that suits the task:
+    the agreement of classes, the divergence of next tokens, or the cosine of embeddings. For any other output, the
+    quality is the relative change of the outputs.
+
+    Return the quality, the relative change, and the metric by which the model fails, which is None if it passes.
     """
-    change_tally = _OutputChangeMetric()
-    quality_tally = None
+    change_metric = _OutputChangeMetric()
+    task_metric = None
     for dense, pruned in output_pairs:
         if dense.rows.shape != pruned.rows.shape:
             raise ShapeMismatch
-        change_tally.add(dense, pruned)
+        change_metric.add(dense, pruned)
         if dense.role in _METRIC_BY_OUTPUT_ROLE:
-            # `_METRIC_BY_OUTPUT_ROLE` has the class that accumulates the quality for each kind of output but plain
-            # values.
-            quality_tally = quality_tally or _METRIC_BY_OUTPUT_ROLE[dense.role]()
-            quality_tally.add(dense, pruned)
+            task_metric = task_metric or _METRIC_BY_OUTPUT_ROLE[dense.role]()
+            task_metric.add(dense, pruned)
 
-    relative_change = change_tally.compute()
+    relative_change = change_metric.compute()
     change_as_quality = describe_output_change(relative_change)
-    quality = change_as_quality
-    is_faithful = None
-    if quality_tally is not None:
-        quality, is_faithful = quality_tally.conclude()
-
-    # `is_faithful` is None without a tally or with too few examples. The relative change decides then, and also if it
-    # is NaN, which always gives an objection.
-    if is_faithful is None or math.isnan(relative_change):
-        objection = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_as_quality
+    if task_metric is None:
+        quality, is_faithful = change_as_quality, None
     else:
-        objection = None if is_faithful else quality
-    return FidelityVerdict(quality, relative_change, objection)
+        quality, is_faithful = task_metric.conclude()  # `is_faithful` is None if there are too few examples.
+
+    # Without a verdict from the task metric, the relative change decides. A change of NaN always fails.
+    if is_faithful is None or math.isnan(relative_change):
+        failing_metric = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_as_quality
+    else:
+        failing_metric = None if is_faithful else quality
+    return FidelityVerdict(quality, relative_change, failing_metric)
 
 
 def describe_output_change(change: float) -> Quality:

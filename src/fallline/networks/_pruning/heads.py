@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 import numpy as np
 
 from .configuration import ConfigChange, ConfigEntries, ConfigShapeProbe, find_transformers_models, list_config_entries
-from .network import Layer
+from .network import Layer, Model
 from .torch_network import TorchNetwork
 from .unit_groups import UnitAxis, UnitGroup
 
@@ -23,32 +23,53 @@ _NUM_QKV_PROJECTIONS = 3  # of queries, keys and values; where one matrix holds 
 def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -> list[ConfigChange]:
     """Find the entries of a Transformers configuration that set the number of heads of the attentions in `layers`.
 
-    An attention is a `UnitGroup` whose units are its heads of keys and values, each with the query heads that share it.
-    Each returned setting reduces some attentions to one such unit, and resizes nothing else.
+    An attention is represented as a `UnitGroup`. One unit is a key-value head with all query heads that share it.
+
+    Return the changes of the configuration that reduce some attentions to a single unit and resize nothing else.
     """
-    query_heads_of: dict[UnitGroup, int] = {}
+    query_head_counts: dict[UnitGroup, int] = {}
     for layer in layers:
-        for group, heads in _find_attention_heads(network, layer):
-            if set(group.producers) <= set(layers):
-                query_heads_of[group] = heads
+        for attention, query_heads in _find_attention_heads(network, layer):
+            if set(attention.producers) <= set(layers):
+                query_head_counts[attention] = query_heads
 
-    settings = []
-
-    # Each Transformers model in the module has its own configuration. A `ConfigShapeProbe` tells which axes of its
-    # parameters a change of that configuration resizes.
+    # Each Transformers model in the module has its own configuration.
+    changes = []
     for prefix, submodel in find_transformers_models(network.module):
-        probe = ConfigShapeProbe(prefix, submodel)
-        groups = [group for group in query_heads_of if group.consumers[0].weight.startswith(prefix)]
+        own_counts = {
+            attention: count
+            for attention, count in query_head_counts.items()
+            if attention.consumers[0].weight.startswith(prefix)
+        }
+        changes += _match_head_entries(network, prefix, submodel, own_counts)
+    return changes
 
-        # Only attentions with equal numbers of heads can share their entries.
-        for heads, key_heads in sorted({(query_heads_of[group], group.num_units) for group in groups}):
-            unmatched = [group for group in groups if query_heads_of[group] == heads and group.num_units == key_heads]
-            for entries in _list_head_entry_candidates(submodel.config, heads, key_heads):
-                matches = _find_attentions_resized_by(network, unmatched, probe, entries) if unmatched else {}
-                if matches:
-                    settings.append(ConfigChange(prefix, entries, frozenset(matches.values())))
-                    unmatched = [group for group in unmatched if group not in matches]
-    return settings
+
+def _match_head_entries(
+    network: TorchNetwork, prefix: str, submodel: Model, query_head_counts: dict[UnitGroup, int]
+) -> list[ConfigChange]:
+    """Find by trial the changes of one model's configuration that reduce its attentions to one key-value head.
+
+    **Arguments:**
+    - `submodel`: a Transformers model inside the network, whose parameter names start with `prefix`.
+    - `query_head_counts`: the number of query heads of each attention in that model.
+    """
+    probe = ConfigShapeProbe(prefix, submodel)
+
+    # Only attentions with equal numbers of query heads and of key-value heads can share their entries.
+    attentions_by_head_counts: dict[tuple[int, int], list[UnitGroup]] = {}
+    for attention, query_heads in query_head_counts.items():
+        attentions_by_head_counts.setdefault((query_heads, attention.num_units), []).append(attention)
+
+    changes = []
+    for query_heads, key_heads in sorted(attentions_by_head_counts):
+        unmatched = attentions_by_head_counts[query_heads, key_heads]
+        for entries in _list_head_entry_candidates(submodel.config, query_heads, key_heads):
+            matches = _find_attentions_resized_by(network, unmatched, probe, entries) if unmatched else {}
+            if matches:
+                changes.append(ConfigChange(prefix, entries, groups=frozenset(matches.values())))
+                unmatched = [attention for attention in unmatched if attention not in matches]
+    return changes
 
 
 def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterator[tuple[UnitGroup, int]]:
@@ -68,7 +89,7 @@ def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterato
     # them lies a softmax whose result has the four axes (examples, heads, tokens, ...).
     projections = tuple(layer for layer in (graph.nodes[source].layer for source in source_nodes) if layer)
     are_plain = all(
-        len(layer.inputs) == 1 and not (layer.part or layer.experts) for layer in (*projections, output_layer)
+        len(layer.input_axes) == 1 and not (layer.part or layer.experts) for layer in (*projections, output_layer)
     )
     softmax_nodes = [i for i in _list_inner_nodes(network, output_layer) if graph.nodes[i].operation in _ATTENTION_OPS]
     if not (are_plain and softmax_nodes and len(graph.shapes[softmax_nodes[0]]) == 4):
@@ -77,7 +98,7 @@ def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterato
     # A head has a slice of the outputs of the three projections, and one of the inputs of the output projection.
     axes = [(layer.weight, layer.output_axes[0]) for layer in projections]
     axes += [(layer.bias, 0) for layer in projections if layer.bias]
-    axes.append((output_layer.weight, output_layer.inputs[0]))
+    axes.append((output_layer.weight, output_layer.input_axes[0]))
     widths = [network.arrays[name].shape[axis] for name, axis in axes]
 
     # With grouped queries, the projections of keys and values are narrower by the ratio of the numbers of heads.
@@ -121,27 +142,30 @@ def _list_head_entry_candidates(config: object, num_query_heads: int, num_kv_hea
 def _find_attentions_resized_by(
     network: TorchNetwork, groups: Sequence[UnitGroup], probe: ConfigShapeProbe, entries: ConfigEntries
 ) -> dict[UnitGroup, UnitGroup]:
-    """Find the attentions among `groups` that these configuration `entries` reduce to one head of keys and values.
+    """Find the attentions among `groups` that these configuration `entries` reduce to one key-value head.
 
-    Return a map from each such group to a copy whose members also include the tables with a slice for each head, such
-    as the position bias of T5. The map is empty if the entries resize anything else.
+    Some attentions also use tables with a slice for each head, such as the position bias of T5. Such tables must shrink
+    together with the projections.
+
+    Return a map from each reduced attention to a copy that includes its tables. The map is empty if the entries also
+    resize an array that belongs to none of these attentions.
     """
-    # An axis is a triple (name of a parameter, axis, new length). `predict_resized_axes(group, 1)` lists those that a
-    # group has with one head.
+    # A resized axis is a triple (parameter name, axis, new length).
     resized_axes = probe.find_resized_axes(entries)
     matches = {}
     for group in groups:
-        if not probe.predict_resized_axes(group, 1) <= resized_axes:
+        axes_with_one_head = probe.predict_resized_axes(group, 1)
+        if not axes_with_one_head.issubset(resized_axes):
             continue
 
-        # A table is an array that is used between the projections, and that the entries resize too.
+        # A table is a resized array that is used between the input projections and the output projection.
         inner_arrays = network.graph.find_non_layer_arrays(_list_inner_nodes(network, group.consumers[0]))
-        table_members = []
+        table_axes = []
         for name, axis, _ in sorted(resized_axes):
             if name in inner_arrays and network.arrays[name].shape[axis] % group.num_units == 0:
-                positions = np.arange(network.arrays[name].shape[axis]).reshape(group.num_units, -1)
-                table_members.append(UnitAxis(name, axis, positions))
-        matches[group] = dataclasses.replace(group, members=(*table_members, *group.members))
+                positions_by_head = np.arange(network.arrays[name].shape[axis]).reshape(group.num_units, -1)
+                table_axes.append(UnitAxis(name, axis, positions_by_head))
+        matches[group] = dataclasses.replace(group, members=(*table_axes, *group.members))
 
-    explained_axes = set().union(*(probe.predict_resized_axes(group, 1) for group in matches.values()))
-    return matches if resized_axes == explained_axes else {}
+    axes_of_matches = set().union(*(probe.predict_resized_axes(group, 1) for group in matches.values()))
+    return matches if resized_axes == axes_of_matches else {}

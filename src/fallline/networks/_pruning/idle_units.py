@@ -14,53 +14,68 @@ from .configuration import (
     find_config_changes,
     find_groups_missing_from_config,
 )
-from .network import Batch, Model, Network, Tensor
+from .network import Batch, Layer, Model, Network, Tensor
 from .torch_network import TorchNetwork
 from .unit_groups import UnitGroup, are_outputs_close, find_unit_groups, remove_units
 from .wrappers import strip_module_wrappers
 
 
 def compact_module(module: Model, x: Batch) -> Model:
-    """Return a copy of a module without its idle units: those with no outgoing weights, or with a constant output.
+    """Return a copy of a module without the hidden units that have no outgoing weights or have a constant output.
 
     The module runs on the batch `x`, to find its layers and to check that the copy computes the same function.
     """
     module = strip_module_wrappers(module)
-    network = TorchNetwork(module, [x], "x")
+    network = TorchNetwork(module, [x], argument_name="x")
     groups = [group for group in find_unit_groups(network) if not group.num_experts]
 
-    changed: dict[str, Tensor] = {}  # the new arrays by name
-
-    # First fold the constant units into the next layer's bias. That leaves them without outgoing weights.
+    # Folding a constant unit into the next layer's bias leaves the unit without outgoing weights.
+    folded_arrays: dict[str, Tensor] = {}
     with contextlib.closing(network):
         for group in groups:
-            _fold_constant_units_into_bias(network, group, changed)
+            _fold_constant_units_into_bias(network, group, folded_arrays)
+    smaller_arrays, kept_counts = _remove_unread_units(network, groups, folded_arrays)
+    _check_same_outputs(network, smaller_arrays)
 
-    # Then remove the units without outgoing weights. Going backward also finds those that only removed units read.
-    kept_units: dict[UnitGroup, np.ndarray] = {}
+    # A Transformers model can be loaded again only if its configuration states the new widths.
+    config_changes = find_config_changes(module, kept_counts)
+    if find_groups_missing_from_config(module, list(kept_counts), config_changes):
+        warn_user(NOT_LOADABLE_WARNING)
+    smaller = network.build_model(smaller_arrays)
+    apply_config_changes(smaller, config_changes)
+    return smaller
+
+
+def _remove_unread_units(
+    network: TorchNetwork, groups: list[UnitGroup], changed_arrays: dict[str, Tensor]
+) -> tuple[dict[str, Tensor], dict[UnitGroup, int]]:
+    """Remove the hidden units whose outgoing weights are all 0, but keep at least one unit in each group.
+
+    `changed_arrays` holds, by name, the arrays that already differ from the network's arrays.
+
+    Return all changed arrays, and the new number of units of each group that has shrunk.
+    """
+    # Going backward also finds the units that only removed units read.
+    kept_counts: dict[UnitGroup, int] = {}
     for group in reversed(groups):
-        is_read = _mark_connected_units(network, group, changed, outgoing=True)
-        if not is_read.any():  # a layer keeps one unit
-            is_read[0] = True
-        if not is_read.all():
-            kept_units[group] = np.flatnonzero(is_read)
-            changed = remove_units(network, changed, {group: kept_units[group]})
+        is_kept = _mark_connected_units(network, group, changed_arrays, outgoing=True)
+        if not is_kept.any():
+            is_kept[0] = True
+        if not is_kept.all():
+            kept_units = np.flatnonzero(is_kept)
+            kept_counts[group] = len(kept_units)
+            changed_arrays = remove_units(network, changed_arrays, {group: kept_units})
+    return changed_arrays, kept_counts
 
-    # `make_output_function(arrays)(0)` runs the module with these arrays replaced on batch 0, which is `x`.
-    new_output = network.make_output_function(changed)(0)
+
+def _check_same_outputs(network: TorchNetwork, changed_arrays: dict[str, Tensor]) -> None:
+    """Raise `InputError` if replacing the network's arrays by `changed_arrays` changes its output on batch 0."""
+    new_output = network.make_output_function(changed_arrays)(0)
     old_output = network.make_output_function({})(0)
     if not are_outputs_close(network, new_output.rows, old_output.rows):
         raise InputError(
             "model", got="one whose outputs change without its idle units", expected="finite, repeatable outputs"
         )
-
-    # A Transformers model can be loaded again only if its configuration states the new widths.
-    settings = find_config_changes(module, {group: len(units) for group, units in kept_units.items()})
-    if find_groups_missing_from_config(module, list(kept_units), settings):
-        warn_user(NOT_LOADABLE_WARNING)
-    smaller = network.build_model(changed)
-    apply_config_changes(smaller, settings)
-    return smaller
 
 
 def _mark_connected_units(
@@ -87,39 +102,49 @@ def _mark_connected_units(
 
 
 def _fold_constant_units_into_bias(network: Network, group: UnitGroup, changed_arrays: dict[str, Tensor]) -> None:
-    """Fold the units without incoming weights, whose outputs are constant, into the bias of the layer that reads them.
+    """Fold the hidden units with constant outputs into the bias of the layer that reads them.
 
-    Their outgoing weights become 0. If that layer has no bias, only units whose output is 0 are folded. Its new weights
-    and bias are put into `changed_arrays`. A group that several layers read is left alone.
+    A unit without incoming weights has a constant output c. If its outgoing weights are w, the fold is
+
+        bias ← bias + c w,  w ← 0.
+
+    The new weights and bias are stored in `changed_arrays`. A group that several layers read is left alone.
     """
-    is_constant = ~_mark_connected_units(network, group, changed_arrays, outgoing=False)
-    if not is_constant.any() or len(group.consumers) != 1:
+    has_no_inputs = ~_mark_connected_units(network, group, changed_arrays, outgoing=False)
+    if not has_no_inputs.any() or len(group.consumers) != 1:
         return
     xp = network.xp
     (layer,) = group.consumers
 
-    # Read the layer's inputs in the dense model on the only batch, as a matrix with a row for each example or patch.
-    # Row j of `unit_columns` has the columns that unit j feeds.
-    layer_inputs = xp.cat(list(network.read_layer_inputs(None, 0, layer, network.graph.nodes_by_layer[layer][0])), 1)[0]
-    unit_columns = group.find_unit_columns(layer, layer_inputs.shape[1])
+    # Read the layer's inputs in the dense model on batch 0, as a matrix with a row for each example or patch.
+    layer_node = network.graph.nodes_by_layer[layer][0]
+    input_pieces = list(network.read_layer_inputs(None, 0, layer, layer_node))
+    layer_inputs = xp.cat(input_pieces, 1)[0]
+    columns = _find_foldable_columns(group, layer, layer_inputs, has_no_inputs)
 
-    # Zero padding makes a constant channel vary from patch to patch, and then it must stay. So all of a unit's outputs
-    # must equal its first one, or 0 without a bias. Their axes are (rows, units, columns of a unit).
-    unit_outputs = layer_inputs[:, unit_columns]
-    constants = unit_outputs[:1, :, :1] if layer.bias else 0
-    is_movable = (unit_outputs == constants).all(0).all(1)
-    constant_columns = unit_columns[is_constant & without_tensors(is_movable)].ravel()
-
-    # The bias takes over what the constant columns added to the output.
     changed_arrays[layer.weight] = network.arrays[layer.weight].clone()
     matrix = layer.weight_matrices(xp, changed_arrays[layer.weight])[0]
     if layer.bias:
         bias = network.arrays[layer.bias]
-        changed_arrays[layer.bias] = (
-            bias + matrix[:, constant_columns] @ layer_inputs[0, constant_columns].to(matrix)
-        ).to(bias)
-    matrix[:, constant_columns] = 0
+        constants = layer_inputs[0, columns].to(matrix)
+        changed_arrays[layer.bias] = (bias + matrix[:, columns] @ constants).to(bias)
+    matrix[:, columns] = 0
 
     # The matrix may be a copy, so write it back through a view of the stored weights.
     weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
     weights_view[...] = matrix.reshape(weights_view.shape).clone()
+
+
+def _find_foldable_columns(
+    group: UnitGroup, layer: Layer, layer_inputs: Tensor, is_candidate: np.ndarray
+) -> np.ndarray:
+    """Return the columns of `layer_inputs` that belong to candidate units whose outputs the layer's bias can absorb.
+
+    All outputs of such a unit must be equal. Zero padding can prevent that even for a constant channel. If the layer
+    has no bias, the outputs must be 0.
+    """
+    columns_by_unit = group.find_unit_columns(layer, layer_inputs.shape[1])
+    unit_outputs = layer_inputs[:, columns_by_unit]  # The axes are (rows, units, columns of a unit).
+    required_output = unit_outputs[:1, :, :1] if layer.bias else 0
+    is_foldable = (unit_outputs == required_output).all(0).all(1)
+    return columns_by_unit[is_candidate & without_tensors(is_foldable)].ravel()

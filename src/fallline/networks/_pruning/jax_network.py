@@ -184,43 +184,58 @@ class _GraphRecorder:
         self._biases: dict[Layer, str] = {}
 
     def mark_result(self, operation: Operation, operands: list[Array], marks: list[_Mark]) -> tuple[None, _Mark]:
-        """Add an operation of the jaxpr to the graph if it depends on the data, and return (None, mark of its result).
+        """Record one operation of a jaxpr in the graph, and return the mark of its result.
 
-        This is the callback of `follow_marks`, which carries a mark along with each value. A value that depends on the
-        data is marked with the number of its node, and one made of the model's arrays alone with a `_WeightMark`. The
-        None tells `follow_marks` to compute the result itself.
+        This is the callback of `follow_marks`, which runs the jaxpr and attaches a mark to each value. A value that
+        depends on the data is marked with the index of its graph node. A value that depends only on the model's arrays
+        is marked with a `_WeightMark`.
+
+        Return the pair (None, mark). The None tells `follow_marks` to compute the result itself.
         """
         input_nodes = [mark for mark in marks if isinstance(mark, int)]
-        constants = [mark for mark in marks if isinstance(mark, _WeightMark)]
-        array_names = tuple(name for constant in constants for name in constant.array_names)
+        weight_marks = [mark for mark in marks if isinstance(mark, _WeightMark)]
+        array_names = tuple(name for mark in weight_marks for name in mark.array_names)
 
-        # An operation on the model's arrays alone gets no node, except for a lookup, by which embeddings are found.
+        # An operation on the model's arrays alone gets no node. A gather does get a node, since it reveals embeddings.
         if not input_nodes and operation.name != "gather":
             if operation.name in _RESHAPE_OPS:
-                return None, _reshape_mark(operation, constants[0])
+                return None, _reshape_mark(operation, weight_marks[0])
             return None, _WeightMark(array_names)
 
         # A product of data with weights is a layer.
-        product = _recognize_layer(operation, operands, marks)
-        if product is not None:
-            layer, read_inputs = product
+        recognized = _recognize_layer(operation, operands, marks)
+        if recognized is not None:
+            layer, read_inputs = recognized
             if self._observe is not None:
                 self._observe(layer, read_inputs)
-            node_number = self.graph.add_node(operation.name, input_nodes, layer=layer)
-            self._layer_outputs[node_number] = layer
-            return None, node_number
+            node = self.graph.add_node(operation.name, input_nodes, layer=layer)
+            self._layer_outputs[node] = layer
+            return None, node
 
-        # Any other operation is a plain node. A layer's output is tracked through reshapes, since an array that is
-        # added to it and has an entry for each of its units is the layer's bias.
-        node_number = self.graph.add_node(operation.name, input_nodes, array_names)
-        producer = self._layer_outputs.get(input_nodes[0]) if input_nodes else None
-        if producer and operation.name in _RESHAPE_OPS:
-            self._layer_outputs[node_number] = producer
-        elif producer and operation.name == "add" and constants and constants[0].is_single_array:
-            unit_count = math.prod(self._arrays[producer.weight].shape[axis] for axis in producer.output_axes)
-            if self._arrays[array_names[0]].size == unit_count:
-                self._biases[producer] = array_names[0]
-        return None, node_number
+        node = self.graph.add_node(operation.name, input_nodes, array_names)
+        if input_nodes:
+            self._track_bias(operation.name, input_nodes[0], node, weight_marks)
+        return None, node
+
+    def _track_bias(
+        self, operation_name: str, input_node: int, result_node: int, weight_marks: list[_WeightMark]
+    ) -> None:
+        """Follow the output of a layer through reshapes, and record an array that is added to it as the layer's bias.
+
+        The operation maps `input_node` to `result_node`. `weight_marks` describe the operands that come from the
+        model's arrays.
+        """
+        layer = self._layer_outputs.get(input_node)
+        if layer is None:
+            return
+        if operation_name in _RESHAPE_OPS:
+            self._layer_outputs[result_node] = layer
+        elif operation_name == "add" and weight_marks and weight_marks[0].is_single_array:
+            # A bias has one entry for each unit of the layer.
+            added_name = weight_marks[0].array_names[0]
+            unit_count = math.prod(self._arrays[layer.weight].shape[axis] for axis in layer.output_axes)
+            if self._arrays[added_name].size == unit_count:
+                self._biases[layer] = added_name
 
     def finish(self, result_marks: Sequence[_Mark]) -> Graph:
         """Return the graph with its outputs, and with the bias of each layer, which was found only after the layer."""

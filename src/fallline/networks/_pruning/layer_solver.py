@@ -65,30 +65,36 @@ class LayerMoments(NamedTuple):
 
 
 def compute_outlier_row_weights(xp: ModuleType, weights: Tensor, sample: CalibrationSample) -> Tensor:
-    """Return a factor for each row of a sample, which scales outliers down to a multiple of the median norm.
+    """Return a factor for each row of a calibration sample, which scales outliers down in a least-squares fit.
 
-    `weights` are the layer's, of shape (groups, outputs, inputs), and `xp` is `torch` or `numpy`. The sample has the
-    layer's `inputs` in the pruned model and a `dense_reference` from the dense one: its inputs, or its residual stream
-    if the pruned model's `residual_stream` is given. The factors have the shape (1, rows, 1).
+    A row has the factor min(1, limit / norm), where the limit is a multiple of the median norm. The norm is measured
+    in the pruned model and in the dense model, and the smallest factor counts.
+
+    **Arguments:**
+    - `xp`: `torch` or `numpy`.
+    - `weights`: the layer's weights, of shape (groups, outputs, inputs).
+    - `sample`: the layer's `inputs` in the pruned model, and a `dense_reference`. The reference is the dense model's
+      residual stream if the sample has a `residual_stream`, and otherwise the dense model's inputs.
+
+    The factors have the shape (1, rows, 1).
     """
-    # An input counts by the norm of its outgoing weights, which estimates the output without computing it.
+    # Weighting each input by the norm of its outgoing weights estimates the norm of the output cheaply.
     squared_column_norms = (weights * weights).sum(1)[..., None]
     squared_norm_sets = [(sample.inputs * sample.inputs) @ squared_column_norms]
     if sample.residual_stream is None:
         squared_norm_sets.append((sample.dense_reference * sample.dense_reference) @ squared_column_norms)
     else:
-        squared_norm_sets += [
-            (rows * rows).sum(-1)[..., None] for rows in (sample.dense_reference, sample.residual_stream)
-        ]
+        for stream in (sample.dense_reference, sample.residual_stream):
+            squared_norm_sets.append((stream * stream).sum(-1)[..., None])
 
-    # A row gets the smallest factor that any of these measures of its size demands.
     factors = np.ones(sample.inputs.shape[1])
     for squared_norms in squared_norm_sets:
-        norms = np.sqrt(without_tensors(squared_norms.sum((0, 2))))
-        if (norms > 0).any():
-            limit = _MAX_RELATIVE_ROW_NORM * np.median(norms[norms > 0])
-            with np.errstate(invalid="ignore"):  # the caller reports rows that are not finite
-                factors = np.minimum(factors, limit / np.maximum(norms, limit))
+        row_norms = np.sqrt(without_tensors(squared_norms.sum((0, 2))))
+        is_nonzero = row_norms > 0
+        if is_nonzero.any():
+            limit = _MAX_RELATIVE_ROW_NORM * np.median(row_norms[is_nonzero])
+            with np.errstate(invalid="ignore"):  # The caller reports rows that are not finite.
+                factors = np.minimum(factors, limit / np.maximum(row_norms, limit))
     return xp.asarray(factors[None, :, None], dtype=weights.dtype, device=weights.device)
 
 
@@ -210,41 +216,43 @@ class LayerProblem:
         self._hessian[:, self._diagonal_indices, self._diagonal_indices] += damping
 
     def prune_weights(self, sparsity: float, *, two_of_four: bool = False) -> Tensor:
-        """Minimize the quadratic over weights with this `sparsity`, by ADMM in the form of Douglas–Rachford splitting.
+        """Minimize the layer's least-squares error over sparse weights, by Douglas–Rachford splitting (ADMM).
 
-        Each step projects the point v to a sparse Z, and moves v by a multiple of W − Z, where W = W₀ + (ρ(2Z − v − W₀)
-        + drift)(H + ρI)⁻¹ is the proximal point of the quadratic at the reflection 2Z − v. W₀ is
-        `_scaled_dense_weights`, the scaled
-        dense weights, and ρ is `_ADMM_PENALTY`. The projection removes more weights in each step, on a cubic schedule.
-        With `two_of_four`, it keeps two of every four consecutive weights.
+        In scaled coordinates, the error is a quadratic in the weights W. It has the Hessian H, and the negative
+        gradient `drift` at the dense weights W₀. With the penalty ρ and the relaxation α, a step from the point v is
 
-        Return the sparse weights in the layer's own scale.
+            Z = the projection of v onto the sparse matrices
+            W = W₀ + (ρ (2Z − v − W₀) + drift) (H + ρI)⁻¹
+            v ← v + α (W − Z)
+
+        The fraction of zeros in Z rises to `sparsity` on a cubic schedule. With `two_of_four`, the projection keeps two
+        of every four consecutive weights.
+
+        Return the sparse weights in the original coordinates.
         """
         scaled_inverse = self._invert_shifted_hessian(_ADMM_PENALTY)
+        scaled_inverse *= _ADMM_PENALTY  # ρ (H + ρI)⁻¹
         offset = self._drift / _ADMM_PENALTY - self._scaled_dense_weights
-        scaled_inverse *= _ADMM_PENALTY
         point = self.xp.asarray(self._scaled_dense_weights, copy=True)
         mask = None
         for step in range(1, _NUM_ADMM_STEPS + 1):
-            # `point` is the sum of the sparse iterate and the scaled multiplier, which have disjoint supports.
             current_sparsity = sparsity * (1 - (1 - step / _NUM_ADMM_STEPS) ** 3)
             mask = self._choose_kept_mask(abs(point), current_sparsity, two_of_four, is_last=step == _NUM_ADMM_STEPS)
             sparse = point * mask
 
-            # Form 2Z − v − W₀ + drift/ρ, and from it the move W − Z. Both are built in place, since new arrays of this
-            # size cost as much as the product.
+            # The arrays are updated in place, since allocating them costs as much as the matrix product.
             right_side = sparse - point
             right_side += sparse
-            right_side += offset
+            right_side += offset  # 2Z − v − W₀ + drift/ρ
             move = right_side @ scaled_inverse
             move += self._scaled_dense_weights
             move -= sparse
-            move *= _OVER_RELAXATION
+            move *= _OVER_RELAXATION  # α (W − Z)
             point += move
             del sparse, right_side, move
         del scaled_inverse, offset
 
-        # Polish the weights on the final mask by conjugate gradients, and undo the scaling.
+        # Refine the weights on the final mask by conjugate gradients, and undo the scaling.
         return self._refine_by_cg(point * mask, mask) / self._input_scales
 
     def choose_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
@@ -309,36 +317,28 @@ class LayerProblem:
         return self.xp.cholesky_inverse(by_columns, out=by_columns).mT
 
     def _choose_kept_mask(self, scores: Tensor, fraction: float, two_of_four: bool, *, is_last: bool) -> Tensor:
-        """Return a mask of the weights to keep: all but the `fraction` with the lowest scores.
+        """Return a mask that removes the `fraction` of the weights with the lowest scores.
 
-        `scores` has the shape (groups, outputs, inputs). The fraction is exact if this `is_last` step of ADMM, and is
-        estimated from a sample before. With `two_of_four`, the two largest of every four consecutive scores always
-        stay, and in the last step no others.
+        **Arguments:**
+        - `scores`: a score for each weight, of shape (groups, outputs, inputs).
+        - `two_of_four`: whether the two largest of every four consecutive scores are always kept.
+        - `is_last`: whether this is the final mask, whose fraction must be exact. Earlier masks are approximate.
         """
         xp = self.xp
+        is_grouped_convolution = len(scores) > 1
         if two_of_four:
             is_top_two = _mark_two_largest(xp, scores)
             if is_last:
                 return is_top_two
             scores = xp.where(is_top_two, math.inf, scores)
-        elif len(scores) > 1:
-            # Scores of a grouped convolution are relative to their group's dense weights: a normalization may follow,
-            # after which the scale of a group means nothing.
+        elif is_grouped_convolution:
+            # A later normalization may cancel the scale of each group, so scores are relative to the group's norm.
             group_norms = xp.sqrt((self._scaled_dense_weights**2).sum((1, 2)))[:, None, None]
             scores = scores / (group_norms + xp.finfo(scores.dtype).tiny)
 
-        flat_scores = scores.reshape(-1)
         if is_last:
-            removed_count = round(fraction * len(flat_scores))
-            mask = np.ones(len(flat_scores), bool)
-            mask[np.argpartition(without_tensors(flat_scores), removed_count - 1)[:removed_count]] = False
-            return xp.asarray(mask, device=scores.device).reshape(scores.shape)
-
-        # Before the last step, a sample of the scores gives the threshold.
-        stride = len(flat_scores) // _QUANTILE_SAMPLE_SIZE + 1
-        while math.gcd(stride, scores.shape[-1]) > 1:  # so that all columns are sampled
-            stride += 1
-        return scores >= float(np.quantile(without_tensors(flat_scores[::stride]), fraction, method="lower"))
+            return _mask_lowest_scores(xp, scores, fraction)
+        return scores >= _estimate_quantile(scores, fraction)
 
     def _refine_by_cg(self, weights: Tensor, mask: Tensor) -> Tensor:
         """Return the weights after a few steps of conjugate gradients on the quadratic, restricted to `mask`.
@@ -378,3 +378,23 @@ def _mark_two_largest(xp: ModuleType, scores: Tensor) -> Tensor:
         wins[first] += is_larger
         wins[second] += ~is_larger
     return (wins >= 2).mT.reshape(scores.shape)
+
+
+def _mask_lowest_scores(xp: ModuleType, scores: Tensor, fraction: float) -> Tensor:
+    """Return a mask that is False for exactly the `fraction` of the entries with the lowest scores."""
+    flat_scores = scores.reshape(-1)
+    removed_count = round(fraction * len(flat_scores))
+    mask = np.ones(len(flat_scores), bool)
+    mask[np.argpartition(without_tensors(flat_scores), removed_count - 1)[:removed_count]] = False
+    return xp.asarray(mask, device=scores.device).reshape(scores.shape)
+
+
+def _estimate_quantile(scores: Tensor, fraction: float) -> float:
+    """Estimate the quantile of the scores at `fraction` from an evenly spaced sample."""
+    flat_scores = scores.reshape(-1)
+
+    # A stride that is coprime to the number of columns visits all columns.
+    stride = len(flat_scores) // _QUANTILE_SAMPLE_SIZE + 1
+    while math.gcd(stride, scores.shape[-1]) > 1:
+        stride += 1
+    return float(np.quantile(without_tensors(flat_scores[::stride]), fraction, method="lower"))

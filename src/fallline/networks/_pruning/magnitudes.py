@@ -127,60 +127,81 @@ def build_full_mask(parameters: PyTree, arrays: Mapping[str, PrunableArray], mas
 def mark_largest(
     scores: list[Float[Array, ...]], num_kept: int | Int[Array, ""], minimum: int | None
 ) -> list[Bool[Array, ...]]:
-    """Return a mask for each array of `scores`, which together mark the `num_kept` entries of largest magnitude.
+    """Return a mask for each array of `scores`, such that the masks mark the `num_kept` entries of largest magnitude.
 
-    An array that would keep fewer than `minimum` entries gets exactly its `minimum` largest, or all if it is smaller,
-    and the other arrays compete for the rest. None sets no minimum.
+    If `minimum` is given, each array keeps at least that many entries, or all entries if it is smaller. The other
+    arrays then compete for the remaining places.
     """
-    scores = [array.astype(jnp.result_type(*scores)) for array in scores]
-    masks = largest_of_all(scores, num_kept)
+    common_scores = [array.astype(jnp.result_type(*scores)) for array in scores]
+    masks = largest_of_all(common_scores, num_kept)
     if minimum is None:
         return masks
-    quotas = [min(minimum, array.size) for array in scores]
+    quotas = [min(minimum, array.size) for array in common_scores]
+    return _enforce_quotas(common_scores, masks, quotas, num_kept)
 
-    def mark_short_arrays(masks: list[Array]) -> list[Array]:
-        """Tell for each array whether its mask keeps fewer entries than its quota."""
+
+def _enforce_quotas(
+    scores: list[Array], masks: list[Array], quotas: list[int], num_kept: int | Int[Array, ""]
+) -> list[Array]:
+    """Repeat the selection of the `num_kept` largest scores until each array keeps at least its quota of entries.
+
+    `masks` is the selection without quotas. An array that is below its quota gets new scores which keep exactly its
+    quota. That takes places from the other arrays, which may then fall below their quotas in turn.
+
+    Return the final masks.
+    """
+
+    def mark_below_quota(masks: list[Array]) -> list[Array]:
         return [jnp.sum(mask) < quota for mask, quota in zip(masks, quotas, strict=True)]
 
-    def reserve(array: Array, quota: int) -> Array:
-        """Return scores by which an array keeps its own largest entries, as many as its quota, and no others."""
-        is_reserved = largest_of_all([array], quota)[0]
-        return jnp.where(is_reserved, jnp.inf, 0.0)
+    def is_any_below_quota(carry: tuple[list[Array], list[Array]]) -> Array:
+        _, masks = carry
+        return jnp.any(jnp.stack(mark_below_quota(masks)))
 
-    def protect_short_arrays(carry: tuple[list[Array], list[Array]]) -> tuple[list[Array], list[Array]]:
-        """Reserve the quota of each array that is short of it, and choose again. Others may then fall short."""
-        scores, masks = carry
-        scores = [
-            jax.lax.cond(is_short, functools.partial(reserve, quota=quota), lambda array: array, array)
-            for array, is_short, quota in zip(scores, mark_short_arrays(masks), quotas, strict=True)
-        ]
-        return scores, largest_of_all(scores, num_kept)
+    def select_again(carry: tuple[list[Array], list[Array]]) -> tuple[list[Array], list[Array]]:
+        old_scores, old_masks = carry
+        new_scores = []
+        for array, is_below, quota in zip(old_scores, mark_below_quota(old_masks), quotas, strict=True):
+            reserve = functools.partial(_reserve_quota, quota=quota)
+            new_scores.append(jax.lax.cond(is_below, reserve, lambda unchanged: unchanged, array))
+        return new_scores, largest_of_all(new_scores, num_kept)
 
-    def has_short_array(carry: tuple[list[Array], list[Array]]) -> Array:
-        """Whether any array keeps less than its quota. The carry of the loop is the pair (scores, masks)."""
-        return jnp.any(jnp.stack(mark_short_arrays(carry[1])))
+    _, final_masks = jax.lax.while_loop(is_any_below_quota, select_again, (scores, masks))
+    return final_masks
 
-    final_carry = jax.lax.while_loop(has_short_array, protect_short_arrays, (scores, masks))
-    return final_carry[1]  # the masks
+
+def _reserve_quota(scores: Array, quota: int) -> Array:
+    """Replace the `quota` scores of largest magnitude by infinity, and all other scores by 0."""
+    (is_reserved,) = largest_of_all([scores], quota)
+    return jnp.where(is_reserved, jnp.inf, 0.0)
 
 
 def _choose_masks(
     model: Model, arrays: Mapping[str, PrunableArray], scoring: Scoring, num_kept: int | Array, minimum: int
 ) -> list[Array]:
-    """Return a mask of the weights with the highest scores for each array, such that `num_kept` are left in all.
+    """Return a mask for each array that keeps the weights with the highest scores, `num_kept` weights in total.
 
-    The weights of all arrays compete with each other, or else each array gets a number of its own.
+    A global method ranks the weights of all arrays together, and leaves each array at least `minimum` weights. The
+    other methods first divide `num_kept` among the arrays, and then rank the weights within each array.
     """
     scores = _compute_scores(model, arrays, scoring)
     if scoring.method in _GLOBAL_RANKING_METHODS:
         return mark_largest(scores, num_kept, minimum or None)
 
+    # The Erdős–Rényi kernel rule gives an array of shape (a, b, …) a density proportional to (a + b + …)/(a b …).
     weights = [array.values for array in arrays.values()]
-    densities = np.ones(len(weights))
-    if scoring.method == "erk":  # in proportion to (a + b + …)/(a b …) for an array of a × b × … weights
+    if scoring.method == "erk":
         densities = np.array([sum(array.shape) / array.size for array in weights])
-    counts = _apportion_kept_weights(densities, np.array([array.size for array in weights]), int(num_kept))
-    return [mark_largest([array], layer_count, None)[0] for array, layer_count in zip(scores, counts, strict=True)]
+    else:
+        densities = np.ones(len(weights))
+    sizes = np.array([array.size for array in weights])
+    kept_counts = _apportion_kept_weights(densities, sizes, int(num_kept))
+
+    masks = []
+    for array_scores, kept_count in zip(scores, kept_counts, strict=True):
+        (mask,) = mark_largest([array_scores], kept_count, None)
+        masks.append(mask)
+    return masks
 
 
 def _compute_scores(model: Model, arrays: Mapping[str, PrunableArray], scoring: Scoring) -> list[Tensor]:

@@ -46,37 +46,41 @@ def run_pruner(
 ) -> StateLoop[State]:
     """Run the pruner's tasks in a loop that shows progress, keeps a time limit and writes checkpoints.
 
-    Return the finished loop. Warnings of an early stop and of too little data are appended to `notes`. A checkpoint is
-    resumed only if the batches, the entries of `checkpoint_identity` and the arguments of the call are the same.
+    A checkpoint is resumed only if it was written for the same `batches` and the same `checkpoint_identity`. Warnings
+    about an early stop or too little data are appended to `notes`.
+
+    Return the finished loop.
     """
     steps = len(pruner.tasks)
-    checkpoint_identity = {"data": [arrays_by_path(batch) for batch in batches], **checkpoint_identity}
+    identity = {"data": [arrays_by_path(batch) for batch in batches], **checkpoint_identity}
     with contextlib.closing(pruner.network):
         loop = run_host_loop(
-            "prune",
-            pruner.init(),
-            pruner.step,
-            steps,
-            get_point=lambda state: state.changed_arrays,
-            identity=checkpoint_identity,
+            "prune", pruner.init(), pruner.step, steps, get_point=lambda state: state.changed_arrays, identity=identity
         )
-
-        # This maps each layer with fewer rows of data than inputs to the pair (rows, inputs).
-        shortages = pruner.find_underdetermined_layers(loop.step)
+        underdetermined_layers = pruner.find_underdetermined_layers(loop.step)
 
     # Return the memory of the freed activations to the operating system.
     trim_heap()
 
     if loop.stop_reason:
         notes.append(f"stopped after {loop.step} of {steps} steps: the later layers are still dense")
-    if shortages:
-        names = sorted(shortages, key=lambda name: shortages[name][0] / shortages[name][1])
-        rows, inputs = shortages[names[0]]
-        notes.append(
-            f"too little data for {join_first_names(names, 2)}: the first has {inputs:,} inputs, but saw only {rows:,} "
-            "tokens, patches or examples. Give more batches that reach this part of the model"
-        )
+    if underdetermined_layers:
+        notes.append(_describe_data_shortage(underdetermined_layers))
     return loop
+
+
+def _describe_data_shortage(shape_by_layer: Mapping[str, tuple[int, int]]) -> str:
+    """Write the warning about layers whose least-squares fit has fewer rows of data than inputs.
+
+    `shape_by_layer` maps the name of each such layer to the pair (rows, inputs). The worst layer is named first.
+    """
+    rows_per_input = {name: rows / inputs for name, (rows, inputs) in shape_by_layer.items()}
+    names = sorted(rows_per_input, key=lambda name: rows_per_input[name])
+    rows, inputs = shape_by_layer[names[0]]
+    return (
+        f"too little data for {join_first_names(names, 2)}: the first has {inputs:,} inputs, but saw only {rows:,} "
+        "tokens, patches or examples. Give more batches that reach this part of the model"
+    )
 
 
 def finish_pruning(
@@ -88,21 +92,23 @@ def finish_pruning(
     distill: bool | int,
     where: Callable[[str], bool] | None,
 ) -> PrunedModel:
-    """Finish a pruning run: distill the `draft` if asked to, judge it on held-out data, warn, and return the result.
+    """Distill a pruned model if requested, evaluate it on held-out data, and return the result with its warnings.
 
-    `network` wraps the `dense` model and its batches, whose numbers are in `calibration_batches` and
-    `held_out_batches`. `distill` is False, True or a number of training steps, and `where` selects the layers, as in
-    `prune`. The distillation changes `draft.model` in place.
+    **Arguments:**
+    - `network`: the wrapper that runs the `dense` model on its batches.
+    - `draft`: the pruned model with its record of the run. The distillation changes `draft.model` in place.
+    - `calibration_batches`, `held_out_batches`: the indices of the batches for training and for evaluation.
+    - `distill`: False, True, or a number of training steps.
+    - `where`: selects the layers to train by their path.
     """
     notes = list(draft.warnings)
     pruned_names = {name for name in draft.pruned_name_by_dense_name.values() if name}
     mask = build_mask(draft.model, pruned_names)
 
+    # `current_stop_reason()` is None unless the run was stopped early, for example by a time limit.
     steps = draft.steps
-
-    # `current_stop_reason()` is the reason for which the run was stopped early, such as a time limit, or None.
     if distill and isinstance(network, TorchNetwork) and not current_stop_reason():
-        # Called for its side effect: if the outputs cannot be compared, the network reads an inner layer instead.
+        # If the outputs of the two models cannot be compared, this call makes `network` read an inner layer instead.
         _judge_model(network, draft.model, held_out_batches[:1])
         steps += distill_model(
             network, draft.model, draft.removed_blocks, mask, calibration_batches, held_out_batches, distill, where
@@ -110,12 +116,11 @@ def finish_pruning(
         if current_stop_reason():
             notes.append("the distillation was stopped early: the model is pruned, but could recover more")
 
-    # The verdict has an `failing_metric`, a figure of quality, if the pruned model looks ruined.
     verdict = _judge_model(network, draft.model, held_out_batches)
-    ending = current_stop_reason() or Ending.CONVERGED
-    if verdict.failing_metric is not None:
+    is_ruined = verdict.failing_metric is not None
+    if is_ruined:
         notes.append(f"the pruned model may be ruined: {verdict.failing_metric}. Prune less, or give more data")
-        ending = current_stop_reason() or Ending.POOR_FIT
+    ending = current_stop_reason() or (Ending.POOR_FIT if is_ruined else Ending.CONVERGED)
     trim_heap()
 
     for note in notes:

@@ -21,9 +21,8 @@ from .torch_network import TorchNetwork
 from .trials import ArchitectureTrials
 from .unit_groups import UnitAxis, UnitGroup
 
-_REFIT_ROWS_PER_INPUT = (
-    4.0  # rows of data for each input of a layer; the distillation makes better use of any further ones
-)
+# A refit uses this many rows of data for each input of a layer. The distillation makes better use of any further rows.
+_REFIT_ROWS_PER_INPUT = 4.0
 _MAX_HELD_OUT_BATCHES = 4  # batches, which suffice to tell a refit that helps from one that harms
 
 
@@ -48,44 +47,43 @@ class ResidualStreamPruner(Pruner):
     def read_samples(
         self, layer: Layer, changed_arrays: ArraysByName, batch: int, first_changeable_node: int
     ) -> Iterator[CalibrationSample]:
-        """Yield the inputs of a layer of the shallow model on one batch, with their targets from the dense model.
+        """Yield the inputs of a layer of the shallow model on one batch, each with a reference from the dense model.
 
-        The shallow model lacks the deleted blocks and has the `changed_arrays` arrays. The target of a layer that adds
-        to a residual stream is the dense model's stream; that of any other layer is the input of its dense counterpart.
-        `first_changeable_node` is the number of the first node in the shallow graph that may still change, so results
-        before it can be cached.
+        The shallow model is the dense model without the deleted blocks. If the layer adds to a residual stream, the
+        reference is the dense model's stream. Otherwise the reference is the input of the corresponding dense layer.
+
+        **Arguments:**
+        - `changed_arrays`: the arrays of the shallow model that have already been refitted.
+        - `batch`: the index of the batch.
+        - `first_changeable_node`: the first node of the shallow graph that may still change. Earlier results are
+          cached.
         """
-        # `_dense_layer_by_layer` maps layers to their dense counterparts. Translate `first_changeable_node` to a node
-        # of the dense graph too.
-        dense_layer = self._dense_layer_by_layer[layer]
-        first_unsettled_layer = self.shallow_network.graph.nodes[first_changeable_node].layer or layer
-        dense_settled = self._dense_network.graph.nodes_by_layer[self._dense_layer_by_layer[first_unsettled_layer]][0]
+        shallow = self.shallow_network
+        dense = self._dense_network
 
-        # A router may pick other tokens in the two models, so the rows of an expert have no counterparts.
-        is_expert = (
-            self.shallow_network.graph.nodes_by_layer[layer][0] in self.shallow_network.graph.row_selection_nodes
-        )
-        if (
-            not is_expert
-            and self.shallow_network.find_residual_path(layer)
-            and self._dense_network.find_residual_path(dense_layer)
-        ):
-            inputs, stream = self.shallow_network.read_inputs_and_residual_stream(
+        # Translate the layer and the first changeable node to the dense model.
+        dense_layer = self._dense_layer_by_layer[layer]
+        first_changeable_layer = shallow.graph.nodes[first_changeable_node].layer or layer
+        first_dense_node = dense.graph.nodes_by_layer[self._dense_layer_by_layer[first_changeable_layer]][0]
+
+        # The two models may route different tokens to an expert, so the rows of an expert have no dense reference.
+        is_expert = shallow.graph.nodes_by_layer[layer][0] in shallow.graph.row_selection_nodes
+        if not is_expert and shallow.find_residual_path(layer) and dense.find_residual_path(dense_layer):
+            inputs, stream = shallow.read_inputs_and_residual_stream(
                 changed_arrays, batch, layer, first_changeable_node
             )
-            _, dense_stream = self._dense_network.read_inputs_and_residual_stream(
-                None, batch, dense_layer, dense_settled
-            )
-            yield CalibrationSample(dense_stream, inputs, stream)
+            _, dense_stream = dense.read_inputs_and_residual_stream(None, batch, dense_layer, first_dense_node)
+            yield CalibrationSample(dense_reference=dense_stream, inputs=inputs, residual_stream=stream)
             return
 
-        # Without a counterpart of the same shape, the inputs are their own target.
-        dense_inputs = (
-            iter(()) if is_expert else self._dense_network.read_layer_inputs(None, batch, dense_layer, dense_settled)
+        # If there are no dense inputs of the same shape, the inputs serve as their own reference.
+        all_dense_inputs = (
+            iter(()) if is_expert else dense.read_layer_inputs(None, batch, dense_layer, first_dense_node)
         )
-        for inputs in self.shallow_network.read_layer_inputs(changed_arrays, batch, layer, first_changeable_node):
-            reference = next(dense_inputs, inputs)
-            yield CalibrationSample(reference if reference.shape == inputs.shape else inputs, inputs)
+        for inputs in shallow.read_layer_inputs(changed_arrays, batch, layer, first_changeable_node):
+            dense_inputs = next(all_dense_inputs, inputs)
+            reference = dense_inputs if dense_inputs.shape == inputs.shape else inputs
+            yield CalibrationSample(dense_reference=reference, inputs=inputs)
 
 
 def plan_refit(
@@ -93,71 +91,81 @@ def plan_refit(
 ) -> ResidualStreamPruner:
     """Delete an architecture's blocks from a copy of the model, and return the pruner that will narrow and refit it.
 
-    `trials` holds the dense network and its stacks of blocks. Only `layers` may change, and `held_out_batches` has the
-    numbers of the batches that validate each refit.
+    Each refitted layer imitates a teacher layer of the dense model. The teacher is usually the same layer. But the last
+    layer before a run of deleted blocks imitates the last layer of that run, to make up for the deletion.
+
+    **Arguments:**
+    - `trials`: holds the dense network and its stacks of blocks.
+    - `layers`: the layers that may change.
+    - `held_out_batches`: the indices of the batches that validate each refit.
     """
     dense = trials.network
     removed = architecture.removed
-
-    # The block before a run of deleted blocks stands in for that run. `bridges` maps its last layer to the run's last
-    # layer, and it inherits arrays such as the run's final normalization.
-    bridges, inherited_arrays = _plan_deleted_block_stand_ins(trials, removed, layers)
+    special_teachers, inherited_arrays = _plan_deleted_block_stand_ins(trials, removed, layers)
     module = dense.copy_sharing_weights(inherited_arrays)
     apply_architecture(module, Architecture(removed=removed), trials.stacks)
     shallow = TorchNetwork(module, dense.runner.batches)
 
-    # The blocks are numbered anew, so the layers have other names in the shallow model.
-    def rename_layer(layer: Layer) -> Layer:
-        bias = layer.bias and path_after_deletion(layer.bias, dense.module, removed)
-        return dataclasses.replace(layer, weight=path_after_deletion(layer.weight, dense.module, removed), bias=bias)
-
-    def rename_group(group: UnitGroup) -> UnitGroup:
-        return dataclasses.replace(
-            group,
-            producers=tuple(map(rename_layer, group.producers)),
-            consumers=tuple(map(rename_layer, group.consumers)),
-            members=tuple(
-                m._replace(array=str(path_after_deletion(m.array, dense.module, removed))) for m in group.members
-            ),
-        )
-
-    # Each refitted layer imitates a teacher in the dense model: the target of its bridge, or else itself.
-    tasks = _list_tasks(trials, architecture, layers, bridges)
+    tasks = _list_tasks(trials, architecture, layers, special_teachers)
     refitted_layers = [layer for task in tasks for layer in task.group.consumers]
+
+    # The deletion renumbers the blocks, so the layers have new names in the shallow model.
+    teachers = {_rename_layer(layer, dense, removed): special_teachers.get(layer, layer) for layer in refitted_layers}
     return ResidualStreamPruner(
         shallow,
         dense,
-        teachers={rename_layer(layer): bridges.get(layer, layer) for layer in refitted_layers},
+        teachers=teachers,
         calibration=trials.choose_batches(refitted_layers, _REFIT_ROWS_PER_INPUT),
         held_out_batches=held_out_batches[:_MAX_HELD_OUT_BATCHES],
-        tasks=[task._replace(group=rename_group(task.group)) for task in tasks],
+        tasks=[task._replace(group=_rename_group(task.group, dense, removed)) for task in tasks],
     )
+
+
+def _rename_layer(layer: Layer, dense: TorchNetwork, removed_blocks: Sequence[str]) -> Layer:
+    """Return a layer of the dense network with the array names that it has after `removed_blocks` are deleted."""
+    bias = layer.bias and path_after_deletion(layer.bias, dense.module, removed_blocks)
+    return dataclasses.replace(layer, weight=path_after_deletion(layer.weight, dense.module, removed_blocks), bias=bias)
+
+
+def _rename_group(group: UnitGroup, dense: TorchNetwork, removed_blocks: Sequence[str]) -> UnitGroup:
+    """Return a group of the dense network with the array names that it has after `removed_blocks` are deleted."""
+    producers = tuple(_rename_layer(layer, dense, removed_blocks) for layer in group.producers)
+    consumers = tuple(_rename_layer(layer, dense, removed_blocks) for layer in group.consumers)
+    members = []
+    for member in group.members:
+        new_name = path_after_deletion(member.array, dense.module, removed_blocks)
+        members.append(member._replace(array=str(new_name)))
+    return dataclasses.replace(group, producers=producers, consumers=consumers, members=tuple(members))
 
 
 def _plan_deleted_block_stand_ins(
     trials: ArchitectureTrials, removed_blocks: Sequence[str], layers: list[Layer]
 ) -> tuple[dict[Layer, Layer], dict[str, Tensor]]:
-    """Let the block before each run of `removed_blocks` blocks stand in for that run.
+    """Plan how the surviving block before each run of deleted blocks makes up for that run.
 
-    Return two dictionaries. The first maps the last layer of each such block to the last layer of the run: it will be
-    refitted to reproduce the dense residual stream after that layer. The second has the arrays that the block inherits
-    from the end of the run, such as a final normalization, by their names in the block. Only `layers` may be refitted.
+    For example, suppose that blocks 3 and 4 are deleted. The last layer of block 2 is then refitted to reproduce the
+    dense model's residual stream after block 4. Only `layers` may be refitted.
+
+    Return two dictionaries:
+    - The teachers map the last layer of each such survivor to the last layer of the deleted run.
+    - The inherited arrays are copied from the end of the run, such as a final normalization. They are keyed by their
+      names in the survivor.
     """
     dense = trials.network
-    bridges = {}
+    teachers = {}
     inherited_arrays = {}
     for stack in trials.stacks:
         for survivor, last_removed in map_to_last_replaced_block(stack.blocks, removed_blocks).items():
-            if survivor == last_removed:  # no gap follows this block
+            if survivor == last_removed:  # No deleted block follows this survivor.
                 continue
 
-            # A block's last layer is None here unless its output is added to the residual stream.
+            # These layers are None if the block's last layer does not add to the residual stream.
             survivor_layer = _find_last_residual_layer(dense, survivor)
-            target_layer = _find_last_residual_layer(dense, last_removed)
-            if survivor_layer in layers and target_layer is not None:
-                bridges[survivor_layer] = target_layer
+            teacher_layer = _find_last_residual_layer(dense, last_removed)
+            if survivor_layer in layers and teacher_layer is not None:
+                teachers[survivor_layer] = teacher_layer
                 inherited_arrays |= _borrow_final_arrays(dense, survivor, survivor_layer, last_removed)
-    return bridges, inherited_arrays
+    return teachers, inherited_arrays
 
 
 def _list_tasks(
@@ -190,8 +198,8 @@ def _list_tasks(
     for layer in layers:
         has_error = layer in bridges or graph.nodes_by_layer[layer][0] > first_change
         if has_error and layer not in narrowed_layers and dense.find_residual_path(layer):
-            input_count = dense.arrays[layer.weight].shape[layer.inputs[0]]
-            all_inputs = UnitAxis(layer.weight, layer.inputs[0], np.arange(input_count)[None])
+            input_count = dense.arrays[layer.weight].shape[layer.input_axes[0]]
+            all_inputs = UnitAxis(layer.weight, layer.input_axes[0], np.arange(input_count)[None])
             group = UnitGroup(
                 num_units=1, producers=(), consumers=(layer,), members=(all_inputs,), has_activation=False
             )

@@ -93,14 +93,14 @@ def _copy_derived_attributes(meta_model: Model, model: Model) -> None:
 
 
 def _copy_scalars(source: object, target: object, *, only_sizes: bool) -> None:
-    """Copy the public attributes that are scalars or sequences of scalars; of scalars `only_sizes` copies integers."""
+    """Overwrite the public attributes of `target` with the scalars and sequences of scalars that `source` has.
+
+    With `only_sizes`, a single scalar is copied only if it is an integer. `_MODE_ATTRIBUTES` are never copied.
+    """
     for name, value in vars(source).items():
+        if name.startswith("_") or name in _MODE_ATTRIBUTES or name not in vars(target):
+            continue
         is_sequence = type(value) in (list, tuple) and all(type(item) in _SCALAR_TYPES for item in value)
         is_scalar = type(value) is int or (type(value) in _SCALAR_TYPES and not only_sizes)
-        if (
-            (is_scalar or is_sequence)
-            and name in vars(target)
-            and name not in _MODE_ATTRIBUTES
-            and not name.startswith("_")
-        ):
+        if is_scalar or is_sequence:
             vars(target)[name] = value

@@ -150,17 +150,25 @@ class _BlockDeletionPlan:
             self.block_time_fraction = _speedup_to_time_saved(speedup) / len(blocks)
 
     def delete_next_block(self) -> _MeasurementGenerator[None]:
-        """Delete the least harmful block next, of those that looked best at their last measurement."""
-        candidates = sorted(self._error_increments, key=self._error_increments.__getitem__)[:_NUM_REMEASURED_BLOCKS]
+        """Append the block whose deletion adds the least output error to the greedy order of deletions.
+
+        Each earlier deletion changes the errors of the remaining blocks. To save time, only the few blocks with the
+        lowest known errors are measured again. This generator yields those measurements.
+        """
+        increments = self._error_increments
+        candidates = sorted(increments, key=lambda block: increments[block])[:_NUM_REMEASURED_BLOCKS]
         if self.deletion_order:
             for block in candidates:
                 yield from self._measure_error_increment(block)
 
-        working = [block for block in candidates if block in self._error_increments]
-        if working:
-            block = min(working, key=self._error_increments.__getitem__)
-            self.deletion_order.append(block)
-            self.output_errors.append(self.output_errors[-1] + max(self._error_increments.pop(block), 0.0))
+        # A measurement drops a block from `increments` if the model fails without that block.
+        deletable = [block for block in candidates if block in increments]
+        if not deletable:
+            return
+        best_block = min(deletable, key=lambda block: increments[block])
+        self.deletion_order.append(best_block)
+        added_error = max(increments.pop(best_block), 0.0)
+        self.output_errors.append(self.output_errors[-1] + added_error)
 
     def _measure_error_increment(self, block: str) -> _MeasurementGenerator[None]:
         """Measure what deleting a block adds to the harm. A block without which the model fails is no candidate."""
@@ -175,46 +183,49 @@ class _BlockDeletionPlan:
 def _generate_search_measurements(
     trials: ArchitectureTrials, target_speedup: float
 ) -> _MeasurementGenerator[Architecture]:
-    """Find the least harmful architecture with the `target_speedup` speed-up, or else the fastest one.
+    """Search for the architecture with the least output error that reaches `target_speedup`, or else the fastest one.
 
-    Each width and each stack of blocks is measured alone for its harm (the error of the outputs) and the time that it
-    saves. The best combination is predicted from that and timed, and the prediction is corrected until the speed-up is
-    just above the target. This generator yields each measurement as a function, and is sent its result.
+    First, each layer width and each stack of blocks is shrunk alone, to measure the error and the saved time. These
+    measurements predict the best combination within a time limit. That combination is timed, and the limit is corrected
+    until the speed-up is just above the target.
+
+    This generator yields each measurement as a function, and is sent the result.
     """
     width_curves = []
     for width in trials.widths:
-        width_curves.append((yield from _measure_width_tradeoff(trials, width)))
-    deletions = [_BlockDeletionPlan(trials, stack) for stack in trials.stacks]
-    for stack in deletions:
-        yield from stack.measure_single_deletions()
+        curve = yield from _measure_width_tradeoff(trials, width)
+        width_curves.append(curve)
+    deletion_plans = [_BlockDeletionPlan(trials, stack) for stack in trials.stacks]
+    for plan in deletion_plans:
+        yield from plan.measure_single_deletions()
 
     # `overlap[w, s]` is the fraction of the work of width w that lies in one block of stack s.
     overlap = np.array(
         [[_compute_overlap_fraction(trials, width, stack) for stack in trials.stacks] for width in trials.widths]
     )
 
-    # Times are fractions of the dense model's. The aim lies a little above the target, since timings scatter.
+    # Times are fractions of the dense model's time. The search aims a little beyond the target, since timings scatter.
     aimed_time = 1 / (_AIMED_SPEED_MARGIN * target_speedup)
     time_limit = aimed_time
     attempts: list[_Attempt] = []
-    time_errors = []
+    time_misses = []  # the measured time minus the predicted time, for each attempt
     while not _is_search_finished(attempts, target_speedup):
-        # A level says how far one width or stack shrinks.
-        levels, forecast = yield from _plan_architecture(width_curves, deletions, overlap, time_limit)
-        architecture = _levels_to_architecture(trials, deletions, levels)
-        predicted_harm, predicted_time = map(float, forecast.predict_error_and_time(levels))
+        # Each level says how far one width or one stack shrinks.
+        levels, tradeoff_model = yield from _plan_architecture(width_curves, deletion_plans, overlap, time_limit)
+        architecture = _levels_to_architecture(trials, deletion_plans, levels)
+        predicted_error, predicted_time = map(float, tradeoff_model.predict_error_and_time(levels))
 
         # An architecture that was timed before is not timed again.
         speedup = next((attempt.speedup for attempt in attempts if attempt.architecture == architecture), None)
         if speedup is None:
             speedup = yield functools.partial(trials.measure_speedup, architecture)
-        if math.isnan(speedup):  # the architecture does not work
+        if math.isnan(speedup):  # The architecture does not run.
             break
-        attempts.append(_Attempt(architecture, predicted_harm, speedup))
+        attempts.append(_Attempt(architecture, predicted_error, speedup))
 
-        # The prediction is off by about the same time for similar architectures. The mean of two evens out the noise.
-        time_errors.append(1 / speedup - predicted_time)
-        time_limit = aimed_time - float(np.mean(time_errors[-2:]))
+        # Similar architectures miss their predicted time by similar amounts. Averaging two misses reduces the noise.
+        time_misses.append(1 / speedup - predicted_time)
+        time_limit = aimed_time - float(np.mean(time_misses[-2:]))
     return _choose_attempt(attempts, target_speedup)
 
 
@@ -256,30 +267,35 @@ def _plan_architecture(
 
 
 def _measure_width_tradeoff(trials: ArchitectureTrials, width: PrunableWidth) -> _MeasurementGenerator[TradeoffCurve]:
-    """Return the harm (the error of the outputs) and the saved time for each number of units that a width can have.
+    """Estimate the output error and the saved time for each number of units to which a width can shrink.
 
-    The harm is measured at a few numbers and the time at the smallest of them; the rest is interpolated. The curve
-    starts at the dense model and ends at the smallest number that worked. This generator yields each measurement as a
-    function, and is sent its result.
+    The error is measured at a few unit counts, and the time only at the smallest count that works. All other values are
+    interpolated. This generator yields each measurement as a function, and is sent the result.
+
+    Return a curve that runs from the dense model to the smallest count that works.
     """
-    # `width.counts` falls from the dense number of units. The harm is forced to rise as units are removed.
-    measured_counts = [width.counts[0]]
-    harms = [0.0]
+    dense_count = width.counts[0]
+    measured_counts = [dense_count]
+    errors = [0.0]
     for count in list_trial_unit_counts(width):
-        harm = yield functools.partial(trials.measure_output_error, Architecture({width: count}))
-        if math.isfinite(harm):
+        error = yield functools.partial(trials.measure_output_error, Architecture({width: count}))
+        if math.isfinite(error):
             measured_counts.append(count)
-            harms.append(max(harm, harms[-1]))
+            errors.append(max(error, errors[-1]))  # The error must not fall as units are removed.
 
-    # No narrower model works, so the curve has the dense model alone.
+    # If no narrower model works, the curve consists of the dense model alone.
     if len(measured_counts) == 1:
-        return TradeoffCurve(np.zeros(1), np.zeros(1))
-    speedup = yield functools.partial(trials.measure_speedup, Architecture({width: measured_counts[-1]}), is_rough=True)
+        return TradeoffCurve(output_error=np.zeros(1), time_saved=np.zeros(1))
+    min_count = measured_counts[-1]
+    speedup = yield functools.partial(trials.measure_speedup, Architecture({width: min_count}), is_rough=True)
 
-    # A harm is a squared error, so its root is the smoother function. The time is linear in the count.
-    removed_units = measured_counts[0] - np.array([count for count in width.counts if count >= measured_counts[-1]])
-    harm_curve = np.interp(removed_units, measured_counts[0] - np.array(measured_counts), np.sqrt(harms)) ** 2
-    return TradeoffCurve(harm_curve, _speedup_to_time_saved(speedup) * removed_units / removed_units[-1])
+    # The errors are squared errors, so their roots interpolate better. The saved time is linear in the removed units.
+    removed_units = dense_count - np.array([count for count in width.counts if count >= min_count])
+    measured_removed_units = dense_count - np.array(measured_counts)
+    return TradeoffCurve(
+        output_error=np.interp(removed_units, measured_removed_units, np.sqrt(errors)) ** 2,
+        time_saved=_speedup_to_time_saved(speedup) * removed_units / removed_units[-1],
+    )
 
 
 def _speedup_to_time_saved(speedup: float) -> float:

@@ -94,24 +94,29 @@ def count_entries(network: Network, names: Sequence[str]) -> int:
 
 
 def _find_lookup_tables(network: Network) -> set[str]:
-    """Return the names of the parameters that are tables of positions, tokens or biases, and not a layer's weights.
+    """Return the names of the parameters that are lookup tables, such as position embeddings, rather than weights.
 
-    A table is indexed by the data, is combined with them elementwise, or is itself the input of a layer.
+    A table is recognized by its use. It is indexed by the data, is combined with the data elementwise, or is itself the
+    input of a layer.
     """
     graph = network.graph
-    arrays_of_constant_node: dict[
-        int, set[str]
-    ] = {}  # the nodes that do not depend on the data, each with the arrays behind it
+
+    # A constant node does not depend on the data. This maps each constant node to the arrays from which it is computed.
+    arrays_of_constant_node: dict[int, set[str]] = {}
     tables = set()
     for number, node in enumerate(graph.nodes):
         if node.layer:
-            # A layer's first input is its operand.
-            tables.update(arrays_of_constant_node.get(node.inputs[0], ()))
+            layer_input = node.inputs[0]
+            tables.update(arrays_of_constant_node.get(layer_input, ()))
             continue
 
-        # Collect the arrays that the node uses directly, or through operands that do not depend on the data.
-        arrays = set(node.array_names).union(*(arrays_of_constant_node.get(operand, ()) for operand in node.inputs))
-        if node.operation != "input" and all(operand in arrays_of_constant_node for operand in node.inputs):
+        # Collect the arrays that the node uses directly or through constant operands.
+        arrays = set(node.array_names)
+        for operand in node.inputs:
+            arrays.update(arrays_of_constant_node.get(operand, ()))
+
+        is_constant = node.operation != "input" and all(operand in arrays_of_constant_node for operand in node.inputs)
+        if is_constant:
             arrays_of_constant_node[number] = arrays
         elif node.operation in _TABLE_OPS:
             tables.update(arrays)

@@ -79,35 +79,36 @@ def _build_and_refit(
     held_out_batches: range,
     notes: list[str],
 ) -> UndistilledModel:
-    """Delete an architecture's blocks, remove its units and heads, and refit the `layers` on the calibration data.
+    """Build the model with the given smaller architecture, and refit its `layers` on the calibration data.
 
-    Return the model before distillation, with a map from the dense names of the weights to their new ones.
-    `held_out_batches` has the numbers of the batches that validate each refit. Warnings are appended to `notes`.
+    `held_out_batches` has the indices of the batches that validate each refit. Warnings are appended to `notes`.
+
+    Return the refitted model, together with a map from the dense names of the weights to their new names.
     """
-    # `pruner.shallow_network` is the network without the deleted blocks. The loop sets the outgoing weights of removed
-    # units to 0, and collects the new arrays in `loop.state.changed_arrays`.
+    # The plan deletes the blocks. The loop then refits the layers, and sets the outgoing weights of pruned units to 0.
     pruner = plan_refit(trials, architecture, layers, held_out_batches)
     with contextlib.closing(trials.network):
-        loop = run_pruner(pruner, [], {}, notes)
+        loop = run_pruner(pruner, batches=[], checkpoint_identity={}, notes=notes)
+    shallow_network = pruner.shallow_network
+    refitted_arrays = loop.state.changed_arrays
 
-    # After an early stop the layers would have different widths, which no configuration could describe. The removed
+    # After an early stop, the layers would have different widths, which no configuration can describe. The pruned
     # units then stay in the model as zeros.
     if loop.stop_reason:
-        model = pruner.shallow_network.build_model(loop.state.changed_arrays)
+        model = shallow_network.build_model(refitted_arrays)
     else:
         kept_units = dict(zip(pruner.groups, loop.state.kept, strict=True))
         narrowed = {group: units for group, units in kept_units.items() if units.shape[-1] < group.num_units}
-        model = pruner.shallow_network.build_model(
-            remove_units(pruner.shallow_network, loop.state.changed_arrays, narrowed)
-        )
+        model = shallow_network.build_model(remove_units(shallow_network, refitted_arrays, narrowed))
 
         # The blocks are already gone, so this only writes the new widths into the configuration.
-        apply_architecture(model, Architecture(architecture.counts), trials.stacks)
+        apply_architecture(model, Architecture(counts=architecture.counts), trials.stacks)
 
+    dense_module = trials.network.module
     new_names = {
-        layer.weight: path_after_deletion(layer.weight, trials.network.module, architecture.removed) for layer in layers
+        layer.weight: path_after_deletion(layer.weight, dense_module, architecture.removed) for layer in layers
     }
-    return UndistilledModel(model, new_names, loop.step, notes, architecture.removed)
+    return UndistilledModel(model, new_names, steps=loop.step, warnings=notes, removed_blocks=architecture.removed)
 
 
 def _add_measured_speedup(result: PrunedModel, trials: ArchitectureTrials, target_speedup: float) -> PrunedModel:

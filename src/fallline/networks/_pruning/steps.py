@@ -71,18 +71,25 @@ class Pruner:
         return State(arrays, [np.zeros(0, int) for _ in self.tasks])
 
     def step(self, state: State, number: int) -> State:
-        """Do the task with this number, counted from 1."""
+        """Run the pruning task with this number, counted from 1, and return the state with the new arrays.
+
+        A task makes weights sparse or removes hidden units. The experts of a mixture of experts are pruned one at a
+        time, and an ordinary layer counts as a single expert.
+        """
         task = self.tasks[number - 1]
-        changed = state.changed_arrays
-        kept = list(state.kept)
+        changed_arrays = state.changed_arrays  # Both pruning methods store their results in this dictionary.
+        kept_units_by_task = list(state.kept)
         if isinstance(task, WeightTask):
-            for layers in zip(*(layer.split_experts() for layer in task.layers), strict=True):
-                self._prune_weights(task._replace(layers=layers), changed)
+            experts_by_layer = [layer.split_experts() for layer in task.layers]
+            for layers_of_expert in zip(*experts_by_layer, strict=True):
+                self._prune_weights(task._replace(layers=layers_of_expert), changed_arrays)
         else:
-            experts = [self._prune_units(task._replace(group=group), changed) for group in task.group.split_experts()]
-            kept[number - 1] = np.stack(experts) if task.group.num_experts else experts[0]
+            units_by_expert = []
+            for expert_group in task.group.split_experts():
+                units_by_expert.append(self._prune_units(task._replace(group=expert_group), changed_arrays))
+            kept_units_by_task[number - 1] = np.stack(units_by_expert) if task.group.num_experts else units_by_expert[0]
         trim_heap()
-        return State(state.arrays | changed, kept)
+        return State(arrays=state.arrays | changed_arrays, kept=kept_units_by_task)
 
     def find_underdetermined_layers(self, steps: int) -> dict[str, tuple[int, int]]:
         """Find the layers that had fewer rows of data than they have inputs, among those of the first `steps` tasks.
@@ -119,23 +126,31 @@ class Pruner:
     def measure_input_moments(
         self, layers: Sequence[Layer], changed_arrays: ArraysByName, first_changeable_layer: Layer
     ) -> tuple[Tensor, LayerMoments]:
-        """Measure the moments of the input that these layers share. Return their stacked matrices, and the moments.
+        """Measure the first and second moments of the input that these layers share, on the calibration batches.
 
-        The model has the `changed_arrays` arrays, and its layers before `first_changeable_layer` will not change any
-        more.
+        **Arguments:**
+        - `changed_arrays`: the arrays that have already been pruned, which replace the model's dense arrays.
+        - `first_changeable_layer`: the first layer that may still change. Earlier activations are cached.
+
+        Return the weight matrices of the layers, stacked along the output axis, and the moments.
         """
         xp = self.network.xp
-        weights = xp.concatenate([layer.weight_matrices(xp, self.network.arrays[layer.weight]) for layer in layers], 1)
+        matrices = [layer.weight_matrices(xp, self.network.arrays[layer.weight]) for layer in layers]
+        weights = xp.concatenate(matrices, 1)
+
+        # All layers have the same input, so it is read at the first layer.
+        layer = layers[0]
         samples = self._collect_samples(
-            layers[0], changed_arrays, self.calibration_batches, first_changeable_layer, weights
+            layer, changed_arrays, self.calibration_batches, first_changeable_layer, weights
         )
-        moments = measure_moments(xp, weights, samples, center=layers[0].bias is not None)
+        moments = measure_moments(xp, weights, samples, center=layer.bias is not None)
         if not math.isfinite(float(moments.gram.sum() + moments.drift.sum())):
-            got = f"batches for which the inputs of {layers[0].weight} are not finite"
-            raise InputError(
-                "data", got, expected="finite inputs that take the same path through the model, without overflow"
-            )
-        self._row_counts[layers[0], layers[0].expert] = moments.rows
+            got = f"batches for which the inputs of {layer.weight} are not finite"
+            expected = "finite inputs that take the same path through the model, without overflow"
+            raise InputError("data", got, expected)
+
+        # The row count is kept for the warning about too little data.
+        self._row_counts[layer, layer.expert] = moments.rows
         trim_heap()
         return weights, moments
 
@@ -200,8 +215,8 @@ class Pruner:
         """Choose the units that a group keeps, refit the layers that read them, and return the kept units.
 
         The refitted arrays are stored in `changed_arrays`, at their dense size and with zeros for the removed units.
-        `task.units` may prescribe the units; otherwise the `task.kept` units that the last reading layer needs most are
-        chosen.
+        If `task.units` is given, these units are kept. Otherwise it keeps the `task.kept` units that matter most
+        to the last layer that reads them.
         """
         xp = self.network.xp
         consumers = list(task.group.consumers)

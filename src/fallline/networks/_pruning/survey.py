@@ -124,18 +124,20 @@ def _add_trial_refits(
 
 
 def _rank_heads(attentions: dict[UnitGroup, _ConsumerStatistics]) -> dict[UnitGroup, np.ndarray]:
-    """Order the heads of each attention by their saliency, the most needed first.
+    """Order the heads of each attention by their saliency, with the most important head first.
 
-    Attentions that share a table, as those of T5 share a position bias, must keep the same heads and get one order.
+    `attentions` maps each attention to the statistics of its output projection. Attentions that share an array, such as
+    the position bias of T5, must keep the same heads. They are ranked by the sum of their normalized saliencies.
     """
-    fractions = {}
-    for group, output in attentions.items():
-        saliency = output.problem.measure_saliency(output.columns_by_unit)
-        fractions[group] = saliency / (saliency.sum() or 1.0)
+    normalized_saliencies = {}
+    for attention, statistics in attentions.items():
+        saliency = statistics.problem.measure_saliency(statistics.columns_by_unit)
+        normalized_saliencies[attention] = saliency / (saliency.sum() or 1.0)
 
+    array_names = {attention: {member.array for member in attention.members} for attention in attentions}
     rankings = {}
-    for group in attentions:
-        arrays = {member.array for member in group.members}
-        tied = [other for other in attentions if arrays.intersection(member.array for member in other.members)]
-        rankings[group] = np.argsort(-np.sum([fractions[other] for other in tied], axis=0), kind="stable")
+    for attention in attentions:
+        tied = [other for other in attentions if array_names[attention] & array_names[other]]
+        total_saliency = np.sum([normalized_saliencies[other] for other in tied], axis=0)
+        rankings[attention] = np.argsort(-total_saliency, kind="stable")
     return rankings

@@ -20,30 +20,30 @@ _MAX_ROUNDS = 10
 
 
 def measure_speedup(runner: BatchRunner, dense: Model, pruned: Model, batches: Sequence[int], min_rounds: int) -> float:
-    """Return the time of the dense model over that of the pruned one, summed over the batches with these numbers.
+    """Return the running time of the dense model divided by that of the pruned model, on the given batches.
 
-    The models take turns for at least so many `min_rounds`, and fast ones for more. For each model and batch the least
-    time counts, since other work on the machine can only add to it.
+    The models take turns for at least `min_rounds` rounds, and fast models get more rounds. For each model and batch,
+    the shortest time counts, since other work on the machine can only add to a time.
     """
     torch = import_torch()
     device = next(dense.parameters()).device
 
-    # With a single thread, its CPU time leaves out the moments in which another process has its core.
+    # With a single thread, the thread's CPU time excludes the moments in which another process uses the core.
     is_one_thread = device.type == "cpu" and torch.get_num_threads() == 1
     clock = time.thread_time if is_one_thread else time.perf_counter
 
     best_seconds = np.full((2, len(batches)), np.inf)
+    min_duration = min_rounds * _MIN_SECONDS_PER_ROUND
     start = clock()
     with torch.no_grad(), preserving_random_state(0):
         for finished_rounds in range(1, max(min_rounds, _MAX_ROUNDS) + 1):
             for batch_index, batch in enumerate(batches):
                 for model_index, model in enumerate((dense, pruned)):
-                    best_seconds[model_index, batch_index] = min(
-                        best_seconds[model_index, batch_index], _time_forward_pass(runner, model, batch, clock)
-                    )
-            if finished_rounds >= min_rounds and clock() - start >= min_rounds * _MIN_SECONDS_PER_ROUND:
+                    seconds = _time_forward_pass(runner, model, batch, clock)
+                    best_seconds[model_index, batch_index] = min(best_seconds[model_index, batch_index], seconds)
+            if finished_rounds >= min_rounds and clock() - start >= min_duration:
                 break
-    dense_seconds, pruned_seconds = best_seconds.sum(1)
+    dense_seconds, pruned_seconds = best_seconds.sum(axis=1)
     return float(dense_seconds / pruned_seconds)
 
 

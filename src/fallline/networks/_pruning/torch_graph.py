@@ -103,36 +103,38 @@ class TorchGraph(Graph):
         return {call.name: bool(call.result_nodes & needed) for call in skipped}
 
     def find_residual_path(self, layer: Layer) -> list[int]:
-        """Return the nodes that carry a dense layer's output unchanged to a residual sum, including that sum.
+        """Return the graph nodes that carry a dense layer's output unchanged to a residual sum.
 
-        A residual sum adds the output to a value from which the layer's input was computed. The list has numbers of
-        nodes, without the layer's own. It is empty if there is no such sum, and for a layer that runs several times, is
-        a convolution or a stack of experts, or lies inside PyTorch's fused attention.
+        A residual sum has the form x + layer(g(x)). The returned indices exclude the layer's node and include the sum.
+
+        The list is empty if there is no such sum. It is also empty for a layer that runs several times, is a
+        convolution, is a stack of experts, or lies inside PyTorch's fused attention.
         """
-        layer_nodes = self.nodes_by_layer[layer]
+        layer_node, *later_uses = self.nodes_by_layer[layer]
         is_plain_dense_layer = len(layer.input_axes) == 1 and not layer.experts
-        if (
-            len(layer_nodes) > 1
-            or not is_plain_dense_layer
-            or self.nodes[layer_nodes[0]].operation == ATTENTION_FUNCTION_NAME
-        ):
+        is_in_fused_attention = self.nodes[layer_node].operation == ATTENTION_FUNCTION_NAME
+        if later_uses or not is_plain_dense_layer or is_in_fused_attention:
             return []
 
-        # Follow the output through sums and `_VALUE_PRESERVING_OPS` operations, such as dropout and reshapes, that keep
-        # its last axis.
-        input_ancestors = self.find_ancestors(self.nodes[layer_nodes[0]].inputs[:1])
-        path = [layer_nodes[0]]
-        for number in range(layer_nodes[0] + 1, len(self.nodes)):
+        # Follow the output through sums, dropout and reshapes, as long as they keep the length of its last axis.
+        input_ancestors = self.find_ancestors(self.nodes[layer_node].inputs[:1])
+        path: list[int] = []
+        current_node = layer_node
+        for number in range(layer_node + 1, len(self.nodes)):
             node = self.nodes[number]
-            if path[-1] not in node.inputs:
+            if current_node not in node.inputs:
                 continue
             is_sum = node.operation in ("add", "iadd", "radd")
-            keeps_width = self.shapes.get(number, ())[-1:] == self.shapes[layer_nodes[0]][-1:]
-            if not keeps_width or not (is_sum or node.operation in _VALUE_PRESERVING_OPS):
+            passes_output_on = is_sum or node.operation in _VALUE_PRESERVING_OPS
+            keeps_width = self.shapes.get(number, ())[-1:] == self.shapes[layer_node][-1:]
+            if not (passes_output_on and keeps_width):
                 return []
             path.append(number)
+            current_node = number
+
+            # The sum is residual if one of its terms is an ancestor of the layer's input.
             if is_sum and input_ancestors.intersection(node.inputs):
-                return path[1:]
+                return path
         return []
 
     def _select_skippable(self) -> list[SubmoduleCall]:
@@ -155,99 +157,127 @@ class TorchGraph(Graph):
         self.submodule_calls.append(SubmoduleCall(name, nodes, frozenset(self._find_producer_nodes(result))))
 
     def _record_operation(self, function: Callable, args: tuple, kwargs: dict) -> object:
-        """Call a function of PyTorch, add its nodes to the graph, and return its result.
+        """Call a PyTorch function, add its nodes to the graph, and return its result.
 
-        A product with weights becomes the node of a layer, any other operation that yields tensors a plain node, and a
-        conversion of a tensor to a Python value a "branch". `_register_producer` records a node as the producer of
-        tensors, by which later operations find their inputs.
+        A product with weights becomes a layer node, and any other operation that yields tensors becomes a plain node. A
+        conversion of a tensor to a Python value becomes a "branch" node. Each node is registered as the producer of its
+        tensors, so that later operations can find their input nodes.
         """
         operation = getattr(function, "__name__", "")
-        products = find_layer_calls(function, args, kwargs, self._parameter_names, with_experts=True)
+        layer_calls = find_layer_calls(function, args, kwargs, self._parameter_names, with_experts=True)
 
-        # Look up the operands' nodes before the call, which may overwrite them. `index_nodes` are the integers and
-        # masks among them that depend on a layer; they reveal routers and selections of rows.
+        # Look up the nodes of the operands before the call, which may overwrite the operands.
         operands = _list_tensors((args, kwargs))
         input_nodes = self._find_producer_nodes(operands)
-        index_nodes = self._find_index_operands(operands)
+        index_operands = self._find_index_operands(operands)
 
         result = function(*args, **kwargs)
         written = args[0] if operation == "__setitem__" else result  # the tensors that have new values
-        if products:
-            self._register_producer(result, self._add_layers(operation, products, input_nodes))
+        if layer_calls:
+            layer_node = self._add_layers(operation, layer_calls, input_nodes)
+            self._register_producer(result, layer_node)
         elif _list_tensors(written):
             array_names = [self._array_names[id(operand)] for operand in operands if id(operand) in self._array_names]
-            node_number = self._register_producer(
-                written, self.add_node(operation.strip("_"), input_nodes, array_names)
-            )
-            self._update_routers_and_selections(node_number, index_nodes)
+            node = self.add_node(operation.strip("_"), input_nodes, array_names)
+            self._register_producer(written, node)
+            self._update_routers_and_selections(node, index_operands)
 
+            # Writing to a view in place also changes the tensor that the view is based on.
             is_in_place = operation.endswith("_") and args and written is args[0] and is_tensor(written)
-            if is_in_place and written._base is not None:  # writing to a view changes its base too
-                self._register_producer(
-                    written._base, self.add_node("copy", [node_number, *self._find_producer_nodes(written._base)])
-                )
+            if is_in_place and written._base is not None:
+                base_node = self.add_node("copy", [node, *self._find_producer_nodes(written._base)])
+                self._register_producer(written._base, base_node)
         elif operation in _TENSOR_TO_PYTHON_OPS:
             self.add_node("branch", input_nodes)
         return result
 
     def _add_layers(self, operation: str, products: Sequence[LayerCall], inputs: list[int]) -> int:
-        """Add a node for each layer of one call, whose first input is the layer's operand. Return the last node."""
-        numbers = []
+        """Add a graph node for each layer in one PyTorch call, and return the index of the last node.
+
+        One call can contain several layers, as a fused attention does. The first input of each new node is the node of
+        the data that the layer multiplies.
+
+        **Arguments:**
+        - `products`: the multiplications with weights in the call, one for each layer.
+        - `inputs`: the nodes of all arguments of the call.
+        """
+        layer_nodes = []
         for product in products:
             if product.data is None:
-                operand = self.add_node(ATTENTION_FUNCTION_NAME, numbers + inputs)
+                # The data exist only inside the fused attention, so a node for the attention stands for them.
+                data_node = self.add_node(ATTENTION_FUNCTION_NAME, layer_nodes + inputs)
             else:
-                operand = (self._find_producer_nodes(product.data) or [self.add_node("constant")])[0]
-            numbers.append(self.add_node(operation, [operand, *inputs], layer=product.layer))
-            if operand in self.row_selection_nodes:
-                self.row_selection_nodes.add(numbers[-1])
-        return numbers[-1]
+                producer_nodes = self._find_producer_nodes(product.data)
+                data_node = producer_nodes[0] if producer_nodes else self.add_node("constant")
+            layer_node = self.add_node(operation, [data_node, *inputs], layer=product.layer)
+            layer_nodes.append(layer_node)
+
+            # If the data are a selection of rows, such as the tokens of one expert, then so is the layer's output.
+            if data_node in self.row_selection_nodes:
+                self.row_selection_nodes.add(layer_node)
+        return layer_nodes[-1]
 
     def _find_index_operands(self, operands: Sequence[Tensor]) -> dict[int, bool]:
-        """Return the nodes of the integers and masks that depend on a layer, each with whether it is a mask."""
-        indices = {}
+        """Find the integer and boolean tensors among `operands` that are computed from the output of a layer.
+
+        Return a map from the graph node of each such tensor to whether the tensor is a boolean mask.
+        """
+        is_mask_by_node = {}
         for tensor in operands:
-            if not (tensor.is_floating_point() or tensor.is_complex()):
-                is_mask = tensor.dtype == import_torch().bool
-                indices |= {
-                    number: is_mask
-                    for number in self._find_producer_nodes(tensor)
-                    if self.nodes[number].upstream_layer_nodes
-                }
-        return indices
+            if tensor.is_floating_point() or tensor.is_complex():
+                continue
+            is_mask = tensor.dtype == import_torch().bool
+            for node in self._find_producer_nodes(tensor):
+                if self.nodes[node].upstream_layer_nodes:
+                    is_mask_by_node[node] = is_mask
+        return is_mask_by_node
 
     def _update_routers_and_selections(self, node_index: int, indices: Mapping[int, bool]) -> None:
-        """Update `router_weight_names` and `row_selection_nodes` for the new node `node_index`.
+        """Record the routers that a new node reveals, and whether the node holds a selection of rows.
 
-        A router is a layer whose output chooses among experts. A selection is a node whose rows were chosen by their
-        values, such as the tokens of one expert. `indices` has the node's operands that are integers or masks computed
-        from a layer, each with whether it is a mask.
+        A router is a dense layer whose output chooses among the experts of a mixture. A selection holds rows that were
+        chosen by their values, such as the tokens of one expert.
+
+        `indices` describes the integer and boolean operands of the node that are computed from a layer. It maps the
+        node of each such operand to whether the operand is a boolean mask.
+        """
+        # A dense layer is a router if integer indices are computed from its output alone.
+        for operand, is_mask in indices.items():
+            source_nodes = self.nodes[operand].upstream_layer_nodes
+            if is_mask or len(source_nodes) != 1:
+                continue
+            (source_node,) = source_nodes
+            layer = self.nodes[source_node].layer
+            if layer and len(layer.input_axes) == 1:
+                self.router_weight_names.add(layer.weight)
+
+        if self._starts_selection(node_index, indices) or self._continues_selection(node_index):
+            self.row_selection_nodes.add(node_index)
+
+    def _starts_selection(self, node_index: int, is_mask_by_operand: Mapping[int, bool]) -> bool:
+        """Whether a node chooses rows by values that a layer has computed.
+
+        `is_mask_by_operand` has the node's integer and boolean operands that depend on a layer, with True for masks.
         """
         node = self.nodes[node_index]
 
-        # A router is a dense layer (one input axis) from whose output alone integer indices are computed. The `sources`
-        # of a node are the nearest layers before it.
-        for index, is_mask in indices.items():
-            sources = self.nodes[index].upstream_layer_nodes
-            layer = self.nodes[min(sources)].layer
-            if not is_mask and len(sources) == 1 and layer and len(layer.input_axes) == 1:
-                self.router_weight_names.add(layer.weight)
+        # A search returns the positions of certain values, as `nonzero` and the one-argument `where` do.
+        is_unary_where = node.operation == "where" and len(node.inputs) == 1 and bool(is_mask_by_operand)
+        is_search = node.operation in _DYNAMIC_SHAPE_OPS or is_unary_where
+        if is_search and node.upstream_layer_nodes:
+            return True
 
-        # A selection begins with a search such as `nonzero` or the one-argument `where`, or where a mask or another
-        # selection is used as an index.
-        is_search = node.operation in _DYNAMIC_SHAPE_OPS or (
-            node.operation == "where" and len(node.inputs) == 1 and indices
-        )
-        has_selecting_index = any(is_mask or index in self.row_selection_nodes for index, is_mask in indices.items())
-        starts_selection = (is_search and node.upstream_layer_nodes) or (
-            node.operation in _INDEXING_OPS and has_selecting_index
+        # Indexing selects rows if the index is a mask or is itself a selection.
+        return node.operation in _INDEXING_OPS and any(
+            is_mask or operand in self.row_selection_nodes for operand, is_mask in is_mask_by_operand.items()
         )
 
-        # A sum with a full tensor has all rows again. Other operations have the rows of their first operand.
+    def _continues_selection(self, node_index: int) -> bool:
+        """Whether a node inherits a selection of rows from its operands."""
+        # A sum is a selection only if all of its terms are. Other operations have the rows of their first operand.
+        node = self.nodes[node_index]
         row_operands = node.inputs if node.operation in ADDITION_OPS else node.inputs[:1]
-        continues_selection = row_operands and self.row_selection_nodes.issuperset(row_operands)
-        if starts_selection or continues_selection:
-            self.row_selection_nodes.add(node_index)
+        return bool(row_operands) and self.row_selection_nodes.issuperset(row_operands)
 
     def _register_producer(self, values: object, node_index: int) -> int:
         """Remember that the node `node_index` has produced the tensors among these values, and return that number."""

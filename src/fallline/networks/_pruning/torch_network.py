@@ -48,7 +48,7 @@ class TorchNetwork:
                 raise InputError("model", got=f"NaN or infinity in {name}", expected="finite parameters")
         self.machine_epsilon = max(float(self.xp.finfo(self.arrays[name].dtype).eps) for name in self.parameter_names)
 
-        # Both copies share the module's arrays at first. A `ActivationCache` caches the results of finished submodules.
+        # Both copies share the module's arrays at first. Each cache stores the results of finished submodules.
         self._dense_cache = ActivationCache(make_traceable(self.copy_sharing_weights({})))
         self._pruned_cache = ActivationCache(make_traceable(self.copy_sharing_weights({})))
         self.graph = self._record_graph(self._dense_cache.module)
@@ -62,22 +62,24 @@ class TorchNetwork:
     def read_layer_inputs(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
     ) -> Iterator[Tensor]:
-        """Yield the inputs of a layer on one batch, in pieces of shape (groups, rows, inputs) and without padding
-        tokens.
+        """Run the model on one batch, and yield the inputs of a layer in pieces of shape (groups, rows, inputs).
 
-        The model has the `changed_arrays` arrays, or is the dense one for None. `first_changeable_node` is the number
-        of the first node of the graph that may still change, so the results of submodules before it are cached for the
-        next call.
+        A row is one example, token or image patch. Padding tokens are left out.
+
+        **Arguments:**
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the dense model.
+        - `batch`: the index of the batch.
+        - `first_changeable_node`: the first graph node that may still change. Earlier results are cached.
         """
         uses = self.graph.nodes_by_layer[layer]
         stops_at_first_use = len(uses) == 1 or layer.expert is not None
-        operands = []  # pairs of an input and the window of the convolution, which is None for a dense layer
+        inputs_and_windows = []  # The window describes a convolution, and is None for a dense layer.
 
-        def observe(products: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
-            """Run one operation by `compute`. If this layer is among its `products` with weights, keep its operand."""
-            for product in products:
-                if product.layer == layer and product.layer.expert == layer.expert:
-                    operands.append((product.read_input().clone(), product.window))
+        def observe(layer_calls: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
+            """Keep the layer's input if this operation uses the layer, and then run the operation."""
+            for call in layer_calls:
+                if call.layer == layer and call.layer.expert == layer.expert:
+                    inputs_and_windows.append((call.read_input().clone(), call.window))
                     if stops_at_first_use:
                         raise _LayerReached
             return compute()
@@ -86,49 +88,48 @@ class TorchNetwork:
 
         # Inside PyTorch's fused attention, the tokens run along the first axis.
         is_sequence_first = self.graph.nodes[uses[0]].operation == ATTENTION_FUNCTION_NAME
-        for operand, window in operands:
+        for inputs, window in inputs_and_windows:
             if window is None:
-                yield self.runner.flatten_to_token_rows(operand, is_token, is_sequence_first=is_sequence_first)[None]
+                yield self.runner.flatten_to_token_rows(inputs, is_token, is_sequence_first=is_sequence_first)[None]
             else:
-                yield from extract_patches(operand, window, layer.groups)
+                yield from extract_patches(inputs, window, layer.groups)
 
     def read_inputs_and_residual_stream(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
     ) -> tuple[Tensor, Tensor]:
         """Return the inputs of a layer that adds to a residual stream, and the stream after that addition.
 
-        Both have the shape (1, rows, width), without padding tokens. The model has the `changed_arrays` arrays, or is
-        the
-        dense one for None, and runs on the batch with this number. Results before the node `first_changeable_node` are
-        cached.
+        Both results have the shape (1, rows, width), and exclude padding tokens.
+
+        **Arguments:**
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the dense model.
+        - `batch`: the index of the batch on which the model runs.
+        - `first_changeable_node`: the first graph node that may still change. Earlier results are cached.
         """
-        # The operations from the layer to the sum are counted off as they occur.
-        remaining_operations = [self.graph.nodes[number].operation for number in self.find_residual_path(layer)]
-        chain = []  # the layer's input, its output, and the results along the path to the sum
+        # A few operations, such as dropout, lead from the layer to the residual sum. They are counted off as they run.
+        remaining_nodes = list(self.find_residual_path(layer))
+        chain = []  # the layer's input, the layer's output, and each result on the way to the sum
 
-        def observe(products: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
-            """Run one operation, whose `products` are the layers in it, and extend the chain if it continues it.
-
-            The forward pass ends at the residual sum.
-            """
+        def observe(layer_calls: list[LayerCall], compute: Callable[[], object], operands: tuple) -> object:
+            """Run one operation and extend the chain. End the forward pass at the residual sum."""
             result = compute()
-            if products and products[0].layer == layer:
-                chain.extend([products[0].read_input().clone(), result])
-            elif chain and is_tensor(result) and any(operand is chain[-1] for operand in args):
+            if layer_calls and layer_calls[0].layer == layer:
+                chain.extend([layer_calls[0].read_input().clone(), result])
+            elif chain and is_tensor(result) and any(operand is chain[-1] for operand in operands):
                 chain.append(result)
-                remaining_operations.pop()
-                if not remaining_operations:
+                remaining_nodes.pop()
+                if not remaining_nodes:
                     raise _LayerReached
             return result
 
         is_token = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
-        if remaining_operations:
+        if remaining_nodes:
             raise InputError(
                 "data", got=f"a batch that bypasses {layer.weight}", expected="batches that take the same path"
             )
-        return self.runner.flatten_to_token_rows(chain[0], is_token)[None], self.runner.flatten_to_token_rows(
-            chain[-1], is_token
-        )[None]
+        input_rows = self.runner.flatten_to_token_rows(chain[0], is_token)
+        stream_rows = self.runner.flatten_to_token_rows(chain[-1], is_token)
+        return input_rows[None], stream_rows[None]
 
     def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
         return functools.partial(self.runner.read_output, make_traceable(self.copy_sharing_weights(changed_arrays)))
@@ -185,22 +186,23 @@ class TorchNetwork:
         return decoder
 
     def _configure_output_reading(self) -> None:
-        """Tell the runner how to read the model's output, by its `has_decoder`, `vocabulary_size` and `probe`."""
+        """Tell the batch runner whether the model has a decoder, how large its vocabulary is, and what to compare."""
         graph = self.graph
         self.runner.has_decoder = bool(self.decoder_nodes)
 
-        # A model with an output layer (a "head") may predict tokens, so find the size of its vocabulary.
+        # A model with an output layer may predict tokens. Its vocabulary size is the length of an embedding table: the
+        # length that the configuration states, or else the greatest length.
         embedding_tables = [self.arrays[name] for name in graph.find_embeddings() if self.arrays[name].ndim == 2]
         if graph.find_output_layer_weights():
-            # The longest table is that of the tokens, unless a model of few characters has more positions.
             lengths = [len(table) for table in embedding_tables]
-            stated_size = getattr(getattr(self.module, "config", None), "vocab_size", 0)
+            config = getattr(self.module, "config", None)
+            stated_size = getattr(config, "vocab_size", 0)
             self.runner.vocabulary_size = stated_size if stated_size in lengths else max(lengths, default=0)
 
-        # A detector returns boxes that it selects by value, or passes them through NumPy, so that no output has a layer
-        # among its `upstream_layer_nodes`. Two such lists cannot be compared, so an inner layer is compared instead.
-        computed_outputs = [number for number in graph.output_nodes if graph.nodes[number].upstream_layer_nodes]
-        if not computed_outputs or computed_outputs[0] in graph.row_selection_nodes:
+        # An object detector selects its boxes by value, or passes them through NumPy, where the graph loses track of
+        # them. The boxes of two models cannot be compared, so the output of the last layer is compared instead.
+        outputs_from_layers = [number for number in graph.output_nodes if graph.nodes[number].upstream_layer_nodes]
+        if not outputs_from_layers or outputs_from_layers[0] in graph.row_selection_nodes:
             self.use_last_layer_as_output()
 
     def _run_until_layer(
@@ -211,44 +213,44 @@ class TorchNetwork:
         first_changeable_node: int,
         observe: Callable,
     ) -> Tensor:
-        """Run the model on the batch with this number under the control of `observe`, which ends the pass at `layer`.
+        """Run the model on one batch, and pass each PyTorch operation to a callback that can end the run at `layer`.
 
-        `observe(products, compute, operands)` is called for each operation of PyTorch. It gets the layers in that
-        operation, runs it by `compute()`, and may end the pass by raising `_LayerReached`. The model has the
-        `changed_arrays`
-        arrays, or is the dense one for None. Submodules before the node `first_changeable_node` replay their cached
-        results.
+        **Arguments:**
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the dense model.
+        - `batch`: the index of the batch.
+        - `first_changeable_node`: submodules that end before this graph node return cached results.
+        - `observe`: the callback `observe(layer_calls, compute, operands)`. It gets the layers that the operation uses,
+          and runs the operation by calling `compute()`. It ends the run by raising `_LayerReached`.
 
-        Return a mask of shape (examples, tokens) that is False for the padding in the layer's input, or None if there
-        is none that applies.
+        Return a mask of shape (examples, tokens) that is False for padding in the layer's input, or None if no mask
+        applies.
         """
         # The changed arrays are loaded into the pruned working copy, where they stay.
-        replay = self._dense_cache if changed_arrays is None else self._pruned_cache
-        parameter_names = {}
-        for name, parameter in replay.module.named_parameters():
-            parameter_names[id(parameter)] = name
+        cache = self._dense_cache if changed_arrays is None else self._pruned_cache
+        name_by_id = {}
+        for name, parameter in cache.module.named_parameters():
+            name_by_id[id(parameter)] = name
             if changed_arrays and name in changed_arrays:
                 parameter.data = changed_arrays[name]
 
-        def handle(function: Callable, args: tuple, kwargs: dict) -> object:
-            products = find_layer_calls(function, args, kwargs, parameter_names, with_experts=True)
-            return observe(products, lambda: function(*args, **kwargs), (*args, *kwargs.values()))
+        def pass_to_observer(function: Callable, args: tuple, kwargs: dict) -> object:
+            layer_calls = find_layer_calls(function, args, kwargs, name_by_id, with_experts=True)
+            return observe(layer_calls, lambda: function(*args, **kwargs), (*args, *kwargs.values()))
 
-        args, kwargs = self.runner.make_call_arguments(replay.module, batch)
+        args, kwargs = self.runner.make_call_arguments(cache.module, batch)
         with (
-            replay.skipping(batch, self._plan_skips(first_changeable_node)),
+            cache.skipping(batch, self._plan_skips(first_changeable_node)),
             contextlib.suppress(_LayerReached),
-            intercept_torch_calls(handle),
+            intercept_torch_calls(pass_to_observer),
         ):
-            self.runner.call_seeded(replay.module, args, kwargs)
+            self.runner.call_seeded(cache.module, args, kwargs)
 
         # Rows that were selected by value, such as an expert's tokens, no longer line up with the padding mask.
         layer_node = self.graph.nodes_by_layer[layer][0]
         if layer_node in self.graph.row_selection_nodes:
             return None
-        return find_token_mask(
-            self.runner.get_arguments_by_name(args, kwargs), in_decoder=layer_node in self.decoder_nodes
-        )
+        model_inputs = self.runner.get_arguments_by_name(args, kwargs)
+        return find_token_mask(model_inputs, in_decoder=layer_node in self.decoder_nodes)
 
 
 def make_traceable(module: Model) -> Model:

@@ -78,32 +78,29 @@ class BatchRunner:
             raise InputError(self._argument_name, got, expected) from error
 
     def read_output(self, module: Model, batch_index: int, *, with_gradient: bool = False) -> ModelOutput:
-        """Run a module on the batch with this number, and return its main output as rows, without padding tokens.
+        """Run a module on one batch, and return its main output as rows, without padding tokens.
 
-        If `self.output_layer_override` is set, the output of that layer is returned in the place of the model's.
+        If `self.output_layer_override` is set to a layer, the output of that layer replaces the module's output.
         """
         args, kwargs = self.make_call_arguments(module, batch_index)
-        parameter_names = (
-            {id(parameter): name for name, parameter in module.named_parameters()} if self.output_layer_override else {}
-        )
-        probe_outputs = []  # the outputs of the layer that stands for the model, if there is one
+        override = self.output_layer_override
+        name_by_id = {id(parameter): name for name, parameter in module.named_parameters()} if override else {}
+        override_outputs = []
 
         def observe(function: Callable, args: tuple, kwargs: dict) -> object:
-            """Make a call of PyTorch, and keep its result if it is that of the probed layer."""
+            """Call a PyTorch function, and keep its first result if the call belongs to the override layer."""
             result = function(*args, **kwargs)
-            if parameter_names and any(
-                product.layer == self.output_layer_override
-                for product in find_layer_calls(function, args, kwargs, parameter_names)
-            ):
-                probe_outputs.append(next(iter(arrays_by_path(result).values())).clone())
+            layer_calls = find_layer_calls(function, args, kwargs, name_by_id) if name_by_id else []
+            if any(call.layer == override for call in layer_calls):
+                first_tensor = next(iter(arrays_by_path(result).values()))
+                override_outputs.append(first_tensor.clone())
             return result
 
-        # Operations are intercepted also without a probe, so that the module takes the same path as when its graph was
-        # recorded.
+        # Calls are intercepted even without an override, so that the module runs as it did when its graph was recorded.
         with intercept_torch_calls(observe):
-            result = self.call_seeded(module, args, kwargs, with_gradient=with_gradient)
+            module_output = self.call_seeded(module, args, kwargs, with_gradient=with_gradient)
         is_token = find_token_mask(self.get_arguments_by_name(args, kwargs), in_decoder=self.has_decoder)
-        return self._interpret_output(probe_outputs[0] if probe_outputs else result, is_token)
+        return self._interpret_output(override_outputs[0] if override_outputs else module_output, is_token)
 
     def flatten_to_token_rows(
         self, tensor: Tensor, is_token: Tensor | None, *, is_sequence_first: bool = False

@@ -66,10 +66,10 @@ class ArchitectureTrials:
         return self._sample_outputs[0].role is OutputRole.TOKENS
 
     def measure_output_error(self, architecture: Architecture) -> float:
-        """Return how far an architecture's outputs are from the dense model's on a few batches; infinity if it fails.
+        """Return the distillation loss of a smaller architecture against the dense model, on a few sample batches.
 
-        Its narrower layers are taken from `survey`, which has rough refits only for the numbers of units that
-        `list_trial_counts` gives.
+        The narrowed layers get the rough refits that `self.survey` has stored for their numbers of units. The result is
+        infinite if the architecture cannot be built, fails to run, or gives outputs that cannot be compared.
         """
         refitted_arrays = {}
         kept_units = {}
@@ -77,26 +77,26 @@ class ArchitectureTrials:
             refitted_arrays |= self.survey.refitted_arrays[width, count]
             kept_units |= self.survey.kept_units[width, count]
 
-        # The model is None if no Transformers configuration can describe it.
-        model = self._build_trial_model(remove_units(self.network, refitted_arrays, kept_units), architecture)
-        if model is None:
+        narrowed_arrays = remove_units(self.network, refitted_arrays, kept_units)
+        model = self._build_trial_model(narrowed_arrays, architecture)
+        if model is None:  # No Transformers configuration describes this architecture.
             return math.inf
 
-        harms = []
-        for batch, dense in enumerate(self._sample_outputs):
+        losses = []
+        for batch, dense_output in enumerate(self._sample_outputs):
             try:
-                pruned = self._sample_runner.read_output(model, batch)
+                pruned_output = self._sample_runner.read_output(model, batch)
             except InputError:
                 return math.inf
-            if dense.rows.shape != pruned.rows.shape:
+            if dense_output.rows.shape != pruned_output.rows.shape:
                 return math.inf
-            harms.append(float(compute_distillation_loss(dense, pruned)))
-        return math.inf if np.isnan(harms).any() else float(np.mean(harms))
+            losses.append(float(compute_distillation_loss(dense_output, pruned_output)))
+        return math.inf if np.isnan(losses).any() else float(np.mean(losses))
 
     def measure_speedup(self, architecture: Architecture, *, is_rough: bool = False) -> float:
         """Return the dense model's time over that of an architecture, or NaN if the architecture does not work.
 
-        A rough timing uses a few of the sample batches that measure the harm. Otherwise the user's batches are timed.
+        A rough timing uses a few of the sample batches. Otherwise the user's batches are timed.
         """
         # The values of the weights do not matter for the time, so each group simply keeps its first units.
         kept_units = {}
@@ -155,7 +155,7 @@ class ArchitectureTrials:
 
     @functools.cached_property
     def _sample_outputs(self) -> list[ModelOutput]:
-        """The dense model's outputs on the sample of batches on which the harm of an architecture is measured.
+        """The dense model's outputs on the sample of batches on which the error of an architecture is measured.
 
         Batches are read until the outputs have `_MIN_SAMPLE_OUTPUT_ROWS` rows. As a side effect, the sample becomes the
         batches of `_sample_runner`.

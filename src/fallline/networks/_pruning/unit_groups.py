@@ -75,33 +75,48 @@ class UnitGroup:
 def find_unit_groups(network: Network) -> list[UnitGroup]:
     """Find the groups of hidden units that can be removed, in the order of the layers that read them.
 
-    Cutting the graph at the input of each layer leaves connected components, and each is a candidate for a group. Its
-    consumers are the layers that read it. A forward pass with some units removed confirms the candidates.
+    Cutting the graph at the input of each layer leaves connected components. Each component is a candidate for a group,
+    and the layers that read the component are its consumers. A forward pass without some units confirms the candidates.
     """
     graph = network.graph
-    components = scipy.cluster.hierarchy.DisjointSet(range(len(graph.nodes)))
-    readers: dict[int, list[Layer]] = {}  # the layers that read each node
-    for number, node in enumerate(graph.nodes):
-        # An ordinary layer ends one component and begins another, which all its uses share. A grouped convolution, such
-        # as a depthwise one, stays inside its component like any other operation.
-        if node.layer and node.layer.groups == 1:
-            readers.setdefault(node.inputs[0], []).append(node.layer)
-            components.merge(number, graph.nodes_by_layer[node.layer][0])
-        else:
-            for operand in node.inputs:
-                # An operand without `upstream_layer_nodes` comes from no layer: inputs and constants connect nothing.
-                if graph.nodes[operand].upstream_layer_nodes:
-                    components.merge(number, operand)
+    components, readers_by_node = _cut_at_layer_inputs(graph)
 
     groups = []
-    for component in map(sorted, components.subsets()):
-        consumers = list(dict.fromkeys(layer for number in component for layer in readers.get(number, ())))
-        consumers.sort(key=graph.nodes_by_layer.__getitem__)
-        group = _propose_unit_group(network, component, consumers) if consumers else None
+    for component in components:
+        readers = [layer for node in component for layer in readers_by_node.get(node, ())]
+        if not readers:
+            continue
+        consumers = sorted(dict.fromkeys(readers), key=lambda layer: graph.nodes_by_layer[layer])
+        group = _propose_unit_group(network, component, consumers)
         if group is not None:
             groups.append(group)
     groups.sort(key=lambda group: graph.nodes_by_layer[group.consumers[0]])
     return _filter_removable_groups(network, groups)
+
+
+def _cut_at_layer_inputs(graph: Graph) -> tuple[list[list[int]], dict[int, list[Layer]]]:
+    """Cut the graph at the input of each layer, and find the connected components that remain.
+
+    Grouped convolutions, such as depthwise ones, are not cut. They count as ordinary operations.
+
+    Return the sorted node indices of each component, and a map from a node to the layers that read it across a cut.
+    """
+    components = scipy.cluster.hierarchy.DisjointSet(range(len(graph.nodes)))
+    readers_by_node: dict[int, list[Layer]] = {}
+    for number, node in enumerate(graph.nodes):
+        if node.layer and node.layer.groups == 1:
+            readers_by_node.setdefault(node.inputs[0], []).append(node.layer)
+
+            # All uses of a layer share its units, so they belong to one component.
+            first_use = graph.nodes_by_layer[node.layer][0]
+            components.merge(number, first_use)
+            continue
+
+        # Inputs and constants depend on no layer, and do not connect components.
+        for operand in node.inputs:
+            if graph.nodes[operand].upstream_layer_nodes:
+                components.merge(number, operand)
+    return [sorted(component) for component in components.subsets()], readers_by_node
 
 
 def remove_units(
@@ -153,10 +168,10 @@ def _take(array: Tensor, axis: int, positions: np.ndarray) -> Tensor:
 
 
 def _propose_unit_group(network: Network, component: Sequence[int], consumers: Sequence[Layer]) -> UnitGroup | None:
-    """Describe the hidden units in a connected component of the graph, or return None if it has no removable ones.
+    """Describe the hidden units in a connected component of the graph, or return None if they cannot be removed.
 
-    `component` has the numbers of its nodes. The producers are the layers in it, and the `consumers` are the layers
-    that read it. The group lists every axis of an array that runs over the units.
+    `component` has the indices of the nodes. The producers are the layers inside the component, and the `consumers` are
+    the layers that read it. The returned group lists every axis of an array that runs over the units.
     """
     graph = network.graph
     nodes = [graph.nodes[number] for number in component]
@@ -164,66 +179,85 @@ def _propose_unit_group(network: Network, component: Sequence[int], consumers: S
     if not _is_channelwise(graph, component, producers, consumers):
         return None
 
-    # An axis is a pair (name of an array, axis). The shortest has one entry for each unit; others may have several.
+    # An axis is a pair (array name, axis index). The shortest axis has one entry per unit, and others may have several.
     output_axes = [(layer.weight, layer.output_axes[0]) for layer in producers]
     input_axes = [(layer.weight, layer.input_axes[-1]) for layer in consumers]
     widths = [network.arrays[name].shape[axis] for name, axis in output_axes + input_axes]
     unit_count = min(widths)
-    divides_all_widths = not any(width % unit_count for width in widths)
+    divides_all_widths = all(width % unit_count == 0 for width in widths)
     are_dense_or_depthwise = all(layer.groups in (1, unit_count) for layer in producers)
     if unit_count < 2 or not divides_all_widths or not are_dense_or_depthwise:
         return None
 
-    # Biases, normalizations and slopes are vectors, possibly with further axes of length 1.
-    for name in graph.find_non_layer_arrays(component) + [layer.bias for layer in producers if layer.bias]:
-        shape = tuple(network.arrays[name].shape)
-        length = math.prod(shape)
-        if length in widths and length in shape:
-            output_axes.append((name, shape.index(length)))
+    # Biases, normalizations and activation slopes also have an entry for each unit.
+    other_names = graph.find_non_layer_arrays(component) + [layer.bias for layer in producers if layer.bias]
+    vector_axes = _find_vector_axes(network, other_names, widths)
 
-    # Arrange the indices of each axis with a row for each unit. A fused gate lists all units and then all again (order
-    # "F"). A flattened feature map with its channels first has the pixels of a unit together (order "C").
+    # Arrange the indices along each axis with a row for each unit. A fused gate lists all units twice (order "F"). A
+    # flattened feature map with its channels first keeps the pixels of each unit together (order "C").
     has_channels_first = len(producers[0].input_axes) > 1 and producers[0].output_axes == (0,)
     members = []
-    for name, axis in dict.fromkeys(output_axes + input_axes):
+    for name, axis in dict.fromkeys(output_axes + vector_axes + input_axes):
         positions = np.arange(network.arrays[name].shape[axis])
         order = "C" if has_channels_first and (name, axis) in input_axes else "F"
         members.append(UnitAxis(name, axis, positions.reshape(unit_count, -1, order=order)))
 
-    has_activation = any(not node.layer and node.operation not in _AFFINE_OPS for node in nodes)
+    has_activation = any(node.operation not in _AFFINE_OPS for node in nodes if not node.layer)
     return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(members), has_activation)
+
+
+def _find_vector_axes(network: Network, names: Sequence[str], lengths: Sequence[int]) -> list[tuple[str, int]]:
+    """Return (name, axis) for each named array that is a vector of one of these `lengths`, ignoring axes of size 1."""
+    vector_axes = []
+    for name in names:
+        shape = tuple(network.arrays[name].shape)
+        size = math.prod(shape)
+        if size in lengths and size in shape:
+            vector_axes.append((name, shape.index(size)))
+    return vector_axes
 
 
 def _is_channelwise(
     graph: Graph, component: Sequence[int], producers: Sequence[Layer], consumers: Sequence[Layer]
 ) -> bool:
-    """Whether the nodes of a component seem to act on each channel by itself, and only the `consumers` read them.
+    """Whether a part of the graph seems to treat each channel separately, so that channels can be removed from it.
 
-    `component` has the numbers of the nodes, and `producers` are the layers among them.
+    **Arguments:**
+    - `component`: the indices of the nodes in that part.
+    - `producers`: the layers among these nodes.
+    - `consumers`: the layers that read these nodes.
     """
-    # More consumers than ungrouped producers mean that the network branches here. A gate, as in squeeze-and-excitation,
-    # has several of both.
+    # The network branches here if there are more consumers than ungrouped producers. Several of both are fine, as in a
+    # squeeze-and-excitation gate.
     has_branch = len(consumers) > sum(layer.groups == 1 for layer in producers)
-    is_output = not set(component).isdisjoint(graph.output_nodes)
+    is_output = any(number in graph.output_nodes for number in component)
 
-    # The units cannot be located in a layer that is a part of a fused matrix, or has several output axes.
+    # Channels cannot be located in a layer that is a part of a fused matrix, or that has several output axes.
     layers = (*producers, *consumers)
     is_packed = any(layer.part or len(layer.output_axes) != 1 for layer in layers)
-    if has_branch or is_output or is_packed or len({layer.experts for layer in layers}) > 1:
+    has_unequal_expert_counts = len({layer.experts for layer in layers}) > 1
+    if has_branch or is_output or is_packed or has_unequal_expert_counts:
         return False
 
-    for node in (graph.nodes[number] for number in component if not graph.nodes[number].layer):
-        operands = [graph.nodes[number] for number in node.inputs]
-
-        # A residual sum adds values with different `upstream_layer_nodes`, the nearest layers before them. A bias is an
-        # array without inputs, and does not count.
-        operand_sources = {
-            operand.upstream_layer_nodes for operand in operands if operand.inputs or not operand.array_names
-        }
-        is_residual_sum = node.operation in ADDITION_OPS and len(operand_sources) > 1
-        if is_residual_sum or _CHANNEL_MIXING_PATTERN.search(node.operation):
+    for number in component:
+        node = graph.nodes[number]
+        if node.layer:
+            continue
+        if _is_residual_sum(graph, number) or _CHANNEL_MIXING_PATTERN.search(node.operation):
             return False
     return True
+
+
+def _is_residual_sum(graph: Graph, node_index: int) -> bool:
+    """Whether a node adds values that come from different layers. Adding a bias does not count."""
+    node = graph.nodes[node_index]
+    sources_of_terms = set()
+    for operand_index in node.inputs:
+        operand = graph.nodes[operand_index]
+        is_bias = operand.array_names and not operand.inputs
+        if not is_bias:
+            sources_of_terms.add(operand.upstream_layer_nodes)
+    return node.operation in ADDITION_OPS and len(sources_of_terms) > 1
 
 
 def _filter_removable_groups(network: Network, groups: list[UnitGroup]) -> list[UnitGroup]:

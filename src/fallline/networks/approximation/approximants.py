@@ -61,16 +61,23 @@ def product_network(factors: int = 2, accuracy: int = 10) -> DenseNetwork:
 
 
 def _build_pair_product(accuracy: int) -> DenseNetwork:
-    """Build the network for x y = g((x − y + 1)/2) − g((x + y)/2) + (x + y)/2 − 1/4, where g(u) = u (1 − u)."""
+    """Build a ReLU network that multiplies two numbers x, y in [0, 1], with an error of at most 2^−`accuracy`.
+
+    The network approximates the parabola g(u) = u (1 − u), and uses the identity
+
+        x y = g((x − y + 1)/2) − g((x + y)/2) + (x + y)/2 − 1/4.
+    """
     parabola = _build_parabola(accuracy + 1)
     shifted_difference = affine_map([[0.5, -0.5]], 0.5)
     mean = affine_map([[0.5, 0.5]])
-    identity = pass_on(1, accuracy + 1, nonnegative=True)
+    identity = pass_on(width=1, depth=accuracy + 1, nonnegative=True)
+
+    # `after(f, g)` is the network f ∘ g, and `beside` runs networks in parallel. The three terms are then added up.
     terms = beside([after(parabola, shifted_difference), after(parabola, mean), after(identity, mean)])
     product = after(affine_map([[1.0, -1.0, 1.0]], -0.25), terms)
 
-    # max(v, 0), and then 1 − max(1 − v, 0), keep the result within [0, 1] despite rounding.
-    clip = relu_layers([[[1.0]], [[-1.0]], [[-1.0]]], [[0.0], [1.0], [1.0]])
+    # These layers compute 1 − max(1 − max(v, 0), 0), which clips the product v to [0, 1].
+    clip = relu_layers(weights=[[[1.0]], [[-1.0]], [[-1.0]]], biases=[[0.0], [1.0], [1.0]])
     return after(clip, product)
 
 
@@ -220,14 +227,23 @@ def _build_monomials(monomials: list[_Monomial], dimension: int, accuracy: int) 
 def _expand_taylor_polynomials(
     derivatives: list[np.ndarray], grid: np.ndarray, monomials: list[_Monomial]
 ) -> np.ndarray:
-    """For each grid point p, expand its Taylor polynomial Σ_α ∂^α f(p) (x − p)^α / α! in the monomials of x."""
+    """Expand the Taylor polynomial Σ_α ∂^α f(p) (x − p)^α / α! at each grid point p in the monomials of x.
+
+    **Arguments:**
+    - `derivatives`: entry k has the derivatives of order k at all grid points, in the shape (points, d, …, d).
+    - `grid`: one point p in each row.
+    - `monomials`: tuples of variable indices. For example, (0, 0, 2) stands for x₀² x₂.
+
+    Return the coefficients, with a row for each grid point and a column for each monomial.
+    """
     coefficients = {monomial: np.zeros(len(grid)) for monomial in monomials}
     for monomial in monomials:
-        factorial = math.prod(math.factorial(monomial.count(j)) for j in set(monomial))
-        taylor_coefficient = derivatives[len(monomial)][:, *monomial] / factorial
+        alpha_factorial = math.prod(math.factorial(monomial.count(j)) for j in set(monomial))
+        order = len(monomial)
+        taylor_coefficient = derivatives[order][:, *monomial] / alpha_factorial
 
-        # Multiplying out, each factor x_j − p_j contributes either x_j or −p_j.
-        for takes_x in itertools.product((True, False), repeat=len(monomial)):
+        # Multiply out (x − p)^α. Each factor x_j − p_j contributes either x_j or −p_j to a term.
+        for takes_x in itertools.product((True, False), repeat=order):
             x_factors = tuple(itertools.compress(monomial, takes_x))
             p_factors = [j for j, is_x in zip(monomial, takes_x, strict=True) if not is_x]
             coefficients[x_factors] += taylor_coefficient * np.prod(-grid[:, p_factors], axis=1)

@@ -212,38 +212,47 @@ def _max_difference(deep: ExpandingConvNet, shallow: DenseNetwork, points: np.nd
 
 
 def _build_deep_network(shallow: DenseNetwork, filter_length: int, radius: float) -> ExpandingConvNet:
-    """Build a convolutional network that equals the `shallow` one, Σ_k β_k max(ξ_kᵀx − t_k, 0), for |x_i| ≤ `radius`.
+    """Build a deep convolutional network that equals the `shallow` network for all inputs with |x_i| ≤ `radius`.
 
-    The ξ_k are the `directions`, the t_k the `thresholds`, and the β_k the `outer_weights`. One long convolution
-    computes all ξ_kᵀx. It is factored into filters of at most `filter_length` entries, one for each layer, and biases
-    keep every ReLU but the last in its linear range.
+    With the directions ξ_k, the thresholds t_k and the outer weights β_k, the shallow network is
+
+        f(x) = Σ_k β_k max(ξ_kᵀx − t_k, 0) + offset.
+
+    One long convolution computes all ξ_kᵀx. This convolution is factored into filters of at most `filter_length`
+    entries, one for each layer. The biases keep the ReLUs of all layers but the last in their linear range.
     """
     directions, outer_weights = map(np.asarray, shallow.weights)
     hidden_bias, output_bias = shallow.biases
     unit_count, dimension = directions.shape
     thresholds = np.zeros(unit_count) if hidden_bias is None else -np.asarray(hidden_bias)
-    output_offset = np.zeros(len(outer_weights)) if output_bias is None else np.asarray(output_bias)
+    offset = np.zeros(len(outer_weights)) if output_bias is None else np.asarray(output_bias)
 
-    # Convolving x with all directions ξ_k, reversed and concatenated, gives each ξ_kᵀx at one of `positions`.
-    long_filter = np.trim_zeros(directions[:, ::-1].ravel(), "b")
+    # The long filter concatenates the reversed directions. Its output has ξ_kᵀx at the index `unit_positions[k]`.
+    long_filter = np.trim_zeros(directions[:, ::-1].ravel(), trim="b")
     unit_positions = dimension * np.arange(1, unit_count + 1) - 1
 
-    # The short filters, applied in turn, give the long one divided by `gain`. Each layer subtracts its bias.
+    # The short filters, applied in turn, give the long filter divided by `gain`. Each layer subtracts its bias.
     filters, gain = _factor_filter(long_filter, max_degree=filter_length - 1)
     biases = _make_linearizing_biases(filters, dimension, radius)
     width = biases.shape[1]
 
-    # The last layer applies the thresholds, and the output weights read the units' positions.
+    # The last layer applies the thresholds, and the output weights read the positions of the units.
     is_inside = unit_positions < width
     biases[-1, unit_positions[is_inside]] += thresholds[is_inside] / gain
     output_weights = np.zeros((len(outer_weights), width))
     output_weights[:, unit_positions[is_inside]] = outer_weights[:, is_inside] * gain
 
-    # Units beyond the last layer's width were trimmed because their directions are zero, and so are constants.
-    output_offset = output_offset + outer_weights[:, ~is_inside] @ np.maximum(-thresholds[~is_inside], 0)
+    # Trailing units with zero directions were trimmed from the filter. Their constant outputs go into the offset.
+    trimmed_outputs = np.maximum(-thresholds[~is_inside], 0)
+    total_offset = offset + outer_weights[:, ~is_inside] @ trimmed_outputs
 
     padded_filters = np.stack([np.pad(taps, (0, filter_length - len(taps))) for taps in filters])
-    return ExpandingConvNet(*map(jnp.asarray, (padded_filters, biases, output_weights, output_offset)))
+    return ExpandingConvNet(
+        filters=jnp.asarray(padded_filters),
+        biases=jnp.asarray(biases),
+        out=jnp.asarray(output_weights),
+        offset=jnp.asarray(total_offset),
+    )
 
 
 def _make_linearizing_biases(
@@ -272,40 +281,55 @@ def _make_linearizing_biases(
 
 
 def _factor_filter(long_filter: _Filter, max_degree: int) -> tuple[list[_Filter], float]:
-    """Factor a filter into short filters and a positive gain, such that their convolution times the gain gives it back.
+    """Factor a long filter into a convolution of short filters, by finding the roots of a polynomial.
 
-    A filter is the coefficients of a polynomial, the constant first, so convolving filters multiplies polynomials. Each
-    short filter has at most the degree `max_degree`. An empty filter stands for 0.
+    A filter holds the coefficients of a polynomial, with the constant first. Convolving filters multiplies their
+    polynomials. An empty filter stands for 0.
+
+    Return the short filters, each of degree at most `max_degree`, and a positive gain such that
+
+        long_filter = gain · (filters[0] ∗ filters[1] ∗ …).
     """
     if not long_filter.size:
         return [np.zeros(1)], 1.0
-
-    # Each real root and each conjugate pair gives a real factor; NumPy has the highest coefficient first. Leja's order
-    # keeps the partial products well scaled. Neighbors are then merged up to the allowed degree.
-    root_groups = _sort_in_leja_order(np.roots(long_filter[::-1]))
-    factors = [np.real(np.poly(roots))[::-1] for roots in root_groups] or [np.ones(1)]
-    filters = [factors[0]]
-    for factor in factors[1:]:
-        merged_degree = len(filters[-1]) + len(factor) - 2
-        if merged_degree <= max_degree:
-            filters[-1] = np.convolve(filters[-1], factor)
-        else:
-            filters.append(factor)
+    factors = _find_real_factors(long_filter, max_degree)
 
     # Scale each partial product to a largest entry of 1, so that rounding errors do not grow.
-    partial_product = np.ones(1)
-    for index, taps in enumerate(filters):
-        partial_product = np.convolve(partial_product, taps)
-        largest_entry = np.max(np.abs(partial_product))
-        filters[index] = taps / largest_entry
-        partial_product = partial_product / largest_entry
+    filters = []
+    product = np.ones(1)
+    for factor in factors:
+        unscaled_product = np.convolve(product, factor)
+        largest_entry = np.max(np.abs(unscaled_product))
+        filters.append(factor / largest_entry)
+        product = unscaled_product / largest_entry
 
-    # The product is now a multiple of the long filter. Read the factor from the largest entry, and move its sign into
-    # the last filter.
-    peak_index = np.argmax(np.abs(partial_product))
-    gain = long_filter[peak_index] / partial_product[peak_index]
-    filters[-1] = filters[-1] * np.sign(gain)
-    return filters, abs(float(gain))
+    # The full product is a multiple of the long filter. The sign of that multiple goes into the last filter.
+    peak_index = np.argmax(np.abs(product))
+    signed_gain = long_filter[peak_index] / product[peak_index]
+    filters[-1] = filters[-1] * np.sign(signed_gain)
+    return filters, abs(float(signed_gain))
+
+
+def _find_real_factors(coefficients: _Filter, max_degree: int) -> list[_Filter]:
+    """Factor a real polynomial, up to a constant, into real polynomials of degree at most `max_degree`.
+
+    The argument and the results list the constant coefficient first, whereas NumPy lists it last.
+    """
+    # Each real root and each conjugate pair gives a real factor. Leja's order keeps the partial products well scaled.
+    root_groups = _sort_in_leja_order(np.roots(coefficients[::-1]))
+    if not root_groups:
+        return [np.ones(1)]
+    first_factor, *later_factors = [np.real(np.poly(roots))[::-1] for roots in root_groups]
+
+    # Multiply neighboring factors as long as the degree allows.
+    merged_factors = [first_factor]
+    for factor in later_factors:
+        merged_degree = len(merged_factors[-1]) + len(factor) - 2
+        if merged_degree <= max_degree:
+            merged_factors[-1] = np.convolve(merged_factors[-1], factor)
+        else:
+            merged_factors.append(factor)
+    return merged_factors
 
 
 def _sort_in_leja_order(roots: Complex[np.ndarray, " n"]) -> list[Complex[np.ndarray, " pair"]]:

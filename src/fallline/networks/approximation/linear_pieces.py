@@ -83,17 +83,23 @@ def linear_pieces(model: PyTree, x0: npt.ArrayLike, x1: npt.ArrayLike) -> Linear
 
 
 def _insert_zero_crossings(times: np.ndarray, values: Float[np.ndarray, "times units"]) -> np.ndarray:
-    """Add the times at which any unit changes its sign, where each is linear between the given times."""
-    left = values[:-1]
-    right = values[1:]
-    crosses = left * right < 0
-    intervals, _ = np.nonzero(crosses)
-    fractions = left[crosses] / (left[crosses] - right[crosses])
+    """Return the sorted `times`, together with the zeros of several piecewise linear functions.
 
-    crossings = times[intervals] + fractions * np.diff(times)[intervals]
-    times = np.sort(np.concatenate([times, crossings]))
-    is_distinct = np.concatenate([[True], np.diff(times) > _MIN_KINK_DISTANCE])
-    return times[is_distinct]
+    Each column of `values` has one function at the given times, and the function is linear between them. Times that
+    nearly coincide are merged.
+    """
+    left_values = values[:-1]
+    right_values = values[1:]
+    changes_sign = left_values * right_values < 0
+
+    # Linear interpolation locates each zero as a fraction of its interval.
+    intervals, _ = np.nonzero(changes_sign)
+    fractions = left_values[changes_sign] / (left_values[changes_sign] - right_values[changes_sign])
+    zeros = times[intervals] + fractions * np.diff(times)[intervals]
+
+    all_times = np.sort(np.concatenate([times, zeros]))
+    is_distinct = np.concatenate([[True], np.diff(all_times) > _MIN_KINK_DISTANCE])
+    return all_times[is_distinct]
 
 
 def _merge_pieces(times: np.ndarray, outputs: Float[np.ndarray, "times outputs"]) -> LinearPieces:
@@ -124,15 +130,20 @@ def _evaluate_layers(
 def _trace_layers(
     params: PyTree, rebuild: Callable[[PyTree], PyTree], start: Array, direction: Array, times: Array
 ) -> list[Array]:
-    """Evaluate the inputs of all ReLUs and the outputs along a line, and refuse any other activation."""
+    """Evaluate the ReLU network `rebuild(params)` at the points start + t · direction, for each t in `times`.
+
+    Return the preactivations of each hidden layer, followed by the outputs. Each array has a row for each time. An
+    activation other than ReLU raises `InputError`.
+    """
 
     def evaluate_at(t: Array) -> list[Array]:
-        layers = cut(rebuild(params), start + t * direction)
-        other_activations = sorted(set(layers.names) - {"relu"})
+        # `cut` runs the network, and records the name of each activation and the values `before` it.
+        trace = cut(rebuild(params), start + t * direction)
+        other_activations = sorted(set(trace.names) - {"relu"})
         if other_activations:
             raise InputError(
                 "model", got=f"a network with {', '.join(other_activations)}", expected="ReLUs between its layers"
             )
-        return [jnp.ravel(values) for values in (*layers.before, layers.result)]
+        return [jnp.ravel(values) for values in (*trace.before, trace.result)]
 
     return jax.vmap(evaluate_at)(times)

@@ -339,7 +339,11 @@ def _choose_layers(x0: PyTree | Architecture | None, rows: np.ndarray) -> tuple[
 
 
 def _choose_nonzero_counts(nonzeros: int | None, x0: PyTree | Architecture | None, weight_count: int) -> list[int]:
-    """List the numbers of nonzero weights to try: the user's, multiples of the theorem's, or fractions of all."""
+    """List the numbers of nonzero weights to try for a network that has `weight_count` weights in total.
+
+    If the user gave `nonzeros`, that is the only number. If `x0` is an `Architecture` from the approximation theorem,
+    multiples of its number of nonzeros are tried. Otherwise fixed fractions of all weights are tried.
+    """
     if nonzeros is not None:
         check_count("nonzeros", nonzeros, 1)
         if nonzeros > weight_count:
@@ -350,7 +354,8 @@ def _choose_nonzero_counts(nonzeros: int | None, x0: PyTree | Architecture | Non
         counts = [factor * x0.nonzeros for factor in _THEOREM_FACTORS]
     else:
         counts = [round(density * weight_count) for density in _DEFAULT_DENSITIES]
-    return sorted({min(max(1, count), weight_count) for count in counts})
+    clipped_counts = {min(max(1, count), weight_count) for count in counts}
+    return sorted(clipped_counts)
 
 
 def _check_memory(weight_count: int, sparsity_count: int, starts: int) -> None:
@@ -396,30 +401,36 @@ def _make_initial_networks(
     targets: np.ndarray,
     keys: Array,
 ) -> tuple[list[DenseNetwork], np.ndarray]:
-    """Draw a network for the scaled data from each key. Return the networks, and a factor for each one's output.
+    """Draw one initial network from each random key, for training on the scaled data.
 
-    The user's network replaces the first if it fits the data better than their mean. It is scaled down to weights
-    within ±1, and its factor restores its output. All other factors are 1. `scaling` maps the inputs to [0, 1] and
-    standardizes the targets.
+    `scaling` maps the inputs `rows` to [0, 1] and standardizes the `targets`. The user's network replaces the first
+    random network if it fits the data better than their mean does.
+
+    Return the networks, and a factor by which the output of each network must be multiplied. The factor is 1 for a
+    random network. For the user's network, the factor makes up for scaling its weights down to [−1, 1].
     """
-    # `_compose_affine(f, a, b, c, d)` is x ↦ c f(a x + b) + d. Here it only zeroes the weights of constant columns.
+    # Scaling the inputs by this mask sets the weights of constant input columns to 0.
     is_varying = scaling.ranges > 0
-    networks = [_compose_affine(_draw_network(key, layer_sizes), is_varying, 0 * scaling.minima, 1, 0) for key in keys]
+    no_shift = 0 * scaling.minima
+    networks = [
+        _compose_affine(_draw_network(key, layer_sizes), scale=is_varying, shift=no_shift, factor=1, offset=0)
+        for key in keys
+    ]
     output_factors = np.ones(len(keys))
+    if user_network is None or not scaling.target_deviation:
+        return networks, output_factors
 
-    target_deviation = scaling.target_deviation
-    if user_network is not None and target_deviation:
-        # Rewrite the user's network for the scaled inputs and targets, on which the mean has the squared error 1.
-        scaled_network = _compose_affine(
-            user_network,
-            scaling.ranges,
-            scaling.minima,
-            factor=1 / target_deviation,
-            offset=-scaling.target_mean / target_deviation,
-        )
-        errors = _predict(scaled_network, scaling.scale_inputs(rows)) - scaling.scale_targets(targets)
-        if np.mean(errors**2) < 1:
-            networks[0], output_factors[0] = _limit_weights_to_one(_balance_units(scaled_network))
+    # Rewrite the user's network for the scaled data. There, predicting the mean has a mean squared error of 1.
+    scaled_network = _compose_affine(
+        user_network,
+        scale=scaling.ranges,
+        shift=scaling.minima,
+        factor=1 / scaling.target_deviation,
+        offset=-scaling.target_mean / scaling.target_deviation,
+    )
+    errors = _predict(scaled_network, scaling.scale_inputs(rows)) - scaling.scale_targets(targets)
+    if np.mean(errors**2) < 1:
+        networks[0], output_factors[0] = _limit_weights_to_one(_balance_units(scaled_network))
     return networks, output_factors
 
 
@@ -447,36 +458,42 @@ def _evaluate_candidate(
 ) -> _TrainedCandidate:
     """Convert a network that was trained on scaled data to the original units, and measure its held-out error.
 
-    The error is the mean squared error on the rows with the indices `held_out`, relative to their variance.
-    `output_factor` multiplied the network's output in the training, and `max_nonzeros` was its limit on the nonzero
-    weights.
+    The error is the mean squared error divided by the variance of the held-out targets.
+
+    **Arguments:**
+    - `max_nonzeros`: the limit on the number of nonzero weights during the training.
+    - `output_factor`: the factor that multiplied the network's output during the training.
+    - `held_out`: the indices of the held-out examples in `rows` and `targets`.
     """
     # Count before the conversion, which can make biases nonzero again.
-    nonzeros = sum(int(np.count_nonzero(leaf)) for leaf in jax.tree.leaves(network))
+    num_nonzeros = sum(int(np.count_nonzero(leaf)) for leaf in jax.tree.leaves(network))
 
-    # The new network is x ↦ factor · network(scale · x + shift) + offset.
-    network = _compose_affine(
+    # The converted network is x ↦ factor · network(scale · x + shift) + offset.
+    converted = _compose_affine(
         network,
         scale=scaling.inverse_ranges,
         shift=-scaling.minima * scaling.inverse_ranges,
         factor=output_factor * scaling.target_deviation,
         offset=scaling.target_mean,
     )
-    if not scaling.target_deviation:  # a constant is fitted exactly
-        return _TrainedCandidate(network, 0.0, max_nonzeros, nonzeros)
+    if not scaling.target_deviation:  # Constant targets are fitted exactly.
+        return _TrainedCandidate(converted, held_out_error=0.0, max_nonzeros=max_nonzeros, num_nonzeros=num_nonzeros)
 
-    # Held-out targets that are all equal have no variance. Then their squared distance from the mean of all targets
-    # takes its place, or if that is 0, the variance of all targets.
+    # Predictions are clipped to the largest magnitude of a target, as in `SparseRegression.predict`.
     test_targets = targets[held_out]
-    if np.ptp(test_targets):
-        variance = np.var(test_targets)
-    else:
-        variance = (test_targets[0] - scaling.target_mean) ** 2 or scaling.target_deviation**2
-
-    # Predictions are clipped to the largest magnitude of a target, as in the result's `predict`.
+    variance = _compute_reference_variance(test_targets, scaling)
     bound = float(np.max(np.abs(targets)))
-    errors = np.clip(_predict(network, rows[held_out]), -bound, bound) - test_targets
-    return _TrainedCandidate(network, float(np.mean(errors**2) / variance), max_nonzeros, nonzeros)
+    errors = np.clip(_predict(converted, rows[held_out]), -bound, bound) - test_targets
+    relative_error = float(np.mean(errors**2) / variance)
+    return _TrainedCandidate(converted, relative_error, max_nonzeros, num_nonzeros)
+
+
+def _compute_reference_variance(test_targets: np.ndarray, scaling: _Scaling) -> float | np.floating:
+    """Return the variance of the held-out targets, or a positive substitute if these targets are all equal."""
+    if np.ptp(test_targets):
+        return np.var(test_targets)
+    squared_distance_from_mean = (test_targets[0] - scaling.target_mean) ** 2
+    return squared_distance_from_mean or scaling.target_deviation**2
 
 
 class _Task(NamedTuple):

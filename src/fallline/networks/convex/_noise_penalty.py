@@ -18,18 +18,25 @@ _RELATIVE_RIDGES = np.logspace(-5, 2, 15)  # from nearly interpolating to nearly
 def choose_penalty(
     rows: Float[np.ndarray, "n d"], targets: Float[np.ndarray, " n"], random: np.random.Generator
 ) -> float:
-    """Choose the penalty as for a Laplace prior: in proportion to the noise's variance over the signal's deviation."""
+    """Choose the weight penalty of a regression from an estimate of the noise in the targets.
+
+    As for a Laplace prior, the penalty is proportional to the variance of the noise divided by the standard deviation
+    of the signal. If the noise makes up the fraction q of the variance of the targets, that ratio is
+
+        std(targets) · q / √(1 − q).
+    """
     input_scale = math.sqrt(np.mean(np.var(rows, axis=0)))
     target_scale = float(np.std(targets))
 
+    # The leave-one-out error of a kernel regression on a random subsample estimates the variance of the noise.
     sample = random.permutation(len(rows))[:_MAX_KERNEL_ROWS]
     sample_rows = (rows - rows.mean(axis=0))[sample] / input_scale
     sample_targets = (targets - targets.mean())[sample]
     noise_variance = _leave_one_out_error(sample_rows, sample_targets)
     noise_fraction = float(np.clip(noise_variance / target_scale**2, *_NOISE_FRACTION_LIMITS))
 
-    unit = _PENALTY_FACTOR * math.sqrt(len(rows)) * input_scale * target_scale
-    return unit * noise_fraction / math.sqrt(1 - noise_fraction)
+    penalty_scale = _PENALTY_FACTOR * math.sqrt(len(rows)) * input_scale * target_scale
+    return penalty_scale * noise_fraction / math.sqrt(1 - noise_fraction)
 
 
 def _leave_one_out_error(rows: Float[np.ndarray, "n d"], targets: Float[np.ndarray, " n"]) -> float:

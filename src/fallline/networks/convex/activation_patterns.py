@@ -89,18 +89,21 @@ def sample_patterns(inputs: _Rows, count: int, rng: np.random.Generator) -> Bool
 
 
 def _standardize_columns(inputs: _Rows) -> _Rows:
-    """Scale the columns to a mean square of 1. If one is a nonzero constant, as for a bias, center the others first."""
-    # Dividing by the largest entries first keeps the squares from overflowing.
-    inputs = np.asarray(inputs, np.float64)
-    largest = np.max(np.abs(inputs), axis=0)
-    inputs = inputs / np.where(largest > 0, largest, 1)
+    """Scale each column to a mean square of 1.
 
-    is_constant = np.ptp(inputs, axis=0) == 0
-    has_bias_column = np.any(is_constant & inputs.any(axis=0))
-    if has_bias_column:
-        inputs = inputs - np.where(is_constant, 0, np.mean(inputs, axis=0))
-    scales = np.sqrt(np.mean(inputs**2, axis=0))
-    return inputs / np.where(scales > 0, scales, 1)
+    If the matrix has a bias column, which is a nonzero constant, then the varying columns are centered first.
+    """
+    # Dividing by the largest entries first keeps the squares from overflowing.
+    matrix = np.asarray(inputs, np.float64)
+    max_magnitudes = np.max(np.abs(matrix), axis=0)
+    bounded = matrix / np.where(max_magnitudes > 0, max_magnitudes, 1)
+
+    is_constant = np.ptp(bounded, axis=0) == 0
+    has_bias_column = np.any(is_constant & bounded.any(axis=0))
+    centered = bounded - np.where(is_constant, 0, np.mean(bounded, axis=0)) if has_bias_column else bounded
+
+    root_mean_squares = np.sqrt(np.mean(centered**2, axis=0))
+    return centered / np.where(root_mean_squares > 0, root_mean_squares, 1)
 
 
 def _normalize_examples(inputs: _Rows) -> _Rows:

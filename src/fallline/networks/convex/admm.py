@@ -108,19 +108,25 @@ def admm(
 def _take_steps(
     solve: LinearStep, prox: Callable[[Blocks, PenaltyWeights], Blocks], state: Split, steps: Array
 ) -> tuple[Split, Float[Array, "terms 2"]]:
-    """Take so many over-relaxed `steps` of ADMM with fixed weights ρ_i, from the state `state`.
+    """Take `steps` steps of over-relaxed ADMM with fixed penalty weights ρ_i.
 
-    The state has the `copies` z_i of the terms K_i u, and their scaled multipliers λ_i as `duals`. `solve(z − λ,
-    memory)` updates u, and returns the K_i u with its new `memory`. `prox(points, ρ)` updates z. Return the new state,
-    and for each term the relative primal and dual residual of the last step.
+    The state holds the `copies` z_i of the images K_i u, and their scaled multipliers λ_i as `duals`. With the
+    relaxation α > 1, one step is
+
+        u = the minimizer of f(u) + Σ_i ρ_i/2 ‖K_i u − (z_i − λ_i)‖²
+        p_i = α K_i u + (1 − α) z_i + λ_i
+        z ← prox(p, ρ),  λ ← p − z
+
+    `solve(z − λ, memory)` does the minimization. It returns the images K_i u, and the memory for its next call.
+
+    Return the new state, and the relative primal and dual residual of each term in the last step.
     """
 
     def step(_: Array, carry: tuple[Blocks, Blocks, PyTree, Array]) -> tuple[Blocks, Blocks, PyTree, Array]:
         copies, duals, memory, _ = carry
         targets = tuple(z - dual for z, dual in zip(copies, duals, strict=True))
-        images, memory = solve(targets, memory)  # the K_i u
+        images, new_memory = solve(targets, memory)
 
-        # Over-relaxation replaces K_i u by αK_i u + (1 − α)z_i, with α > 1.
         relaxed_points = tuple(
             _OVER_RELAXATION * image + (1 - _OVER_RELAXATION) * z + dual
             for image, z, dual in zip(images, copies, duals, strict=True)
@@ -128,10 +134,11 @@ def _take_steps(
         new_copies = prox(relaxed_points, state.weights)
         new_duals = tuple(point - z for point, z in zip(relaxed_points, new_copies, strict=True))
         residuals = jnp.stack(list(map(_relative_residuals, images, copies, new_copies, new_duals)))
-        return new_copies, new_duals, memory, residuals
+        return new_copies, new_duals, new_memory, residuals
 
-    carry = (state.copies, state.duals, state.memory, jnp.ones((len(state.copies), 2)))
-    copies, duals, memory, residuals = jax.lax.fori_loop(0, steps, step, carry)
+    placeholder_residuals = jnp.ones((len(state.copies), 2))
+    initial_carry = (state.copies, state.duals, state.memory, placeholder_residuals)
+    copies, duals, memory, residuals = jax.lax.fori_loop(0, steps, step, initial_carry)
     return Split(copies, duals, state.weights, memory), residuals
 
 

@@ -316,8 +316,7 @@ def _prepare_setup(
     else:
         model, initial_network = read_two_layer_network(model, examples[0])
 
-    # `has_biases` is the pair (hidden layer has biases, output has a bias).
-    has_hidden_biases = initial_network.has_biases[0]
+    has_hidden_biases, _ = initial_network.has_biases
 
     center = np.zeros(d)
     scale = np.ones(d)
@@ -364,20 +363,23 @@ def _make_program(task: _TrainingSetup, penalty: float) -> tuple[Program, Array]
 def _plan_output_fit(
     task: _TrainingSetup, penalty: float, num_new_units: int, rng: np.random.Generator
 ) -> tuple[_AdmmRunner, int]:
-    """Add `num_new_units` random units to the initial network, and set up the program for all output weights.
+    """Add random hidden units to the initial network, and set up the convex program for all output weights.
 
-    Also return the number of units, which measures the work per example.
+    Return a function `fit(limit, resumed)` that runs ADMM on the program, and the total number of hidden units.
     """
-    program, theta = _make_program(task, penalty)
-    units = np.concatenate(
-        [task.initial_network.units, rng.standard_normal((num_new_units, task.design_matrix.shape[1]))]
-    )
+    program, loss_derivatives = _make_program(task, penalty)
+    new_units = rng.standard_normal((num_new_units, task.design_matrix.shape[1]))
+    units = np.concatenate([task.initial_network.units, new_units])
 
-    # Move the norm of each unit into its output weight.
+    # The program needs units of norm 1, so each norm moves into the output weight. New units start with the weight 0.
     norms = np.linalg.norm(units, axis=1)
-    outputs = np.pad(task.initial_network.output_weights, (0, num_new_units)) * norms
-    units = units / np.where(norms > 0, norms, 1)[:, None]
-    return functools.partial(fit_output_weights, program, units, outputs, theta, loss=task.loss), len(units)
+    output_weights = np.pad(task.initial_network.output_weights, (0, num_new_units)) * norms
+    normalized_units = units / np.where(norms > 0, norms, 1)[:, None]
+
+    fit = functools.partial(
+        fit_output_weights, program, normalized_units, output_weights, loss_derivatives, loss=task.loss
+    )
+    return fit, len(units)
 
 
 def _plan_pattern_fit(
@@ -449,38 +451,25 @@ def _make_result(
 ) -> ConvexNetwork:
     """Turn the convex program's `solution` into the result: a model, its objective value, and a lower bound.
 
-    The user's initial model is returned if the new one is no better. A bound on the value of all networks is computed
-    only if `all_patterns` lists every activation pattern and the training is not robust.
+    The user's initial model is returned if the new model is no better. The lower bound holds for all networks. It is
+    computed only if `all_patterns` lists every activation pattern and the training is not robust.
     """
-    # `absorb_standardization(input_center, input_scale)` composes a network with x ↦ (x − center) / scale: the model
-    # takes the original inputs, and `network` the standardized ones. The network is read back from the model, so that
-    # it is judged with its rounded weights.
-    model = write_weights_to_model(
-        task.model,
-        task.example_input,
-        _to_network(solution, task.initial_network).absorb_standardization(task.input_center, task.input_scale),
-    )
-    _, network = read_two_layer_network(model, task.example_input, task.initial_network.has_biases)
-    network = network.absorb_standardization(-task.input_center / task.input_scale, 1 / task.input_scale)
+    model, network = _write_solution_to_model(task, solution)
+
+    def evaluate(candidate: TwoLayerNetwork) -> tuple[float, float]:
+        """Return the objective value, and R² for a regression or the accuracy for a classification."""
+        return evaluate_objective_and_score(candidate, task.inputs, task.targets, penalty, task.loss, task.radius)
 
     initial_value = None
     bound = None
     with jax.enable_x64(True):
-        # `explained` is R² for a regression, and the accuracy for a classification.
-        value, explained = evaluate_objective_and_score(
-            network, task.inputs, task.targets, penalty, task.loss, task.radius
-        )
+        value, score = evaluate(network)
         if task.model is not None:
-            initial_value, initial_explained = evaluate_objective_and_score(
-                task.initial_network, task.inputs, task.targets, penalty, task.loss, task.radius
-            )
-
-            # Written with `not`, the test also rejects a value that is NaN.
-            if not value < initial_value:
-                model = task.model
-                network = task.initial_network
-                value = initial_value
-                explained = initial_explained
+            initial_value, initial_score = evaluate(task.initial_network)
+            has_improved = value < initial_value  # This is False for NaN.
+            if not has_improved:
+                model, network = task.model, task.initial_network
+                value, score = initial_value, initial_score
         if all_patterns is not None and not task.radius:
             bound = compute_value_and_dual_bound(
                 network, task.inputs, task.targets, penalty, task.loss, all_patterns, num_starts=0, rng=rng
@@ -493,15 +482,30 @@ def _make_result(
         value=value,
         before=initial_value,
         bound=bound,
-        explained=explained,
+        explained=score,
         units=int(np.sum(is_active)),
         baseline=baseline,
         steps=int(solution.steps),
-        warnings=_collect_warnings(task, explained, baseline),
+        warnings=_collect_warnings(task, score, baseline),
         constant_loss=constant_loss,
         penalty=penalty,
         **stop_flags(),
     )
+
+
+def _write_solution_to_model(task: _TrainingSetup, solution: Units) -> tuple[PyTree, TwoLayerNetwork]:
+    """Write the solution of the convex program into a model of the user's type.
+
+    Return the model, which takes the original inputs, and the same network for the standardized inputs. That network is
+    read back from the model, so that it includes the rounding of the model's weights.
+    """
+    center, scale = task.input_center, task.input_scale
+
+    # `absorb_standardization(c, s)` composes a network with x ↦ (x − c) / s.
+    unstandardized = _to_network(solution, task.initial_network).absorb_standardization(center, scale)
+    model = write_weights_to_model(task.model, task.example_input, unstandardized)
+    _, rounded = read_two_layer_network(model, task.example_input, task.initial_network.has_biases)
+    return model, rounded.absorb_standardization(-center / scale, 1 / scale)
 
 
 def _score_constant_prediction(targets: np.ndarray, loss: str) -> tuple[float, float]:

@@ -140,38 +140,44 @@ def compute_value_and_dual_bound(
     num_starts: int,
     rng: np.random.Generator,
 ) -> GlobalGap:
-    """Return a network's objective value, and a dual lower bound on that of every network with one hidden ReLU layer.
+    """Return a network's objective value, and a dual lower bound for all networks with one hidden ReLU layer.
 
-    `all_patterns` lists all activation patterns of the inputs `rows`. If it is None there is no bound, and the function
-    only
-    searches for a unit worth adding, from the present units and `num_starts` random ones. A unit u is worth adding if
-    its response |νᵀ max(Xu, 0)| to the dual variables ν exceeds the `penalty`, for ‖u‖ = 1. JAX must be set to float64.
+    The dual variables ν are the negative derivatives of the loss. A hidden unit u of norm 1 has the response
+
+        |νᵀ max(X u, 0)|,
+
+    and adding that unit lowers the objective if its response exceeds `penalty`. The bound needs the largest response of
+    any unit. The result's `strength` is that response divided by `penalty`. JAX must be set to float64.
+
+    **Arguments:**
+    - `all_patterns`: all activation patterns on the inputs `rows`. If it is None, there is no bound, and a local search
+      estimates the largest response.
+    - `num_starts`: the number of random starts of that search, in addition to the network's units.
     """
-    unit_inputs = network.make_design_matrix(rows)
+    X = network.make_design_matrix(rows)
     value, _ = evaluate_objective_and_score(network, rows, y, penalty, loss)
-    active_units = network.units[np.any(network.units != 0, axis=1)]
+    nonzero_units = network.units[np.any(network.units != 0, axis=1)]
 
-    # The dual variable ν is the negative derivative of the loss. At the hinge's kink there is a choice.
-    nu = -np.asarray(evaluate_loss_derivatives(loss, network(unit_inputs), y))
-    dual_candidates = [nu]
+    # The hinge loss has no unique derivative at its kink, so there are several candidates for ν.
+    nu = -np.asarray(evaluate_loss_derivatives(loss, network(X), y))
     if loss == "hinge":
-        dual_candidates = [
-            _choose_hinge_dual(network, unit_inputs, y, nu, penalty, tolerance) for tolerance in _KINK_TOLERANCES
-        ]
+        nu_candidates = [_choose_hinge_dual(network, X, y, nu, penalty, tolerance) for tolerance in _KINK_TOLERANCES]
+    else:
+        nu_candidates = [nu]
 
     if all_patterns is None:
-        initial_units = np.concatenate([active_units, rng.standard_normal((num_starts, unit_inputs.shape[1]))])
-        _, response = _find_strongest_unit(unit_inputs, dual_candidates[0], initial_units)
+        starts = np.concatenate([nonzero_units, rng.standard_normal((num_starts, X.shape[1]))])
+        _, response = _find_strongest_unit(X, nu_candidates[0], starts)
         return GlobalGap(value, bound=None, strength=abs(float(response)) / penalty)
 
-    # Each candidate for ν gives a valid bound, and the tightest is returned. `has_biases[1]` says whether the network's
-    # output has a bias.
-    gaps = []
-    for dual in dual_candidates:
-        max_response = _maximize_response(unit_inputs, dual, all_patterns, active_units)
-        bound = _evaluate_dual_bound(dual, y, max_response, penalty, loss, has_offset=network.has_biases[1])
-        gaps.append(GlobalGap(value, bound, strength=max_response / penalty))
-    return min(gaps, key=lambda result: result.gap)
+    # Each candidate gives a valid bound, and the tightest bound is returned.
+    _, has_output_bias = network.has_biases
+    results = []
+    for candidate in nu_candidates:
+        max_response = _maximize_response(X, candidate, all_patterns, nonzero_units)
+        bound = _evaluate_dual_bound(candidate, y, max_response, penalty, loss, has_offset=has_output_bias)
+        results.append(GlobalGap(value, bound, strength=max_response / penalty))
+    return min(results, key=lambda result: result.gap)
 
 
 def _evaluate_dual_bound(
@@ -269,8 +275,8 @@ def _stationarity_conditions(
         jacobians.append(output_weight * (preactivations > 0)[:, None] * design_matrix @ directions)
         penalty_gradients.append(penalty * unit @ directions)
 
-    has_offset = network.has_biases[1]
-    if has_offset:
+    _, has_output_bias = network.has_biases
+    if has_output_bias:
         jacobians.append(np.ones((example_count, 1)))
         penalty_gradients.append(np.full(1, penalty * network.output_bias))
     return np.concatenate(jacobians, axis=1), np.concatenate(penalty_gradients)

@@ -91,15 +91,26 @@ class _PatternProgram(NamedTuple):
     is_whitened: bool
 
     def make_initial_state(self, network: Units, patterns: Bool[Array | np.ndarray, "m n"], theta: Array) -> Split:
-        """Return ADMM's initial state at a network, with the multipliers that it would have if it were stationary."""
+        """Return the initial state of ADMM for a given network.
+
+        ADMM keeps two copies: the hidden units v_j, which carry the penalty, and their margins (2 d_j − 1) ∘ X v_j,
+        which must be nonnegative. The multipliers of the units are chosen as if the network were stationary.
+
+        **Arguments:**
+        - `patterns`: row j is the activation pattern d_j of unit j.
+        - `theta`: the derivatives of the loss at the network's predictions.
+        """
         X = self.data.inputs
-        copy_weight = _INITIAL_COPY_WEIGHT * (jnp.sum(self.curvatures) / X.shape[1])
+        mean_curvature = jnp.sum(self.curvatures) / X.shape[1]
+        copy_weight = _INITIAL_COPY_WEIGHT * mean_curvature
         margins = jnp.where(patterns, 1, -1) * (network.vectors @ X.T)
+
+        # The penalty applies in the unwhitened coordinates, and `self.scales` converts to and from them.
         loss_gradient = (self.signs[:, None] * patterns * theta) @ X / self.scales
-        dual = self.scales * compute_stationary_multipliers(loss_gradient, self.data.penalty) / copy_weight
+        unit_dual = self.scales * compute_stationary_multipliers(loss_gradient, self.data.penalty) / copy_weight
         return Split(
             copies=(network.vectors, jnp.maximum(margins, 0)),
-            duals=(dual, jnp.zeros_like(margins)),
+            duals=(unit_dual, jnp.zeros_like(margins)),
             weights=(copy_weight, _INITIAL_CONE_WEIGHT),
             memory=_Memory(theta, jnp.asarray(patterns), best=network, value=jnp.asarray(jnp.inf)),
         )

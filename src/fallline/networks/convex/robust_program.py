@@ -227,32 +227,50 @@ def _prox_worst_loss(
 ) -> tuple[Array, Array]:
     """Apply the proximal map of each example's worst-case loss to its prediction p and its input gradient c.
 
-    The worst input moves p by radiusᵀ|c|. Let θ be the magnitude of the loss's derivative there. For a trial θ, the new
-    p and c have closed forms: p moves toward its target by θ / prediction_weight, and c is soft-thresholded. Bisection
-    finds the θ that equals the derivative at these new values. Return the new predictions and input gradients.
+    The worst perturbation of the input moves p by radiusᵀ|c|. Let θ be the magnitude of the loss's derivative at that
+    worst prediction. For a given θ, the proximal map has a closed form: p moves toward its target, and c is
+    soft-thresholded. Bisection finds the θ that is consistent with these new values.
+
+    `weights` has the ADMM penalty weights of p and of c. Return the new predictions and input gradients.
     """
+    if loss == "squares":
+        return _prox_worst_squared_error(predictions, input_gradients, y, radius, weights)
     prediction_weight, gradient_weight = weights
 
     def shrink_gradients(theta: Array) -> Array:
         return _soft_threshold(input_gradients, theta[:, None] * radius / gradient_weight)
 
-    # For squares, the derivative's magnitude is the worst error, which is at most its present value.
-    if loss == "squares":
-        errors = predictions - y
-
-        def is_below_worst_error(theta: Array) -> Array:
-            error = jnp.abs(_soft_threshold(errors, theta / prediction_weight))
-            return error + jnp.abs(shrink_gradients(theta)) @ radius >= theta
-
-        theta = _bisect(is_below_worst_error, jnp.abs(errors) + jnp.abs(input_gradients) @ radius)
-        return y + _soft_threshold(errors, theta / prediction_weight), shrink_gradients(theta)
-
-    # For the hinge and the logistic loss, the labels y are ±1 and θ lies in [0, 1].
     def is_below_derivative(theta: Array) -> Array:
         worst_margin = y * predictions + theta / prediction_weight - jnp.abs(shrink_gradients(theta)) @ radius
         if loss == "hinge":
             return worst_margin < 1
         return jax.nn.sigmoid(-worst_margin) >= theta
 
+    # For the hinge and the logistic loss, the labels y are ±1 and θ lies in [0, 1].
     theta = _bisect(is_below_derivative, jnp.ones_like(y))
     return predictions + theta * y / prediction_weight, shrink_gradients(theta)
+
+
+def _prox_worst_squared_error(
+    predictions: Array, input_gradients: Array, y: Array, radius: Array | np.ndarray, weights: PenaltyWeights
+) -> tuple[Array, Array]:
+    """Apply the proximal map of ½ (|p − y| + radiusᵀ|c|)² to each example's prediction p and input gradient c.
+
+    Let θ = |p − y| + radiusᵀ|c| be the worst error at the result. For a given θ, the map soft-thresholds p − y and c.
+    Bisection finds the θ that is consistent with these new values. `weights` has the ADMM penalty weights of p and c.
+    """
+    prediction_weight, gradient_weight = weights
+    errors = predictions - y
+
+    def shrink_errors(theta: Array) -> Array:
+        return _soft_threshold(errors, theta / prediction_weight)
+
+    def shrink_gradients(theta: Array) -> Array:
+        return _soft_threshold(input_gradients, theta[:, None] * radius / gradient_weight)
+
+    def is_below_worst_error(theta: Array) -> Array:
+        return jnp.abs(shrink_errors(theta)) + jnp.abs(shrink_gradients(theta)) @ radius >= theta
+
+    # Shrinking only lowers the worst error, so its present value bounds θ from above.
+    theta = _bisect(is_below_worst_error, jnp.abs(errors) + jnp.abs(input_gradients) @ radius)
+    return y + shrink_errors(theta), shrink_gradients(theta)

@@ -190,33 +190,33 @@ def _bound_predictions(network: DenseNetwork, rows: Array, radius: Scalar) -> tu
 def evaluate_objective_and_score(
     network: TwoLayerNetwork, rows: np.ndarray, y: np.ndarray, penalty: float, loss: str, radius: float = 0
 ) -> tuple[float, float]:
-    """Return the training objective of a network on the inputs `rows`, and the fraction of `y` that it explains.
+    """Return the training objective of a network on the inputs `rows`, and a score of its fit to the targets `y`.
 
-    The objective is the sum of the losses plus `penalty`/2 times the squared weights and biases. The fraction is R² for
-    the loss "squares", and otherwise the accuracy. With a `radius`, both are bounds for the worst inputs whose entries
-    change by at most so much.
+    The objective is the sum of the losses plus `penalty`/2 times the squared weights and biases. The score is R² for
+    the loss "squares", and otherwise the accuracy. With a `radius`, both numbers are bounds for the worst inputs whose
+    entries change by at most `radius`.
     """
+    # Each prediction lies in an interval [low, high], which is a single point if the radius is 0.
     if radius:
-        lowest_predictions, highest_predictions = map(
-            np.asarray, _bound_predictions(network.to_dense_network(jnp.float64), jnp.asarray(rows), radius)
-        )
+        bounds = _bound_predictions(network.to_dense_network(jnp.float64), jnp.asarray(rows), radius)
+        low, high = map(np.asarray, bounds)
     else:
-        lowest_predictions = highest_predictions = network(network.make_design_matrix(rows))
+        low = high = network(network.make_design_matrix(rows))
 
-    # A convex loss is largest at an end of the interval of predictions.
-    total_loss = np.sum(
-        np.maximum(
-            np.asarray(evaluate_losses(loss, lowest_predictions, y)),
-            np.asarray(evaluate_losses(loss, highest_predictions, y)),
-        )
-    )
+    # A convex loss is largest at an end of the interval.
+    losses_at_low = np.asarray(evaluate_losses(loss, low, y))
+    losses_at_high = np.asarray(evaluate_losses(loss, high, y))
+    total_loss = np.sum(np.maximum(losses_at_low, losses_at_high))
     squared_weights = np.sum(network.units**2) + np.sum(network.output_weights**2) + network.output_bias**2
-    value = float(total_loss + penalty / 2 * squared_weights)
+    objective = float(total_loss + penalty / 2 * squared_weights)
 
-    # Each loss is half a squared error. With labels ±1, an example is correct if both ends have its label's sign.
     if loss == "squares":
-        return value, _explained_variance(2 * total_loss, y)
-    return value, float(np.mean(np.minimum(y * lowest_predictions, y * highest_predictions) > 0))
+        squared_error = 2 * total_loss  # Each loss is half a squared error.
+        return objective, _explained_variance(squared_error, y)
+
+    # The labels are ±1. An example is correct if both ends of its interval have the sign of its label.
+    is_correct = np.minimum(y * low, y * high) > 0
+    return objective, float(np.mean(is_correct))
 
 
 def _explained_variance(squared_error: float, y: np.ndarray) -> float:

@@ -105,36 +105,35 @@ def sine_series_to_network(c: Grid) -> CosineNetwork:
 def distill_cosine_network(
     initial_network: CosineNetwork, target_network: CosineNetwork, rng: np.random.Generator, use_natural_gradients: bool
 ) -> tuple[CosineNetwork, float]:
-    """Train all weights of `initial_network` to match `target_network` in values and gradients (H¹).
+    """Train all weights of `initial_network` to match the values and gradients of `target_network`.
 
-    The training uses random points in the unit cube, and natural gradients if `use_natural_gradients` is set, or else
-    Adam.
+    The training minimizes the H¹ distance at random points in the unit cube. It uses natural gradients if
+    `use_natural_gradients` is set, and Adam otherwise.
 
-    **Returns:** the trained network, and its L² distance from `target_network` at random points that the training did
-    not see.
+    **Returns:** the trained network, and its L² distance from `target_network` at separate random test points.
     """
     points = rng.uniform(size=(2 * _NUM_TRAINING_POINTS, initial_network.weights.shape[1]))
     training_points, test_points = np.split(points, 2)
 
     with jax.enable_x64(True):
-        # Column 0 of the targets has the values, and the others the gradient. The training divides them by `scale`, the
-        # root mean square of the values.
+        # Column 0 of the targets has the values, and the other columns have the gradient.
         targets = _evaluate_in_batches(_pack_parameters(target_network, 1.0), points)
         training_targets, test_targets = np.split(targets, 2)
+
+        # The training sees both networks divided by the root mean square of the target values.
         scale = np.sqrt(np.mean(targets[:, 0] ** 2))
-        parameters = _pack_parameters(initial_network, scale)
+        start = _pack_parameters(initial_network, scale)
+        scaled_targets = training_targets / scale
 
         minibatches = rng.integers(_NUM_TRAINING_POINTS, size=(_ADAM_STEPS, _BATCH_SIZE))
         if use_natural_gradients:
-            parameters = np.asarray(_train_by_natural_gradients(parameters, training_points, training_targets / scale))
+            trained = np.asarray(_train_by_natural_gradients(start, training_points, scaled_targets))
         else:
-            parameters = np.asarray(_train_by_adam(parameters, training_points, training_targets / scale, minibatches))
-        errors = scale * _evaluate_in_batches(parameters, test_points)[:, 0] - test_targets[:, 0]
+            trained = np.asarray(_train_by_adam(start, training_points, scaled_targets, minibatches))
+        errors = scale * _evaluate_in_batches(trained, test_points)[:, 0] - test_targets[:, 0]
 
-    # Each row of the parameters is one unit: its outer weight, its bias, and its inner weights.
-    network = numpy_cosine_network(
-        weights=parameters[:, 2:], biases=parameters[:, 1], output_weights=parameters[:, 0] * scale
-    )
+    # Each row of the parameters describes one unit: its output weight, its bias, and its input weights.
+    network = numpy_cosine_network(weights=trained[:, 2:], biases=trained[:, 1], output_weights=trained[:, 0] * scale)
     return network, float(np.sqrt(np.mean(errors**2)))
 
 

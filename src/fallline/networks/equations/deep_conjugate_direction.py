@@ -135,7 +135,12 @@ class ConjugateDirections(Solver):
             )
 
     def init(self, problem: Problem, x: Grid, *, key: Array | None) -> ConjugateState:
-        """Start with zero vectors in place of past directions, to which every direction is conjugate."""
+        """Evaluate the problem at the initial point `x`, and start with an empty history of search directions.
+
+        The history holds the last directions d, their `images` Ad under the system matrix A, and their `sizes` ⟨d, Ad⟩.
+        It starts with zero vectors, since every direction is conjugate to them. The sizes start at 1, since `step`
+        divides by them.
+        """
         evaluation = evaluate(problem, x)
         zeros = jnp.zeros((self.memory, *x.shape), x.dtype)
         return ConjugateState(
@@ -145,7 +150,7 @@ class ConjugateDirections(Solver):
             images=zeros,
             sizes=jnp.ones(self.memory, x.dtype),
             first=evaluation["gradient_norm"],
-            done=~jnp.any(evaluation["gradient"]),  # the norm would also be 0 for tiny entries
+            done=~jnp.any(evaluation["gradient"]),  # The entries are tested, since their norm can underflow to 0.
         )
 
     def step(self, problem: Problem, state: ConjugateState, *, key: Array | None) -> ConjugateState:
@@ -288,7 +293,7 @@ def _as_symmetric_operator(operator: _Operator, template: Grid) -> _Product:
 def _wrap_sparse_matrix(matrix: PyTree, example_grid: Grid) -> _Product:
     """Return a JAX function that multiplies a grid, taken as a flat vector, by a SciPy sparse matrix.
 
-    `like` is a grid with the shape and the dtype of the function's arguments and results.
+    `example_grid` has the shape and the dtype of the function's arguments and results.
     """
     from jax.experimental.sparse import BCOO
 
@@ -426,32 +431,33 @@ def _normalize_operator(product: _Product, probe: Grid) -> _Product:
 
 
 def _draw_right_sides(product: _Product, template: Grid, num_ritz_vectors: int, num_examples: int, key: Array) -> Grid:
-    """Draw so many `num_examples` of right sides for training: grids of norm 1, with the shape and dtype of `template`.
+    """Draw random right sides b of the system Ax = b for training, as combinations of Ritz vectors of A.
 
-    They are random combinations of `num_ritz_vectors` Ritz vectors of the operator `product`, which are approximate
-    eigenvectors from the Lanczos process. The lower half of the spectrum gets a larger weight.
+    `product` multiplies by A. Its Ritz vectors are approximate eigenvectors from the Lanczos process. The lower half of
+    the spectrum gets a larger weight.
+
+    Return a stack of `num_examples` grids of norm 1, each with the shape and dtype of `template`.
     """
     start_key, coefficient_key = jax.random.split(key)
 
     def flat_product(vector: Array) -> Array:
         return product(vector.reshape(template.shape)).ravel()
 
-    # Lanczos gives an orthonormal `basis`, one vector in each row, in which the operator is tridiagonal.
+    # Lanczos gives an orthonormal basis, with one vector in each row, in which A is tridiagonal.
+    run_lanczos = jax.jit(lambda start: lanczos_basis(flat_product, start, num_ritz_vectors))
     start = jax.random.normal(start_key, (template.size,), template.dtype)
-    basis, tridiagonal = jax.jit(lambda start: lanczos_basis(flat_product, start, num_ritz_vectors))(
-        start / jnp.linalg.norm(start)
-    )
+    basis, tridiagonal = run_lanczos(start / jnp.linalg.norm(start))
 
-    # The columns of `eigenvectors` ascend by eigenvalue. There are fewer than m if the Krylov space is exhausted.
-    eigenvectors = tridiagonal_eigh(tridiagonal)[1]
+    # The columns ascend by eigenvalue. There are fewer than `num_ritz_vectors` if the Krylov space is exhausted.
+    _, eigenvectors = tridiagonal_eigh(tridiagonal)
     mode_count = eigenvectors.shape[1]
 
-    is_low_mode = (
-        np.arange(mode_count) <= mode_count / 2 + num_ritz_vectors / 20
-    )  # the paper's threshold, a little above the middle
-    mode_weights = np.where(is_low_mode, _LOW_MODE_WEIGHT, 1.0)
+    # The paper's threshold for the low modes lies a little above the middle of the spectrum.
+    last_low_mode = mode_count / 2 + num_ritz_vectors / 20
+    mode_weights = np.where(np.arange(mode_count) <= last_low_mode, _LOW_MODE_WEIGHT, 1.0)
     coefficients = jax.random.normal(coefficient_key, (num_examples, mode_count), template.dtype) * mode_weights
 
     # The Ritz vectors are the rows of eigenvectorsᵀ @ basis.
     right_sides = coefficients @ jnp.asarray(eigenvectors.T, template.dtype) @ basis[: len(eigenvectors)]
-    return (right_sides / jnp.linalg.norm(right_sides, axis=1, keepdims=True)).reshape(num_examples, *template.shape)
+    normalized = right_sides / jnp.linalg.norm(right_sides, axis=1, keepdims=True)
+    return normalized.reshape(num_examples, *template.shape)

@@ -46,17 +46,17 @@ class EllipticEquation:
     ):
         """Tabulate the sines and the source f at the Gauss–Legendre nodes of the unit cube.
 
-        Along each axis there are so many `nodes`, and the `modes` sin(πx), sin(2πx), and so on. `weights` gets the
-        quadrature weights of one axis, and `sines_at_nodes` a row for each node and a column for each mode.
+        Each axis has `nodes` quadrature nodes, and `modes` basis functions sin(πx), sin(2πx), and so on. The table
+        `sines_at_nodes` has a row for each node and a column for each mode.
         """
         # Map the quadrature rule from [−1, 1] to [0, 1].
         positions, weights = np.polynomial.legendre.leggauss(nodes)
         positions = (positions + 1) / 2
         self.quadrature_weights = weights / 2
         self.sines_at_nodes = np.sin(np.pi * np.outer(positions, np.arange(1, modes + 1)))
-        self.laplacian_eigenvalues = (
-            np.pi**2 * compute_frequency_norms(modes, dimension) ** 2
-        )  # the eigenvalue of −Δ for each mode
+
+        # Each product of sines is an eigenfunction of −Δ, with the eigenvalue π² ‖frequencies‖².
+        self.laplacian_eigenvalues = np.pi**2 * compute_frequency_norms(modes, dimension) ** 2
 
         # The source gets each coordinate as a column. A function that wrongly expects one vector x and reads x[0] then
         # fails, instead of being taken for a function of one variable.
@@ -110,8 +110,6 @@ class EllipticEquation:
         The bound is (1 + (b − a)/(2 (π²d + a))) ‖(σ − Δ)⁻¹ρ‖, where π²d is the least eigenvalue of −Δ. It is infinite
         where a ≤ −π²d, since there may then be several solutions.
         """
-        # `evaluate_at_nodes` evaluates a sum of sines at the quadrature nodes, `laplacian_eigenvalues` has the
-        # eigenvalue of −Δ for each mode, and `compute_reaction_minus_source` is r(u) − f.
         u = self.evaluate_at_nodes(c)
         residual = self.evaluate_at_nodes(self.laplacian_eigenvalues * c) + self.compute_reaction_minus_source(u)
         a, b = self.bound_reaction_derivative(u)

@@ -268,16 +268,22 @@ def _run_descent(equation: EllipticEquation, step_size: float | None, progress: 
 def _fine_tune_network(
     network: CosineNetwork, error: float, coefficients: Grid, method: str, rng: np.random.Generator
 ) -> tuple[CosineNetwork, float]:
-    """Train a network toward the sum of all modes. Return the better of the old and the new one, with its L² error."""
+    """Train a cosine network to approximate the full sine series with these `coefficients`.
+
+    `error` is the network's L² distance from the series before the training. `method` is "natural" for natural
+    gradients, or "adam".
+
+    Return the better of the trained and the original network, together with its L² error.
+    """
+    # Besides its input weights, each unit has a bias and an output weight.
     weight_count = network.weights.size + 2 * len(network.outer)
-    if method == "natural" and weight_count > _MAX_NATURAL_GRADIENT_WEIGHTS:
+    use_natural_gradients = method == "natural"
+    if use_natural_gradients and weight_count > _MAX_NATURAL_GRADIENT_WEIGHTS:
         expected = f"at most {_MAX_NATURAL_GRADIENT_WEIGHTS:,}, or 'adam'"
         raise InputError("polish", got=f"'natural' for {weight_count:,} weights", expected=expected)
 
     full_network = sine_series_to_network(keep_largest_modes(coefficients, coefficients.size))
-    trained, trained_error = distill_cosine_network(
-        network, full_network, rng, use_natural_gradients=method == "natural"
-    )
+    trained, trained_error = distill_cosine_network(network, full_network, rng, use_natural_gradients)
     if trained_error < error:
         return trained, trained_error
     return network, error

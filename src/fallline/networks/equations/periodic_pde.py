@@ -60,20 +60,25 @@ class _FourierSum(NamedTuple):
         return self._replace(c=c)
 
     def truncate(self, max_terms: int) -> tuple[_FourierSum, float]:
-        """Keep about the `max_terms` largest terms, in whole pairs ±k. Also return the L² norm of the dropped ones."""
+        """Keep about the `max_terms` largest terms of the Fourier sum Σ c_k exp(2πi kᵀx).
+
+        The terms with the frequencies k and −k are kept or dropped together, so that the sum stays real.
+
+        Return the truncated sum, and the L² norm of the dropped terms.
+        """
         magnitudes = np.abs(self.c)
 
-        # The hash is linear in k, so the two terms of a pair have the same absolute hash.
+        # Each term has a hash that is linear in k, so the two terms of a pair ±k have the same absolute hash.
         pair_ids = np.abs(self.hashes)
 
-        # Sizes are compared in float32, so that rounding does not separate the two terms of a pair.
-        order = np.argsort(pair_ids, kind="stable")
-        order = order[np.argsort(-magnitudes[order].astype(np.float32), kind="stable")]
-        is_kept = np.isin(pair_ids, pair_ids[order[:max_terms]]) & (
-            magnitudes > _NEGLIGIBLE_COEFFICIENT * magnitudes.max()
-        )
+        # Sort by falling magnitude, and break ties by pair. Float32 hides rounding differences within a pair.
+        by_pair = np.argsort(pair_ids, kind="stable")
+        by_magnitude = by_pair[np.argsort(-magnitudes[by_pair].astype(np.float32), kind="stable")]
+        is_in_top_pair = np.isin(pair_ids, pair_ids[by_magnitude[:max_terms]])
+        is_significant = magnitudes > _NEGLIGIBLE_COEFFICIENT * magnitudes.max()
+        is_kept = is_in_top_pair & is_significant
 
-        truncated = _FourierSum(self.k[is_kept], self.hashes[is_kept], self.c[is_kept])
+        truncated = _FourierSum(k=self.k[is_kept], hashes=self.hashes[is_kept], c=self.c[is_kept])
         return truncated, float(np.linalg.norm(magnitudes[~is_kept]))
 
     @property
@@ -213,15 +218,18 @@ def _read_source(frequencies: npt.ArrayLike, amplitudes: npt.ArrayLike) -> _Four
 def _solve_by_truncated_iteration(
     f: _FourierSum, r: Polynomial, min_derivative: float, max_terms: int, progress: bool | str
 ) -> tuple[_FourierSum, float, int]:
-    """Solve −Δu + r(u) = f by the steps u ← u − (shift − Δ)⁻¹ residual, keeping the `max_terms` largest terms of u.
+    """Solve −Δu + r(u) = f for a sparse Fourier sum u, by a preconditioned Richardson iteration.
 
-    `f` and u are Fourier sums with the coefficients `c`, and `laplacian_eigenvalues` has the eigenvalue of −Δ for each
-    term. The
-    slope of the polynomial `r` is at least `min_derivative` > 0. Residuals v are measured in the dual norm ‖(shift −
-    Δ)^(−½) v‖. Return u, a bound on its L² error, and the number of steps.
+    Each step computes
+
+        u ← u − (shift − Δ)⁻¹ (−Δu + r(u) − f),
+
+    and then keeps the `max_terms` largest terms of u. A Fourier sum stores its coefficients as `c`. A residual v is
+    measured in the dual norm ‖(shift − Δ)^(−½) v‖. The polynomial r must satisfy r′ ≥ `min_derivative` > 0.
+
+    Return u, a bound on its L² error, and the number of steps.
     """
-    # Start at u = 0, with the slope of r there as the shift. `dropped_norm` bounds what truncation has removed from the
-    # residual.
+    # Start at u = 0 with the shift r′(0). `dropped_norm` bounds the terms that truncation drops from the residual.
     u = f.with_coefficients(0 * f.c)
     residual, dropped_norm = _compute_residual(u, f, r, max_terms)
     shift = float(r.deriv()(0))
@@ -229,12 +237,8 @@ def _solve_by_truncated_iteration(
     for _ in iterate_with_progress("periodic_neural_pde", range(_MAX_STEPS), None, progress):
         correction = residual.with_coefficients(-residual.c / (shift + residual.laplacian_eigenvalues))
         trial, _ = _add_fourier_sums(u, correction).truncate(max_terms)
-
-        # Stop if the step is at the level of rounding, or if truncation undoes nearly all of it. In that case the
-        # residual lies in terms for which u has no room.
         residual_norm = _dual_norm(residual, shift)
-        step_norm = np.linalg.norm(_add_fourier_sums(trial, u.with_coefficients(-u.c)).c)
-        if step_norm <= _ROUNDING_LEVEL * np.linalg.norm(u.c) + _MIN_STEP_FRACTION * residual_norm / math.sqrt(shift):
+        if _is_negligible_step(u, trial, residual_norm, shift):
             break
 
         # Accept the step only if it lowers the residual.
@@ -242,22 +246,36 @@ def _solve_by_truncated_iteration(
         trial_residual, trial_dropped_norm = _compute_residual(trial, f, r, max_terms)
         relative_reduction = 1 - _dual_norm(trial_residual, shift) / residual_norm
         if relative_reduction > 0:
-            u = trial
-            residual = trial_residual
-            dropped_norm = trial_dropped_norm
+            u, residual, dropped_norm = trial, trial_residual, trial_dropped_norm
 
-        # After a poor step the shift doubles, up to the middle of the slopes of r, where every step contracts. The
-        # largest slope is taken at the ends of the range |u| ≤ Σ|c|. A stall with a shift that large ends the run.
+        # After a poor step, double the shift, but only up to the middle of the range of r′, where every step
+        # contracts. If the iteration stalls although the shift is that large, stop.
         if relative_reduction < _SLOW_REDUCTION:
-            max_magnitude = np.abs(trial.c).sum()
-            max_slope = np.max(r.deriv()(max_magnitude * np.array([-1, 1])))
-            if relative_reduction < _STALLED_REDUCTION and 2 * shift >= max_slope:
+            max_derivative = _bound_max_derivative(r, trial)
+            if relative_reduction < _STALLED_REDUCTION and 2 * shift >= max_derivative:
                 break
-            shift = max(shift, min(2 * shift, (min_derivative + max_slope) / 2))
+            contracting_shift = (min_derivative + max_derivative) / 2
+            shift = max(shift, min(2 * shift, contracting_shift))
 
-    # Since r′ ≥ min_slope, the operator is strongly monotone, and so the residual bounds the error.
+    # Since r′ ≥ min_derivative, the operator is strongly monotone, and so the residual bounds the error.
     error = _dual_norm(residual, min_derivative) / math.sqrt(min_derivative) + dropped_norm / min_derivative
     return u, error, steps
+
+
+def _is_negligible_step(u: _FourierSum, trial: _FourierSum, residual_norm: float, shift: float) -> bool:
+    """Whether the step from `u` to `trial` is at the level of rounding, or is tiny relative to the residual.
+
+    The second case occurs if the truncation of `trial` has undone nearly all of the step.
+    """
+    step_norm = np.linalg.norm(_add_fourier_sums(trial, u.with_coefficients(-u.c)).c)
+    tolerance = _ROUNDING_LEVEL * np.linalg.norm(u.c) + _MIN_STEP_FRACTION * residual_norm / math.sqrt(shift)
+    return bool(step_norm <= tolerance)
+
+
+def _bound_max_derivative(r: Polynomial, u: _FourierSum) -> float:
+    """Return the larger value of r′ at the two ends of the range |u| ≤ Σ|c|, where c are the coefficients of u."""
+    max_magnitude = np.abs(u.c).sum()
+    return np.max(r.deriv()(max_magnitude * np.array([-1, 1])))
 
 
 def _to_cosine_network(u: _FourierSum) -> CosineNetwork:

@@ -148,44 +148,56 @@ def unit_potential(model: PyTree, X: npt.ArrayLike, y: npt.ArrayLike, *, key: Ar
 def _search_best_new_unit(layers: DenseNetwork, rows: Array, targets: Array, key: Array) -> tuple[Array, ...]:
     """Search for the ReLU unit whose addition to the last hidden layer lowers the squared error most.
 
-    Return the fraction of the error that it removes; the present error over the variance of the targets; the unit's
-    weights, bias and outgoing weights; and the potential of each existing unit, which is positive if weakening that
-    unit would lower the error.
+    Return these arrays, in this order:
+    - the gain, which is the fraction of the error that the new unit removes;
+    - the present error divided by the variance of the targets;
+    - the weights, the bias and the outgoing weights of the new unit;
+    - the potential of each existing unit, which is positive if weakening that unit would lower the error.
     """
     n = len(rows)
 
-    # Run the network in three parts: up to the inputs of the last hidden layer, that layer, and the output layer.
+    # Run the network in three parts: the early layers, the last hidden layer, and the output layer.
     features = DenseNetwork(layers.weights[:-2], layers.biases[:-2], layers.activations[:-2])(rows)
     hidden = DenseNetwork(layers.weights[-2:-1], layers.biases[-2:-1], ("relu",))(features)
     residuals = DenseNetwork(layers.weights[-1:], layers.biases[-1:], ("identity",))(hidden) - targets
 
-    # The potentials follow from the gradient of half the mean squared error by the output weights, whose axis 1 runs
-    # over the units.
+    # The potentials follow from the gradient of the loss by the output weights, whose axis 1 runs over the units.
     output_gradient = residuals.T @ hidden / n
     potentials = unit_potentials(layers.weights[-1], output_gradient, Outgoing(1))
 
-    # The search sees features of mean 0 and variance 1, and residuals of norm 1, whatever their scales are.
     residual_norm = _safe_norm(residuals)
-    unit_residuals = residuals / jnp.where(residual_norm > 0, residual_norm, 1)
-    feature_means = jnp.mean(features, 0)
-    feature_deviations = jax.vmap(_safe_norm, 1)(features - feature_means) / n**0.5
+    normalized_residuals = residuals / jnp.where(residual_norm > 0, residual_norm, 1)
+    gain, weights, bias, outgoing = _fit_unit_to_residuals(features, normalized_residuals, key)
 
-    # An infinite deviation gives a constant feature the weight 0.
-    feature_deviations = jnp.where(jnp.ptp(features, 0) > 0, feature_deviations, jnp.inf)
-    inputs = jnp.column_stack([(features - feature_means) / feature_deviations, jnp.ones(n)])
-
-    # `_fit_each_unit_alone` returns the gain and the best outgoing weights of each candidate. The search maximizes the
-    # gain.
-    starts = jax.random.normal(key, (_NUM_SEARCH_STARTS, inputs.shape[1]), inputs.dtype)
-    unit = best_unit(lambda units: _fit_each_unit_alone(inputs, unit_residuals, units)[0], inputs, starts)
-    (gain,), (outgoing,) = _fit_each_unit_alone(inputs, unit_residuals, unit[None])
-
-    # Express the unit in the original scales. Its last entry multiplies the column of ones, and so is the bias.
-    weights = unit[:-1] / feature_deviations
-    bias = unit[-1] - weights @ feature_means
-    target_deviation = _safe_norm(targets - jnp.mean(targets, 0))
+    target_deviation = _safe_norm(targets - jnp.mean(targets, axis=0))
     relative_error = jnp.where(residual_norm > 0, (residual_norm / target_deviation) ** 2, 0)
     return gain, relative_error, weights, bias, residual_norm * outgoing, potentials
+
+
+def _fit_unit_to_residuals(features: Array, residuals: Array, key: Array) -> tuple[Array, Array, Array, Array]:
+    """Find the ReLU unit on these `features` that removes the largest part of the `residuals`, which have norm 1.
+
+    Return the removed fraction of the squared error, and the unit's weights, bias and outgoing weights.
+    """
+    # The search sees standardized features and a column of ones. An infinite scale gives a constant feature weight 0.
+    n = len(features)
+    means = jnp.mean(features, axis=0)
+    deviations = jax.vmap(_safe_norm, in_axes=1)(features - means) / n**0.5
+    scales = jnp.where(jnp.ptp(features, axis=0) > 0, deviations, jnp.inf)
+    inputs = jnp.column_stack([(features - means) / scales, jnp.ones(n)])
+
+    def compute_gains(units: Array) -> Array:
+        gains, _ = _fit_each_unit_alone(inputs, residuals, units)
+        return gains
+
+    starts = jax.random.normal(key, (_NUM_SEARCH_STARTS, inputs.shape[1]), inputs.dtype)
+    unit = best_unit(compute_gains, inputs, starts)
+    (gain,), (outgoing,) = _fit_each_unit_alone(inputs, residuals, unit[None])
+
+    # Undo the standardization. The unit's last entry multiplies the column of ones, so it is the bias.
+    weights = unit[:-1] / scales
+    bias = unit[-1] - weights @ means
+    return gain, weights, bias, outgoing
 
 
 def _safe_norm(array: Array) -> Array:

@@ -263,27 +263,31 @@ def _fold_rearrangement_into_steps(
     prior: Callable[[Array], PyTree] | None,
     key: Array,
 ) -> PyTree:
-    """Change the optimizer's `steps` so that, once added to `params`, slot i holds the updated unit `source_units[i]`.
+    """Modify an optimizer's `steps` so that adding them to `params` also copies and replaces hidden units.
 
-    The slots marked by `is_new` get a fresh unit instead: from `prior(key)`, or with normal weights if `prior` is None.
-    `unit_axes_by_leaf` has for each array the axis of its units, or −1, and marks the next layer's weights as
-    `Outgoing`.
+    **Arguments:**
+    - `unit_axes_by_leaf`: for each array the axis of its units, or −1. The next layer's axes are marked `Outgoing`.
+    - `source_units`: position i of the layer gets the updated weights of unit `source_units[i]`.
+    - `is_new`: marks the positions that get a newly drawn unit instead.
+    - `prior`: `prior(key)` draws the new units. If it is None, they get normally distributed weights.
     """
     updated = optax.apply_updates(params, steps)
-    fresh_units = _draw_normal_units(key, updated, unit_axes_by_leaf) if prior is None else prior(key)
+    draws = _draw_normal_units(key, updated, unit_axes_by_leaf) if prior is None else prior(key)
 
     # The prior may wrap its arrays differently, so give them the structure of the parameters.
-    fresh_units = jax.tree.unflatten(jax.tree.structure(unit_axes_by_leaf), jax.tree.leaves(fresh_units))
+    drawn_params = jax.tree.unflatten(jax.tree.structure(unit_axes_by_leaf), jax.tree.leaves(draws))
 
-    # A new unit has zero outgoing weights, so that it does not change the output yet.
-    fresh_units = jax.tree.map(
-        lambda draw, axis: draw * (not isinstance(axis, Outgoing)), fresh_units, unit_axes_by_leaf
-    )
-    target_params = _rearrange_units(updated, unit_axes_by_leaf, source_units, is_new, fresh_units)
+    def zero_if_outgoing(weights: Array, axis: int) -> Array:
+        """Give a new unit zero outgoing weights, so that it does not change the output yet."""
+        is_incoming = not isinstance(axis, Outgoing)
+        return weights * is_incoming
+
+    new_units = jax.tree.map(zero_if_outgoing, drawn_params, unit_axes_by_leaf)
+    target_params = _rearrange_units(updated, unit_axes_by_leaf, source_units, is_new, new_units)
     is_replaced = (source_units != jnp.arange(len(source_units))) | is_new
 
     def redirect(step: Array, weights: Array, target: Array, axis: int) -> Array:
-        """Return the step that leads to `target` for the replaced units, and the optimizer's for the others."""
+        """Return the step to `target` for the replaced units, and the optimizer's step for all other units."""
         return _replace_units(step, (target - weights).astype(step.dtype), axis, is_replaced)
 
     return jax.tree.map(redirect, steps, params, target_params, unit_axes_by_leaf)

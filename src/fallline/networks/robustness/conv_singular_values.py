@@ -133,35 +133,48 @@ def _as_pair(argument: str, value: int | tuple[int, int]) -> tuple[int, int]:
 
 @jit_adaptive_effort
 def _singular_values(kernel: Array, output_shape: _Pair, stride: _Pair, dilation: _Pair, groups: int) -> Array:
-    """Compute the singular values of a layer with an HWIO kernel, as those of one small matrix for each frequency."""
+    """Compute all singular values of a circular convolution, in descending order.
+
+    The Fourier transform makes the convolution block diagonal, with one small matrix over the channels for each
+    frequency. The singular values of these matrices are those of the layer. `kernel` has the axes (height, width,
+    inputs, outputs), and `output_shape` is the height and width of the layer's output.
+    """
+    # The polyphase kernel describes the same layer without stride and dilation.
     polyphase = _to_polyphase(kernel, output_shape, stride, dilation, groups)
     height, width = output_shape
-    if polyphase.shape[:2] == (1, 1):  # all frequencies have the same matrix
-        values = jnp.linalg.svd(polyphase, compute_uv=False)
-        return jnp.repeat(jnp.sort(values.ravel(), descending=True), height * width)
+    if polyphase.shape[:2] == (1, 1):  # A 1 × 1 kernel has the same matrix at all frequencies.
+        shared_values = jnp.linalg.svd(polyphase, compute_uv=False)
+        return jnp.repeat(jnp.sort(shared_values.ravel(), descending=True), height * width)
 
-    # For a real kernel the frequencies v and width − v have the same values, so only half of them are computed.
-    values = jnp.linalg.svd(_fourier_transform(polyphase, output_shape), compute_uv=False)
+    # For a real kernel, the frequencies v and width − v have the same singular values, so only half are computed.
+    half_values = jnp.linalg.svd(_fourier_transform(polyphase, output_shape), compute_uv=False)
     multiplicities = np.array([1 if v in (0, width - v) else 2 for v in range(width // 2 + 1)])
-    values = jnp.repeat(values, multiplicities, axis=1, total_repeat_length=width)
-    return jnp.sort(values.ravel(), descending=True)
+    all_values = jnp.repeat(half_values, multiplicities, axis=1, total_repeat_length=width)
+    return jnp.sort(all_values.ravel(), descending=True)
 
 
 def _to_polyphase(
     kernel: Float[Array, "h w a b"], output_shape: _Pair, stride: _Pair, dilation: _Pair, groups: int
 ) -> Float[Array, "h2 w2 groups inputs outputs"]:
-    """Rewrite a kernel for stride 1 and no dilation, by taking the interleaved submaps as further input channels."""
-    # A tap's position splits into an offset on the grid of the outputs, and a phase that selects the submap.
+    """Rewrite the kernel of a strided and dilated circular convolution as an equivalent kernel with stride 1.
+
+    This is the polyphase decomposition. With a stride s, the input splits into s interleaved parts along each axis,
+    which are called phases. Each phase becomes a further input channel. A kernel entry at the position p = q s + r then
+    acts at the position q on the phase r.
+    """
     height, width, inputs, outputs = kernel.shape
     rows, row_phases = np.divmod(np.arange(height)[:, None] * dilation[0], stride[0])
     columns, column_phases = np.divmod(np.arange(width) * dilation[1], stride[1])
-    rows = rows % output_shape[0]
-    columns = columns % output_shape[1]
 
-    spatial_shape = (rows.max() + 1, columns.max() + 1)
-    polyphase = jnp.zeros((*spatial_shape, *stride, inputs, outputs), kernel.dtype)
-    polyphase = polyphase.at[rows, columns, row_phases, column_phases].add(kernel)
-    return polyphase.reshape(*spatial_shape, -1, groups, outputs // groups).swapaxes(2, 3)
+    # The convolution is circular, so positions wrap around. Entries that land on the same position add up.
+    wrapped_rows = rows % output_shape[0]
+    wrapped_columns = columns % output_shape[1]
+    spatial_shape = (wrapped_rows.max() + 1, wrapped_columns.max() + 1)
+    zeros = jnp.zeros((*spatial_shape, *stride, inputs, outputs), kernel.dtype)
+    by_phase = zeros.at[wrapped_rows, wrapped_columns, row_phases, column_phases].add(kernel)
+
+    # Merge the phases with the input channels, split the outputs into groups, and move the groups before the inputs.
+    return by_phase.reshape(*spatial_shape, -1, groups, outputs // groups).swapaxes(2, 3)
 
 
 @renamed_keywords(rounds="steps")

@@ -152,7 +152,7 @@ def _bound_network(network: _Network, x: Array) -> Array:
     """Return a Lipschitz constant of the network, by propagating constants through its operations.
 
     Only the shape and dtype of the input `x` matter. `follow` runs the network's program and carries a `_LipschitzInfo`
-    along with each array that depends on the input: its Lipschitz `constant`, or the `failure` that prevents one.
+    along with each array that depends on the input: its `lipschitz_constant`, or the `failure` that prevents one.
     """
     positions = itertools.count()
 
@@ -187,27 +187,30 @@ def _raise_at_operation(network: _Network, x: Array, failure: _UnsupportedOperat
 def _propagate_lipschitz_bound(
     position: int, operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
 ) -> _LipschitzInfo:
-    """Return the Lipschitz constant of one operation's result as a `_LipschitzInfo`, or the failure to bound it.
+    """Bound the Lipschitz constant of one operation's result, as a function of the network's input.
 
-    `position` is the operation's number in the program. `operand_infos` describes the operands, with None for those
-    that do not depend on the input. A failure is not raised yet, since the operation may be one step of an activation
-    such as GELU, which is recognized as a whole at its last step.
+    If there is no bound, the returned record holds the failure. The failure is not raised yet, since the operation may
+    be one step of an activation such as GELU. Such an activation is recognized as a whole at its last step.
+
+    **Arguments:**
+    - `position`: the index of the operation in the program.
+    - `operand_infos`: the record of each operand, or None for an operand that does not depend on the input.
     """
     # The sources are the earlier values of which this result is an elementwise function.
     sources = _find_elementwise_sources(operation, operands, operand_infos)
 
-    # Bound the operation by its own rule, unless an operand already lacks a bound.
-    failure = next((value.failure for value in operand_infos if value and value.failure), None)
-
+    # First try the operation's own rule, which needs a bound for every operand.
+    operand_failures = (info.failure for info in operand_infos if info and info.failure)
+    failure = next(operand_failures, None)
     constant = None
     if failure is None:
+        operand_constants = [None if info is None else info.lipschitz_constant for info in operand_infos]
         try:
-            constants = [None if value is None else value.lipschitz_constant for value in operand_infos]
-            constant = _bound_operation(operation, operands, constants)
+            constant = _bound_operation(operation, operands, operand_constants)
         except InputError as error:
             failure = _UnsupportedOperation(position, error)
 
-    # Otherwise the result may be a known activation of a source that has a bound.
+    # If that fails, the result may still be a known activation of a source that has a bound.
     if constant is None:
         constant = _bound_known_activation(sources)
     if constant is None:
@@ -230,42 +233,40 @@ def _bound_known_activation(sources: dict[_LipschitzInfo, Callable[[], np.ndarra
 def _find_elementwise_sources(
     operation: Operation, operands: list[Array], values: list[_LipschitzInfo | None]
 ) -> dict[_LipschitzInfo, Callable[[], np.ndarray]]:
-    """Find the earlier values s for which an operation's result is g(s), with one scalar function g on every entry.
+    """Find the earlier arrays s such that an operation's result is g(s), for a scalar function g applied to each entry.
 
-    Return a map from each such source to a callable that gives g at the test points `ACTIVATION_TEST_POINTS`. `values`
-    describes the
-    operands, each with its own such map `elementwise_sources`, and has None for those that do not depend on the
-    network's input.
+    Such an array s is called a source. For example, the product s · sigmoid(s) has the source s. Tracking sources lets
+    the caller recognize activations that consist of several operations.
+
+    `values` has a record for each operand, with the operand's own `elementwise_sources`. The record is None for a fixed
+    operand, which does not depend on the network's input.
+
+    Return a map from each source to a function that computes g at `ACTIVATION_TEST_POINTS`.
     """
     if operation.name not in _ELEMENTWISE_OPS:
         return {}
 
-    # All entries get the same function only if fixed operands have a single value, and the others are not broadcast.
-    for operand, value in zip(operands, values, strict=True):
-        if value is None and not _is_uniform_constant(operand):
+    # All entries get the same g only if each fixed operand is uniform, and no other operand is broadcast.
+    for operand, record in zip(operands, values, strict=True):
+        if record is None and not _is_uniform_constant(operand):
             return {}
-        if value is not None and np.shape(operand) != operation.result.shape:
+        if record is not None and np.shape(operand) != operation.result.shape:
             return {}
 
     def evaluate_at_probes(source: _LipschitzInfo) -> np.ndarray:
         """Apply the operation to the values that its operands have when `source` equals `ACTIVATION_TEST_POINTS`."""
         arguments = []
-        for operand, value in zip(operands, values, strict=True):
-            entries = (
-                np.full(ACTIVATION_TEST_POINTS.shape, np.ravel(operand)[0])
-                if value is None
-                else value.elementwise_sources[source]()
-            )
+        for operand, record in zip(operands, values, strict=True):
+            if record is None:
+                entries = np.full(ACTIVATION_TEST_POINTS.shape, np.ravel(operand)[0])
+            else:
+                entries = record.elementwise_sources[source]()
             arguments.append(np.asarray(entries, jnp.result_type(operand)))
         return np.asarray(operation.apply(arguments)[0])
 
-    # A source must be shared by all operands that depend on the input.
-    varying = [value for value in values if value is not None]
-    common_sources = [
-        source
-        for source in varying[0].elementwise_sources
-        if all(source in value.elementwise_sources for value in varying)
-    ]
+    # A source of the result must be a source of every operand that depends on the input.
+    first_sources, *other_sources = [record.elementwise_sources for record in values if record is not None]
+    common_sources = [source for source in first_sources if all(source in sources for sources in other_sources)]
     return {source: functools.cache(functools.partial(evaluate_at_probes, source)) for source in common_sources}
 
 

@@ -145,7 +145,7 @@ def robust_accuracy(
         attack = functools.partial(_attack_in_batches, search, loss, scores, source_scores, x, labels)
 
         # An attack of radius 0 finds the inputs that are misclassified as they are.
-        is_correct = ~attack(np.arange(len(x)), radius=0.0, steps=1, starts=1).is_misclassified
+        is_correct = ~attack(np.arange(len(x)), radius=0.0, steps=1, num_starts=1).is_misclassified
         outcomes = [attack(np.flatnonzero(is_correct), float(radius), steps, max(restarts, 1)) for radius in radii]
 
     # From here on, a row is a radius and a column an input. `contains[i, j]` says that ball i contains ball j, so the
@@ -337,28 +337,30 @@ def _attack_in_batches(
     steps: int,
     num_starts: int,
 ) -> _AttackOutcome:
-    """Attack the rows `indices` of the inputs `x` within a `radius`, in batches.
+    """Search for adversarial examples within `radius` of the inputs `x[indices]`, one batch at a time.
 
-    `search` is the projected gradient ascent `worst_inputs`, with the norm, the key and the bounds already set. It
-    takes `steps` steps from each of so many `num_starts`. It raises the named `loss` of the model `scores`, or of
-    `source_scores` if that is given. Return, for all rows of `x`, whether the attack caused a misclassification, and
-    whether it left the row unchanged.
+    **Arguments:**
+    - `search`: projected gradient ascent, which takes `steps` steps from each of `num_starts` starting points.
+    - `loss`: the name of the loss that the ascent maximizes.
+    - `scores`: the attacked classifier.
+    - `source_scores`: another classifier whose loss is maximized instead, or None.
+
+    Return two masks over all rows of `x`: where the attack caused a misclassification, and where it did not move.
     """
-    is_broken = np.zeros(len(x), bool)
+    is_misclassified = np.zeros(len(x), bool)
     is_unmoved = np.zeros(len(x), bool)
     batch_size = min(len(x), _ATTACK_BATCH_SIZE)
     for offset in range(0, len(indices), batch_size):
         # The last batch repeats its rows, so that all batches share one compiled program.
-        batch_indices = np.resize(indices[offset : offset + batch_size], batch_size)
-        objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch_indices])
-        worst_points, worst_losses = search(objective, x[batch_indices], radius, steps=steps, starts=num_starts)
+        batch = np.resize(indices[offset : offset + batch_size], batch_size)
+        objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch])
+        worst_points, worst_losses = search(objective, x[batch], radius, steps=steps, starts=num_starts)
 
         # The objective is infinite exactly where the model is wrong.
-        is_broken[batch_indices] = np.asarray(worst_losses) == np.inf
-        is_unmoved[batch_indices] = np.all(
-            (np.asarray(worst_points) == x[batch_indices]).reshape(batch_size, -1), axis=1
-        )
-    return _AttackOutcome(is_broken, is_unmoved)
+        is_misclassified[batch] = np.asarray(worst_losses) == np.inf
+        is_entry_unchanged = np.asarray(worst_points) == x[batch]
+        is_unmoved[batch] = np.all(is_entry_unchanged.reshape(batch_size, -1), axis=1)
+    return _AttackOutcome(is_misclassified, is_unmoved)
 
 
 def _certify_all_radii(

@@ -358,26 +358,26 @@ def _read_pixels(image: npt.ArrayLike) -> Float[np.ndarray, "height width bands"
 
 
 def _standardize_bands(rows: Float[np.ndarray, "pixels bands"]) -> Float[np.ndarray, "pixels varying"]:
-    """Clip outliers, drop the constant spectral bands, and bring the others to mean 0 and variance 1.
+    """Clip outliers, drop the constant spectral bands, and scale the remaining bands to mean 0 and variance 1.
 
     `rows` has a row for each pixel and a column for each band.
     """
-    # One faulty pixel must not set the scale of its band, so deviations from the median are clipped at a multiple of
-    # their 99% quantile. If that is 0, clipping would erase the band, and is left out.
+    # One faulty pixel must not set the scale of its band. So deviations from the median are clipped at a multiple of
+    # their 99% quantile. A band whose quantile is 0 is not clipped, since clipping would erase it.
     median = np.median(rows, axis=0)
     usual_deviation = np.quantile(np.abs(rows - median), 0.99, axis=0)
     max_deviation = np.where(usual_deviation > 0, _OUTLIER_FACTOR * usual_deviation, np.inf)
-    rows = np.clip(rows - median, -max_deviation, max_deviation)
-    rows = rows - rows.mean(axis=0)
+    bands = np.clip(rows - median, -max_deviation, max_deviation)
+    bands -= bands.mean(axis=0)
 
     # Dividing by the largest entries first keeps the squares of tiny numbers from underflowing.
-    max_magnitudes = np.abs(rows).max(axis=0)
+    max_magnitudes = np.abs(bands).max(axis=0)
     is_varying = max_magnitudes > 0
-    rows = rows[:, is_varying] / max_magnitudes[is_varying]
-    if not rows.size:
+    varying_bands = bands[:, is_varying] / max_magnitudes[is_varying]
+    if not varying_bands.size:
         raise InputError("image", got="the same numbers in all pixels", expected="pixels that differ")
-    rows /= rows.std(axis=0)
-    return rows
+    varying_bands /= varying_bands.std(axis=0)
+    return varying_bands
 
 
 def _compute_principal_components(
