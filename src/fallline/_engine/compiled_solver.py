@@ -60,31 +60,31 @@ class CompiledSolver:
     def solve_differentiably(self, checkpoint: Checkpoint | str | Path | None) -> Solution:
         """Solve the problem inside `jit`, `vmap` or a derivative, and return a solution that JAX can differentiate.
 
-        The iterations run on a copy of the problem without gradients. `attach_implicit_derivatives` then gives the
-        solution its derivative with respect to the problem's data, by the implicit function theorem.
+        The iterations run on a copy of the problem without gradients. The implicit function theorem then gives the
+        solution its derivative with respect to the problem's data.
         """
         prepared = self.prepared
         method = self.method
         problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
-        detached = PreparedProblem(problem, start, lambda x: x, problem)
+        detached = PreparedProblem(problem=problem, x=start, rebuild=lambda x: x, declared=problem)
 
-        # In a batch, histories of the length of the step limit would fill the memory, so the default records none.
+        # In a batch, full histories would fill the memory. So nothing is recorded unless the user asks for it.
         has_history = self.options.record is not None
         options = self.options if has_history else dataclasses.replace(self.options, record=())
         solution = loop.run(detached, start, method, steps=self.steps, checkpoint=checkpoint, **vars(options))
 
-        # No certificate can run in traced code, so cheap tests correct the status. `falls_beyond_newton_step` finds
-        # lower values past a point where the method's own test has converged, as at an inflection point.
+        # No certificate can run in traced code, so cheap tests correct the status instead.
         if isinstance(method, InteriorPoint):
             solution = _mark_infeasible(solution)
         else:
+            # Lower values beyond Newton's step reveal a false minimum, such as an inflection point.
             has_converged = (solution.status.code == Ending.CONVERGED) & (solution.status.test == SOLVER_TEST_INDEX)
-            is_no_minimum = has_converged & method.falls_beyond_newton_step(problem, solution.state)
-            solution = _set_termination_where(solution, is_no_minimum, Ending.UNCERTIFIED)
+            is_false_minimum = has_converged & method.falls_beyond_newton_step(problem, solution.state)
+            solution = _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
 
-        solution = attach_implicit_derivatives(prepared.problem, solution, method)
-        history = solution.history if has_history else {}
-        return dataclasses.replace(solution, x=prepared.rebuild(solution.x), history=history)
+        differentiable = attach_implicit_derivatives(prepared.problem, solution, method)
+        history = differentiable.history if has_history else {}
+        return dataclasses.replace(differentiable, x=prepared.rebuild(differentiable.x), history=history)
 
 
 def _stop_gradient_if_traced(leaf: PyTree) -> PyTree:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
@@ -55,34 +56,48 @@ def _conditions_with_constraints(
 ) -> _OptimalityConditions:
     """Return the KKT conditions at a solution as equations F(z, problem) = 0, for the implicit function theorem.
 
-    The unknowns z are v = (x, slacks) and then the constraints' multipliers. A coordinate of v at an active bound must
-    stay there, the Lagrangian's gradient must vanish in the others, and the constraints must hold. The result also has
-    z at the solution, and the mask of the weakly active bounds, where the derivative is one-sided.
+    The unknowns z are v = (x, slacks), followed by the constraints' multipliers. The equations say three things:
+    - A coordinate of v at an active bound stays there.
+    - The Lagrangian's gradient vanishes in all other coordinates.
+    - The constraints hold.
     """
     flat_x = trees.flatten(solution.x)
     tolerance = jnp.finfo(flat_x.dtype).eps ** 0.5
     v, multipliers, bound_multipliers = (jax.lax.stop_gradient(array) for array in solution.state.at_end)
     lower, upper = solver.bounds(problem, flat_x)
+    is_active, is_weakly_active = _classify_bounds(
+        v, lower, upper, bound_multipliers, solution.state.first_value, tolerance
+    )
 
+    def equations(z: Array, problem: Constrained) -> Array:
+        trial_v, trial_multipliers = z[: v.size], z[v.size :]
+        gradient, violation = solver.lagrangian_gradient_and_violation(problem, trial_v, trial_multipliers, solution.x)
+        return jnp.concatenate([jnp.where(is_active, trial_v - v, gradient), violation])
+
+    return _OptimalityConditions(equations, jnp.concatenate([v, multipliers]), is_weakly_active)
+
+
+def _classify_bounds(
+    v: Array, lower: Array, upper: Array, bound_multipliers: Array, first_value: Array, tolerance: float | np.floating
+) -> tuple[Array, Array]:
+    """Return two masks for the final point `v` of an interior-point run: its active and its weakly active bounds.
+
+    A bound is active if its relative distance is within `tolerance`. It is weakly active if its multiplier vanishes
+    too. `bound_multipliers` has a row for each side, and the objective's `first_value` gives them a scale.
+    """
     sizes = jnp.maximum(jnp.abs(v), 1)
-    bound_multiplier = jnp.max(bound_multipliers, axis=0)  # the larger of the lower and the upper bound's
+    multiplier = jnp.max(bound_multipliers, axis=0)
     distance = jnp.minimum(v - lower, upper - v) / sizes
     is_active = distance <= tolerance
 
-    # A bound is weakly active if its multiplier vanishes too. Distance times multiplier equals the last barrier
-    # parameter, a rounding error, so each is then about the square root of that.
-    small_beside_others = tolerance * jnp.max(bound_multiplier)
-    small_beside_value = (_WEAKLY_ACTIVE_FACTOR * tolerance) ** 2 * jnp.abs(solution.state.first_value) / sizes
-    has_small_multiplier = bound_multiplier <= jnp.maximum(small_beside_others, small_beside_value)
+    limit_from_multipliers = tolerance * jnp.max(multiplier)
+    limit_from_value = (_WEAKLY_ACTIVE_FACTOR * tolerance) ** 2 * jnp.abs(first_value) / sizes
+    has_small_multiplier = multiplier <= jnp.maximum(limit_from_multipliers, limit_from_value)
+
+    # Distance times multiplier equals the last barrier parameter, which is a rounding error. At a weakly active bound,
+    # both factors are about its square root, so the distance is close to the tolerance.
     is_borderline = (tolerance / _WEAKLY_ACTIVE_FACTOR < distance) & (distance < _WEAKLY_ACTIVE_FACTOR * tolerance)
-    is_weakly_active = ((is_active & has_small_multiplier) | is_borderline) & (lower < upper)
-
-    def equations(z: Array, problem: Constrained) -> Array:
-        other_v, other_multipliers = z[: v.size], z[v.size :]
-        gradient, violation = solver.lagrangian_gradient_and_violation(problem, other_v, other_multipliers, solution.x)
-        return jnp.concatenate([jnp.where(is_active, other_v - v, gradient), violation])
-
-    return _OptimalityConditions(equations, jnp.concatenate([v, multipliers]), is_weakly_active)
+    return is_active, ((is_active & has_small_multiplier) | is_borderline) & (lower < upper)
 
 
 def _conditions_with_bounds(solution: Solution, solver: TrustRegion | InteriorPoint) -> _OptimalityConditions:

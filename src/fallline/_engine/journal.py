@@ -106,26 +106,27 @@ class Journal:
             self._load_checkpoint(saved)
 
     def _load_checkpoint(self, saved: SavedRun) -> None:
-        """Load the restart points of a `saved` checkpoint, with its steps and its time so far.
+        """Load the restart points of a `saved` checkpoint, with its number of steps and its elapsed time.
 
-        Raise an `InputError` if it belongs to another call. `difference` then names the argument that differs.
+        Raise an `InputError` if the checkpoint belongs to a call with other arguments.
         """
         with reporting_damaged_file(saved.path):
             arrays = stored_arrays(saved)
-            difference = self._find_difference(saved, extract_section(arrays, "identity"))
+            differing_argument = self._find_difference(saved, extract_section(arrays, "identity"))
 
-            # The runs are stored in the sections "0", "1", and so on. One without rows of history has no restart point
-            # yet.
+            # The runs are stored in the sections "0", "1", and so on.
             while run := extract_section(arrays, str(len(self._entries))):
-                rows = run.get("rows")
-                restart = None if rows is None else Restart(extract_section(run, "restart"), list(rows), len(rows))
+                history_rows = run.get("rows")
+                restart = None
+                if history_rows is not None:
+                    restart = Restart(extract_section(run, "restart"), list(history_rows), num_rows=len(history_rows))
                 self._entries.append(_JournalEntry(run["start"], restart))
             self._file_number = int(saved.path.stem)
 
-        if difference is not None:
-            raise checkpoint_mismatch_error(self._folder, difference)
+        if differing_argument is not None:
+            raise checkpoint_mismatch_error(self._folder, differing_argument)
         self.steps = saved.steps
-        self._start_time -= saved.seconds  # so that the elapsed time includes the earlier call
+        self._start_time -= saved.seconds  # The elapsed time includes the earlier call.
 
     def _find_difference(self, saved: SavedRun, identity: NamedArrays) -> str | None:
         """Name the argument in which this call differs from that of the checkpoint, or return None if there is none."""
@@ -142,11 +143,11 @@ class Journal:
         return None if self._reproduces_stored_values(identity) else "problem"
 
     def _reproduces_stored_values(self, identity: NamedArrays) -> bool:
-        """Return whether the problem's functions still have the values that a checkpoint stored to identify them.
+        """Return whether the problem's functions still give the values that a checkpoint has stored to identify them.
 
-        `identity` holds the "points", and sums of each function's outputs there, from `_summarize_values`: two sums of
-        magnitudes in "values", and the plain sum in "signed". They are compared as a table with a row for each point
-        and function, and a column for each sum.
+        For each function and each of its "points", `identity` holds sums of the function's outputs: two sums of
+        magnitudes under "values", and the plain sum under "signed". The sums are compared as a table with one column
+        for each kind of sum.
         """
         problem = self._problem
 
@@ -172,55 +173,65 @@ class Journal:
         return reproduces_values(stored_sums, evaluate, problem.rounding, errors[:, :num_sums])
 
     def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
-        """Return the entry for the solver's next run, which begins at `start` and continues the run `previous_run`.
+        """Return the entry for the solver's next run, which begins at `start` and continues `previous_run`.
 
-        If a loaded checkpoint has this run, its entry has the restart point. The entry gets a callback that writes a
-        checkpoint whenever one is due. A tentative run may be discarded, so its checkpoints show the point and the
-        history of `previous_run` instead.
+        If a loaded checkpoint contains the run, the entry holds its restart point. The entry gets a callback that
+        writes a checkpoint whenever one is due.
         """
         index = self._next_index
         self._next_index += 1
 
         is_stored = index < len(self._entries) and np.array_equal(self._entries[index].start, start)
         if not is_stored:
-            # If a higher step limit has let an earlier run go further, the later entries belong to other runs.
+            # A higher step limit may have let an earlier run go further. Then all later entries are obsolete.
             self._entries[index:] = [_JournalEntry(start)]
 
         def save_if_due(run_so_far: Callable[[], Run]) -> None:
-            if self._writer.is_due():
-                self.save(previous_run if is_tentative and previous_run else run_so_far().appended_to(previous_run))
+            if not self._writer.is_due():
+                return
+            if is_tentative and previous_run:
+                # A tentative run may be discarded, so the checkpoint shows the previous run instead.
+                self.save(previous_run)
+            else:
+                self.save(run_so_far().appended_to(previous_run))
 
         self._entries[index].on_tick = save_if_due
         return self._entries[index]
 
     def save(self, run: Run) -> None:
-        """Write a checkpoint with the restart points of all runs so far. It shows the point and the history of `run`.
+        """Write a checkpoint with the point and the history of `run`, and the restart points of all runs so far.
 
         Nothing is written for a run that has diverged. A failure to write only gives a warning.
         """
         if run.status.ending is Ending.DIVERGED:
             return
         calls = self._problem.calls()
+        identity = self._build_identity(run.x)
+        sections = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
+        journal = join_sections({**sections, "identity": identity})
 
-        # Sums of the functions' values, at the first points and at the last one, identify the problem on resuming. The
-        # first two columns are sums of magnitudes, and the third is the signed sum.
-        sums = np.vstack([self._identifying_values, _summarize_values(self._problem, [run.x])])
-        points = np.array([*self._identifying_points, run.x])
-        identity = {"points": points, "values": sums[:, :2].ravel(), "signed": sums[:, 2]}
-        entries = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
-        journal = join_sections({**entries, "identity": identity})
-
-        # Keep only the recorded names, and every `_record_interval`-th row.
-        history = {name: run.history[name][:: self._record_interval] for name in self._writer.run_header["record"]}
-        history["step"] = run.history["step"][:: self._record_interval] // self._record_interval
+        # Keep only the recorded names and the recorded rows.
+        interval = self._record_interval
+        history = {name: run.history[name][::interval] for name in self._writer.run_header["record"]}
+        history["step"] = run.history["step"][::interval] // interval
 
         status_code = encode_status(run.status.ending, int(run.status.test))
         seconds = time.perf_counter() - self._start_time
         tree = build_checkpoint_tree(
             run.steps, self._problem.tree(run.x), status_code, journal, history, seconds, calls
         )
-        self._file_number = max(self._file_number, run.steps)  # the newest file must be the last by name
+        self._file_number = max(self._file_number, run.steps)  # The newest file must be the last by name.
         self._writer.save(self._file_number, tree)
+
+    def _build_identity(self, x: np.ndarray) -> dict[str, np.ndarray]:
+        """Return the arrays by which a resumed call recognizes the problem.
+
+        They hold some fixed points and the current point `x`, with sums of the functions' outputs at each point.
+        """
+        points = np.array([*self._identifying_points, x])
+        sums = np.vstack([self._identifying_values, _summarize_values(self._problem, [x])])
+        sums_of_magnitudes, signed_sums = sums[:, :2], sums[:, 2]
+        return {"points": points, "values": sums_of_magnitudes.ravel(), "signed": signed_sums}
 
 
 def _entry_arrays(entry: _JournalEntry) -> dict[str, np.ndarray]:

@@ -173,10 +173,12 @@ class IterationMonitor:
         step_callback: StepCallback | None = None,
         restart_store: RestartStore | None = None,
     ):
-        """Begin a run of the method `name`, or resume it if the checkpoint store `restart_store` has a restart point.
+        """Begin a run of the method `name`, or resume the run from a restart point.
 
-        `step_callback(x, value)` is called after each iteration, and ends the run by returning True. On resuming,
-        `restart_state` holds the arrays from which the method continues. Otherwise it is None.
+        **Arguments:**
+        - `step_callback`: called with (x, value) after each iteration. It ends the run by returning True.
+        - `restart_store`: keeps the run's restart point for checkpoints. If it already has a restart point, the
+          attribute `restart_state` gets the arrays from which the method continues.
         """
         check_count("steps", max_steps, 0)
         check_count("every", 1 if options.every is None else options.every, 1)
@@ -305,7 +307,11 @@ class IterationMonitor:
 
         rules = tuple(rule.describe() for rule in self.stopping_rules)
         status = Status(
-            np.int32(self.termination), np.int32(self.step), np.int32(self.stopping_test_index), rules, self.name
+            code=np.int32(self.termination),
+            step=np.int32(self.step),
+            test=np.int32(self.stopping_test_index),
+            tests=rules,
+            solver=self.name,
         )
         return Run(
             x=self.x,
@@ -320,19 +326,24 @@ class IterationMonitor:
     # ---- checkpoints -------------------------------------------------------------------------------
 
     def mark_restart_point(self, get_state: Callable[[], Mapping[str, np.ndarray | np.generic | float]]) -> None:
-        """Make the last iteration a restart point, with the method's `get_state()`.
+        """Make the last iteration the point from which a run resumes, and write a checkpoint if one is due.
 
-        The last first derivatives that were computed must be those at its point. A resumed run repeats the iterations
-        after its restart point.
+        `get_state()` returns the arrays that the method needs in order to continue. The most recent first derivatives
+        must have been computed at the point of this iteration.
         """
         if self.restart_store is None:
             return
-        rules = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_states))}
-        monitor = {"x": self.x, "seconds": time.perf_counter() - self.start_time}
-        arrays = join_sections(
-            {"method": get_state(), "monitor": monitor, "rules": rules, "problem": self.problem.export_state()}
+        rule_arrays = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_states))}
+        monitor_arrays = {"x": self.x, "seconds": time.perf_counter() - self.start_time}
+        sections = {
+            "method": get_state(),
+            "monitor": monitor_arrays,
+            "rules": rule_arrays,
+            "problem": self.problem.export_state(),
+        }
+        self.restart_store.restart = Restart(
+            arrays=join_sections(sections), rows=self.history_rows, num_rows=len(self.history_rows)
         )
-        self.restart_store.restart = Restart(arrays, self.history_rows, len(self.history_rows))
         self.loop.job.has_advanced = True
         self.restart_store.tick(self.build_run)
 
@@ -351,24 +362,25 @@ class IterationMonitor:
     # ---- reasons to end ----------------------------------------------------------------------------
 
     def _has_stalled(self) -> bool:
-        """Return whether a run with finite differences creeps along a kink or a jump, where each step costs many calls.
+        """Return whether a run with finite differences has stalled, as happens along a kink or a jump.
 
-        It does if over the last `_STALL_WINDOW` iterations the value has hardly changed or many steps were rejected,
-        and neither the gradient's norm nor the infeasibility has halved. A constrained run may also oscillate instead.
+        The test looks at the last `_STALL_WINDOW` iterations. The run has stalled if the value hardly changes or many
+        steps are rejected, and no measure of optimality has halved. An oscillating run has stalled too.
         """
         uses_differences = any(function.is_approximate for function in self.problem.functions)
         if len(self.history_rows) <= _STALL_WINDOW or not uses_differences:
             return False
 
+        # The value is followed by the gradient's norm, or by the stationarity and the infeasibility.
         window = np.array(self.history_rows[-_STALL_WINDOW:])[:, : len(self.metric_names)]
         values = window[:, 0]
-        residuals = window[:, 1:]  # the gradient's norm, or the stationarity and the infeasibility
-        has_halved_residual = np.any(residuals[-1] < 0.5 * residuals[0])
+        optimality_errors = window[:, 1:]
+        has_halved_error = np.any(optimality_errors[-1] < 0.5 * optimality_errors[0])
         is_stagnant = np.ptp(values) <= _STALL_CHANGE * abs(values[-1])
-        rejects_many_steps = (
-            np.mean(np.diff(values) == 0) >= _STALL_REJECTED_FRACTION
-        )  # a rejected step repeats the value
-        if (is_stagnant or rejects_many_steps) and not has_halved_residual:
+
+        # A rejected step repeats the value.
+        rejected_fraction = np.mean(np.diff(values) == 0)
+        if (is_stagnant or rejected_fraction >= _STALL_REJECTED_FRACTION) and not has_halved_error:
             return True
         return self._is_oscillating()
 
@@ -400,7 +412,14 @@ class IterationMonitor:
         """Update the user's stopping rules. If one is met, set the ending and return True."""
         calls = self.problem.calls()
         seconds = np.float64(time.perf_counter() - self.start_time)
-        record = RunObservation(self.metrics, self.problem.lower_bound, calls, calls, _ORACLE_COSTS, seconds)  # type: ignore[arg-type]
+        record = RunObservation(
+            measures=self.metrics,
+            lower_bound=self.problem.lower_bound,
+            calls=calls,
+            solver_calls=calls,
+            prices=_ORACLE_COSTS,
+            seconds=seconds,  # type: ignore[arg-type]
+        )
         for index, rule in enumerate(self.stopping_rules):
             is_met, self.rule_states[index] = rule(record, self.rule_states[index])
             if is_met:
@@ -413,14 +432,16 @@ class IterationMonitor:
         """Return the last iteration as the progress bar and the user's callback see it."""
         problem = self.problem
         x = self.x.copy()
-        measures = {name: float(a) for name, a in self.metrics.items()}
+        metrics = {name: float(metric) for name, metric in self.metrics.items()}
+
+        # Only a callback needs the traced problem. The point and the state are built on demand.
         prepared = None if self.options.callback is None else problem.traced()
         return ProgressView(
-            self.step,
-            measures,
-            lambda: problem.rebuild(problem.tree(x)),
-            lambda: HostState(problem.tree(x), Calls(), value=measures["value"]),
-            prepared and prepared.problem,
+            step=self.step,
+            measures=metrics,
+            point=lambda: problem.rebuild(problem.tree(x)),
+            state=lambda: HostState(problem.tree(x), Calls(), value=metrics["value"]),
+            problem=None if prepared is None else prepared.problem,
         )
 
 

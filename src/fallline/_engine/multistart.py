@@ -37,39 +37,49 @@ class _Endpoints(NamedTuple):
 
 
 def solve_from_starts(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved, tuple[Certificate, ...]]:
-    """Minimize from each row of `starts`. Return the lowest feasible solution, and certificates of the distinct minima.
+    """Minimize from each row of `starts`, and return the best solution and the certificates of the distinct minima.
 
-    Each start gets a short run, and the best distinct endpoints get a full run with a certificate. If no run is
-    feasible, the lowest infeasible one is returned.
+    Each start gets a short run. The best distinct endpoints then get a full run with a certificate. The best solution
+    is the lowest feasible one, or the lowest infeasible one if no solution is feasible.
     """
-    # Points are compared relative to each variable's size. If the starts lie close together far from the origin, a
-    # multiple of their range is used instead.
-    sizes = np.max(np.abs(starts), axis=0)
-    ranges = np.ptp(starts, axis=0)
-    has_far_origin = (ranges > 0) & (sizes > _FAR_ORIGIN_RATIO * ranges)
-
-    def is_same(point: np.ndarray, other: np.ndarray) -> bool:
-        lengths = np.maximum(np.abs(point), np.where(sizes > 0, sizes, 1))
-        lengths = np.where(has_far_origin, _FAR_ORIGIN_RATIO * ranges, lengths)
-        return not np.any(np.abs(point - other) > _SAME_POINT_TOLERANCE * lengths)
+    is_same_point = _make_point_comparison(starts)
 
     # Many short runs are quicker as one compiled sweep, which returns None if JAX cannot trace the problem.
     endpoints = _explore_in_one_sweep(solver, starts) if len(starts) >= _MIN_STARTS_FOR_SWEEP else None
     if endpoints is None:
         endpoints = _explore_one_by_one(solver, starts)
 
-    # Finish the distinct endpoints, or else, if none has a finite value, solve from the first start.
-    solutions = _finish_distinct_endpoints(solver, endpoints, is_same) or [solver.solve(starts[0])]
+    solutions = _finish_distinct_endpoints(solver, endpoints, is_same_point)
+    if not solutions:  # No endpoint has a finite value.
+        solutions = [solver.solve(starts[0])]
     solutions.sort(key=lambda solved: (solved.termination is Ending.INFEASIBLE, solved.run.value))
-    minima = list_minima(solutions, is_same)
+    minima = list_minima(solutions, is_same_point)
 
-    # Among the solutions that tie with the lowest, prefer one that has converged.
+    # Among the solutions that tie with the lowest, prefer a solution that has converged.
     lowest = solutions[0]
     max_tied_value = lowest.run.value + MIN_RELATIVE_DECREASE * abs(lowest.run.value)
     for solved in solutions:
         if solved.termination is Ending.CONVERGED and solved.run.value <= max_tied_value:
             return solved, minima
     return lowest, minima
+
+
+def _make_point_comparison(starts: np.ndarray) -> Callable[[np.ndarray, np.ndarray], bool]:
+    """Return a function that tests whether two points are equal within a relative tolerance.
+
+    The tolerance is relative to each variable's magnitude. If the rows of `starts` lie close together far from the
+    origin, the tolerance is relative to a multiple of their range instead.
+    """
+    magnitudes = np.max(np.abs(starts), axis=0)
+    ranges = np.ptp(starts, axis=0)
+    has_far_origin = (ranges > 0) & (magnitudes > _FAR_ORIGIN_RATIO * ranges)
+
+    def is_same_point(point: np.ndarray, other: np.ndarray) -> bool:
+        usual_scales = np.maximum(np.abs(point), np.where(magnitudes > 0, magnitudes, 1))
+        scales = np.where(has_far_origin, _FAR_ORIGIN_RATIO * ranges, usual_scales)
+        return not np.any(np.abs(point - other) > _SAME_POINT_TOLERANCE * scales)
+
+    return is_same_point
 
 
 def _finish_distinct_endpoints(
@@ -143,7 +153,10 @@ def flatten_starts(point: PyTree, starts: PyTree) -> np.ndarray:
         ) from error
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(batch)]
     expected = [np.shape(leaf) for leaf in jax.tree.leaves(point)]
-    count = shapes[0][0] if shapes and shapes[0] else 0
+
+    # The leading axis of the first leaf gives the number of starts.
+    first_shape = shapes[0] if shapes else ()
+    count = first_shape[0] if first_shape else 0
     if not count or shapes != [(count, *shape) for shape in expected]:
         raise InputError(
             "starts", got=f"shapes {shapes}", expected=f"one more leading axis than x0, of shapes {expected}"

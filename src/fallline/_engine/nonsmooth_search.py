@@ -61,14 +61,17 @@ class _PenaltyBFGS:
     def __init__(self, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor):
         """Set up the search at `x`, and choose the first penalties of the merit function f + Σ penalty · |violation|.
 
-        An exact penalty must exceed its constraint's multiplier. That is estimated as the ratio of the changes of
-        objective and constraint, when each variable moves by its size. The derivatives for this are taken at a random
-        point beside `x`, since `x` itself may be on a kink.
+        An exact penalty must exceed its constraint's multiplier, which is estimated as
+
+            (change of the objective) / (change of the constraint)
+
+        for a move of each variable by its size. The derivatives are taken at a random point near `x`, because `x`
+        itself may be on a kink.
         """
         self.problem = problem
         self.monitor = monitor
         self.variable_sizes = variable_sizes_of(x) * (problem.lower < problem.upper)  # 0 for a fixed variable
-        self.units = self.variable_sizes
+        self.units = self.variable_sizes  # Each round of BFGS measures better units.
         self.difference_steps = np.full(len(x), _DIFFERENCE_STEP)
 
         nearby = self._perturb(x, seed=0)
@@ -86,11 +89,12 @@ class _PenaltyBFGS:
         self.best_merit = self.merit(x)
 
     def _choose_units(self) -> None:
-        """Set `self.units`, so that moving a variable by one unit changes the merit by about the merit's own size.
+        """Set `self.units`, so that moving a variable by one unit changes the merit by about the merit's magnitude.
 
-        The merit is the objective plus its penalties. A variable's effect is the change of the merit if it moves by its
-        size, extrapolated from a short step to either side of the best point. Fits to raw columns of data need this
-        scaling. The relative steps of the finite differences are adapted to the new units.
+        The merit is the objective plus its penalties. The effect of a variable is the change of the merit when the
+        variable moves by its size. The effect is extrapolated from a short step to each side of the best point.
+
+        The relative steps of the finite differences are adapted to the new units.
         """
         x = self.best_point
         sizes = variable_sizes_of(x)

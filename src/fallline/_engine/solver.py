@@ -111,34 +111,32 @@ class DefaultSolver:
         return min(self.steps, _FIRST_METHOD_STEPS) if has_second else self.steps
 
     def finish_and_certify(self, run: Run) -> Solved:
-        """Complete a run: continue it if it was cut short, certify its end, and leave saddles. Return the result.
+        """Continue a run that was cut short, certify its final point, and escape from saddles.
 
-        If that neither converges nor is stopped by the user, the plan's second algorithm is tried with the remaining
-        steps. The first algorithm has a lower step limit for that reason. `self.run_algorithm(start, steps, before)`
-        continues the history of the run `before`.
+        If the result has neither converged nor been stopped by the user, a second algorithm gets the remaining steps.
+        The first algorithm has a reduced step limit for this reason.
         """
         first_limit = self._first_algorithm_step_limit(run.x)
         if run.status.ending is Ending.STEP_LIMIT and run.steps < first_limit:
-            run = self.run_algorithm(run.x, first_limit - run.steps, run)
+            run = self.run_algorithm(run.x, first_limit - run.steps, previous_run=run)
         solved = self._certify_and_escape(run)
 
         algorithms = choose_plan(self.problem, run.x).algorithms
         remaining_steps = self.steps - solved.run.steps
-        has_met_stopping_rule = (
-            int(solved.run.status.test) != SOLVER_TEST_INDEX
-        )  # one of the user's, not the method's own test
-        if solved.termination in _FINAL_TERMINATIONS or remaining_steps <= 0 or has_met_stopping_rule:
+        has_met_user_rule = int(solved.run.status.test) != SOLVER_TEST_INDEX
+        if solved.termination in _FINAL_TERMINATIONS or remaining_steps <= 0 or has_met_user_rule:
             return solved
 
         if len(algorithms) > 1 and run.start is not None:
             # A trust region may succeed from the initial point where a line search has failed.
-            second_run = self.run_algorithm(run.start, remaining_steps, solved.run, algorithm=algorithms[1])
-            second = self._certify_and_escape(second_run)
-            return second if second.termination in _FINAL_TERMINATIONS else solved
+            retry = self.run_algorithm(run.start, remaining_steps, previous_run=solved.run, algorithm=algorithms[1])
+            solved_again = self._certify_and_escape(retry)
+            return solved_again if solved_again.termination in _FINAL_TERMINATIONS else solved
 
         if solved.termination is Ending.STEP_LIMIT:
-            # The first run has shown that JAX lacks a derivative for the second algorithm, so the first goes on.
-            return self._certify_and_escape(self.run_algorithm(solved.run.x, remaining_steps, solved.run))
+            # JAX lacks a derivative that the second algorithm needs, so the first algorithm gets the remaining steps.
+            continued_run = self.run_algorithm(solved.run.x, remaining_steps, previous_run=solved.run)
+            return self._certify_and_escape(continued_run)
         return solved
 
     def run_algorithm(
@@ -152,30 +150,21 @@ class DefaultSolver:
     ) -> Run:
         """Run one algorithm from `start` for at most `steps` iterations, without a certificate.
 
-        The result continues the history and the step count of the run `previous_run`. By default the problem's plan
-        chooses the algorithm. A tentative run may be discarded, so the callback `each_step` and the checkpoints do not
-        show it.
+        **Arguments:**
+        - `previous_run`: a run whose history and step count the result continues.
+        - `algorithm`: by default, the first algorithm of the problem's plan.
+        - `is_tentative`: whether the run may be discarded. The step callback and the checkpoints do not show such runs.
         """
         problem = self.problem
         start = problem.inside(start)
-
-        # Raise an `InputError` now if a dense KKT matrix would not fit into memory.
-        if problem.constraints is not None and not all(function.has_matrices(start) for function in problem.functions):
-            num_constraints = len(problem.constraints.least)
-            description = f"{len(start)} variables with dense derivatives and {num_constraints} constraints"
-            num_bytes = _KKT_BYTES_PER_ENTRY * (len(start) + num_constraints) ** 2
-            check_fits_in_memory("x0", description, num_bytes, "fewer variables, or sparse derivatives")
-
+        _check_kkt_matrix_fits(problem, start)
         name, method = _METHODS[algorithm or choose_plan(problem, start).algorithms[0]]
 
-        # The keeper is the run's entry in the journal of checkpoints.
-        keeper = (
-            None
-            if self.journal is None
-            else self.journal.open_next_entry(start, previous_run, is_tentative=is_tentative)
-        )
-        each_step = None if is_tentative else self.step_callback
-        run = run_on_host(name, method, problem, start, steps, self.options, each_step, keeper)
+        journal_entry = None
+        if self.journal is not None:
+            journal_entry = self.journal.open_next_entry(start, previous_run, is_tentative=is_tentative)
+        step_callback = None if is_tentative else self.step_callback
+        run = run_on_host(name, method, problem, start, steps, self.options, step_callback, journal_entry)
         return run.appended_to(previous_run)
 
     def to_compiled_solver(self, steps: int) -> CompiledSolver | None:
@@ -229,11 +218,14 @@ class DefaultSolver:
         return Solved(run, certificate, model)
 
     def _certify_and_escape(self, run: Run) -> Solved:
-        """Certify the end of a run. While that is no minimum, look for a lower point and continue from there.
+        """Certify the final point of a run, and continue from a lower point for as long as it is not a minimum.
 
-        Up to three ways out are tried in turn: a search across kinks (once only), the certificate's own `step` to a
-        lower point, and restarts nearby. Return the last run with its certificate and a status that agrees with it. A
-        run that has diverged or was stopped gets no certificate.
+        A lower point is sought in three ways, in this order:
+        1. a search across kinks, which is made only once,
+        2. the descent step that the certificate has found,
+        3. restarts nearby.
+
+        Return the last run with its certificate. A run that has diverged or was stopped gets no certificate.
         """
         solved = Solved(run)
         has_searched_kinks = False
@@ -280,10 +272,10 @@ class DefaultSolver:
         return is_unresolved and may_have_kinks and not must_stay_feasible and len(problem.lower) <= MAX_DENSE_VARIABLES
 
     def _search_across_kinks(self, run: Run) -> Run | None:
-        """Continue a run by BFGS for nonsmooth functions, and return the continued run. Return None if it is no better.
+        """Continue a run by BFGS for nonsmooth functions, and return the continued run if it is useful.
 
-        It is better if it ends feasible, and is lower or the first to be feasible. A feasible search that was stopped
-        early is returned too, so that the caller learns why.
+        A useful search ends at a feasible point. It must also lower the value, or start from an infeasible point, or
+        have been stopped early, which the caller needs to know. Otherwise the result is None.
         """
         problem = self.problem
         limit = min(self.steps - run.steps, _SEARCH_STEPS_PER_VARIABLE * (len(run.x) + 5))
@@ -350,6 +342,16 @@ class DefaultSolver:
         return None
 
 
+def _check_kkt_matrix_fits(problem: HostProblem, x: np.ndarray) -> None:
+    """Raise an `InputError` if a constrained problem needs a dense KKT matrix that would not fit into memory."""
+    if problem.constraints is None or all(function.has_matrices(x) for function in problem.functions):
+        return
+    num_constraints = len(problem.constraints.least)
+    description = f"{len(x)} variables with dense derivatives and {num_constraints} constraints"
+    num_bytes = _KKT_BYTES_PER_ENTRY * (len(x) + num_constraints) ** 2
+    check_fits_in_memory("x0", description, num_bytes, "fewer variables, or sparse derivatives")
+
+
 def _random_direction(n: int) -> np.ndarray:
     """Return a random unit vector of length n, the same in every call."""
     v = np.random.default_rng(n).standard_normal(n)
@@ -365,9 +367,10 @@ def _began_feasible(run: Run, problem: HostProblem) -> bool:
 def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved:
     """Return the result with a status that agrees with its certificate.
 
-    The run has converged if the certificate proves a minimum, or if it ended by itself at a flat point without a way
-    down. It is infeasible if it ends so and did not begin feasible. Any other claim of convergence becomes
-    "uncertified".
+    The first case that applies decides:
+    - Converged: the certificate proves a minimum, or the algorithm has converged at a flat point without a descent.
+    - Infeasible: the final point violates the constraints, and the run did not begin at a feasible point.
+    - Uncertified: the algorithm claims convergence, but the certificate does not confirm it.
     """
     certificate = solved.certificate
     if certificate is None:

@@ -106,7 +106,7 @@ class Within(eqx.Module):
         if not contains_x:
             raise InputError(
                 name,
-                got="a point outside of `make_product_set`",
+                got="a point outside of `within`",
                 expected="a point of the set; its `project` gives the nearest",
             )
 

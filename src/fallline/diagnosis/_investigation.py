@@ -141,8 +141,8 @@ def _run_measurements_and_trials(
 ) -> Diagnosis:
     """Measure noise and curvature, try other hyperparameters, and return the diagnosis with the findings of the rules.
 
-    `empty_diagnosis` is the empty diagnosis, which is returned if measuring is impossible; the reason is then recorded
-    among the signs of `inspection`.
+    If measuring is impossible, the reason is recorded among the signs of `inspection`, and `empty_diagnosis` is
+    returned.
     """
     training = inspection.training
     try:
@@ -175,60 +175,72 @@ def _run_measurements_and_trials(
 
 
 def _estimate_batches_per_step(diagnosis: Diagnosis, training: Training) -> int:
-    """Estimate how many batches a step of the user's loop averages, if steps on single batches raise the loss.
+    """Estimate over how many batches the user's loop accumulates gradients for one step.
 
-    Averaging n batches divides the noise of the gradient by n, which shows in Adam's mean of its squares.
+    Averaging n batches divides the gradient's variance by n. If noise dominates the gradient, then
+
+        n ≈ (variance for one batch) / (mean squared gradient norm that the optimizer has seen).
+
+    The result is 1 unless the diagnosis blames noisy steps, and steps on single batches raise the loss.
     """
     blames_noise = any(finding.name in ("batch too small", "learning rate too high") for finding in diagnosis.findings)
     if not blames_noise or training.batches_per_step > 1 or not isinstance(training.optimizer, TorchOptimizerAdapter):
         return 1
-    squared_gradient = training.optimizer.estimate_squared_gradient_norm()
-    if squared_gradient is None:
+    squared_norm = training.optimizer.estimate_squared_gradient_norm()
+    if squared_norm is None:
         return 1
     rise_in_trial = diagnosis.trials["now"].gain
     if not evidence.is_significant_change(diagnosis, rise_in_trial, evidence.MIN_RELEVANT_GAIN, num_standard_errors=1):
         return 1
-    count = diagnosis.noise.value / squared_gradient
+    count = diagnosis.noise.value / squared_norm
     return min(round(count), _MAX_ACCUMULATION) if count > _MIN_ACCUMULATION else 1
 
 
 def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
-    """Return the diagnosis with the inspection's signs added, as findings, suspicions or notes.
+    """Return the diagnosis with the inspection's signs added as findings, suspicions or notes.
 
-    Certain signs become its first findings. Uncertain ones become notes, unless they explain a stalled training (then
-    findings), are too common to show (`is_note` is false), or are marked `is_doubt` (then suspicions).
+    A certain sign becomes a finding. An uncertain sign becomes a finding if it explains a stalled or slow training.
+    Otherwise it becomes a suspicion if `is_doubt` is set, or else a note. A sign without `is_note` is not shown as
+    either.
     """
     signs = inspection.signs
-    faults = [sign.finding for sign in signs if sign.is_certain]
-    notes = [sign.finding for sign in signs if not sign.is_certain]
+    certain = [sign.finding for sign in signs if sign.is_certain]
+    uncertain = [sign.finding for sign in signs if not sign.is_certain]
     speed_notes = [] if diagnosis.findings else suggest_higher_rate(diagnosis)
 
-    # If the training stalls or is slow, promote a note whose remedy has helped, or any that can explain the stall when
-    # no other cause is known.
-    if (diagnosis.findings or speed_notes) and not faults:
-        lacks_cause = bool(diagnosis.findings) and not find_confirmed_causes(diagnosis, inspection.training)
-        explanations = [sign.finding for sign in signs if sign.can_explain_stall and lacks_cause]
-        faults = [note for note in notes if note in explanations or note.trial.startswith(CONFIRMED)]
+    is_stalled_or_slow = bool(diagnosis.findings or speed_notes)
+    faults = _select_likely_causes(uncertain, diagnosis, inspection) if is_stalled_or_slow and not certain else certain
 
-    too_common = [sign.finding for sign in signs if not sign.is_note]
-    notes = [note for note in notes if note not in faults and note not in too_common]
+    hidden = [sign.finding for sign in signs if not sign.is_note]
+    notes = [finding for finding in uncertain if finding not in faults and finding not in hidden]
     if not faults:
         notes += speed_notes
 
     checked = list(inspection.completed_checks)
-    doubts: list[Finding] = []
+    suspicions: list[Finding] = []
     if diagnosis.trials:
         checked.append("learning rate, batch size, weight decay and new weights")
 
-        # A suspicion prevents the verdict "nothing wrong", which is possible only after trials.
-        doubts = [sign.finding for sign in signs if sign.is_doubt and sign.finding in notes]
+        # Suspicions serve to prevent the verdict "nothing wrong", which is possible only after trials.
+        suspicions = [sign.finding for sign in signs if sign.is_doubt and sign.finding in notes]
 
     fault_names = {fault.name for fault in faults}
     other_findings = [finding for finding in diagnosis.findings if finding.name not in fault_names]
     return dataclasses.replace(
         diagnosis,
         findings=(*faults, *other_findings),
-        suspicions=(*diagnosis.suspicions, *doubts),
-        notes=tuple(note for note in notes if note not in doubts),
+        suspicions=(*diagnosis.suspicions, *suspicions),
+        notes=tuple(note for note in notes if note not in suspicions),
         checked=tuple(checked),
     )
+
+
+def _select_likely_causes(uncertain: list[Finding], diagnosis: Diagnosis, inspection: Inspection) -> list[Finding]:
+    """Return the `uncertain` findings that are likely causes of a stalled or slow training.
+
+    A finding qualifies if its remedy has helped in a trial. If the diagnosis has findings but no confirmed cause, any
+    finding that can explain a stall qualifies too.
+    """
+    lacks_cause = bool(diagnosis.findings) and not find_confirmed_causes(diagnosis, inspection.training)
+    explanations = [sign.finding for sign in inspection.signs if sign.can_explain_stall and lacks_cause]
+    return [finding for finding in uncertain if finding in explanations or finding.trial.startswith(CONFIRMED)]

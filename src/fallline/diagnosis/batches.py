@@ -132,34 +132,36 @@ def find_label_paths(batch: PyTree) -> list[str]:
 
 
 def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
-    """Return the batch with its labels shuffled against its inputs; None if that changes nothing or is impossible.
+    """Return the batch with its labels shuffled against its inputs, or None if no shuffle changes the batch.
 
-    The labels are found by their names or their position. A batch without any may be a matrix of tokens that are their
-    own labels; then each column is shuffled separately.
+    The labels are found by their names or their position. A batch without labels may be a matrix of tokens that serve
+    as their own labels. Then each column of that matrix is shuffled separately.
     """
     arrays = _dense_arrays_by_path(batch)
-    paths_of_labels = find_label_paths(batch)
-    if not paths_of_labels and len(arrays) == 2:  # of two arrays with unknown names, take the second
-        paths_of_labels = list(arrays)[1:]
+    label_paths = find_label_paths(batch)
+    if not label_paths and len(arrays) == 2:  # of two arrays with unknown names, the second holds the labels
+        label_paths = list(arrays)[1:]
     generator = np.random.default_rng(seed)
 
-    if paths_of_labels:
-        if len({len(arrays[path]) for path in paths_of_labels}) > 1:
+    if label_paths:
+        row_counts = {len(arrays[path]) for path in label_paths}
+        if len(row_counts) > 1:
             return None
 
-        # Arrange the rows in a random cycle and give each the label of its predecessor, so that none keeps its own.
-        cycle = generator.permutation(len(arrays[paths_of_labels[0]]))
-        order = np.roll(cycle, 1)[np.argsort(cycle)]
-        shuffled = {path: batch_array_to_numpy(arrays[path])[order] for path in paths_of_labels}
+        # Arrange the rows in a random cycle. Each row gets the label of its predecessor, so no row keeps its own label.
+        cycle = generator.permutation(row_counts.pop())
+        predecessors = np.roll(cycle, 1)[np.argsort(cycle)]
+        shuffled = {path: batch_array_to_numpy(arrays[path])[predecessors] for path in label_paths}
     else:
-        path, tokens = next(iter(arrays.items()), ("", None))
-        if tokens is None or tokens.ndim != 2 or _is_floating(tokens):
+        if not arrays:
             return None
-        shuffled = {path: generator.permuted(batch_array_to_numpy(tokens), axis=0)}
+        token_path, tokens = next(iter(arrays.items()))
+        if tokens.ndim != 2 or _is_floating(tokens):
+            return None
+        shuffled = {token_path: generator.permuted(batch_array_to_numpy(tokens), axis=0)}
 
-    if all(np.array_equal(values, batch_array_to_numpy(arrays[path])) for path, values in shuffled.items()):
-        return None
-    return _replace_arrays(batch, shuffled)
+    is_unchanged = all(np.array_equal(values, batch_array_to_numpy(arrays[path])) for path, values in shuffled.items())
+    return None if is_unchanged else _replace_arrays(batch, shuffled)
 
 
 def _concatenate_inputs(batches: Sequence[PyTree]) -> dict[str, np.ndarray]:
@@ -193,17 +195,18 @@ def measure_input_scale_ratio(batches: Sequence[PyTree]) -> tuple[float, str]:
 
 
 def _measure_scale_ratio(name: str, values: np.ndarray) -> tuple[float, str]:
-    """Return how many times a table's largest column exceeds most others, if by far; else how far the size is from 1.
+    """Measure how badly an input is scaled, and return a ratio together with a sentence that describes it.
 
-    Sizes are root mean squares. The ratio comes with a sentence that states it.
+    A size is a root mean square. If one column of a table is far larger than the median column, the ratio compares
+    these two sizes. Otherwise the ratio is max(size, 1 / size) for the whole array.
     """
     if values.ndim == 2:
         column_sizes = np.sqrt(np.mean(np.square(values), axis=0))
-        column_sizes = np.where(column_sizes > 0, column_sizes, np.nan)
-        largest = int(np.nanargmax(column_sizes))
-        ratio = float(column_sizes[largest] / np.nanmedian(column_sizes))
+        nonzero_sizes = np.where(column_sizes > 0, column_sizes, np.nan)
+        largest_column = int(np.nanargmax(nonzero_sizes))
+        ratio = float(nonzero_sizes[largest_column] / np.nanmedian(nonzero_sizes))
         if ratio >= MAX_INPUT_SCALE_RATIO:
-            return ratio, f"{name}[:, {largest}] is {ratio:.3g} times as large as most columns"
+            return ratio, f"{name}[:, {largest_column}] is {ratio:.3g} times as large as most columns"
 
     size = float(np.sqrt(np.mean(np.square(values))))
     return max(size, 1 / size), f"{name} has the size {size:.3g} (root mean square)"

@@ -63,16 +63,20 @@ def compute_hessian_extremes(
 ) -> Extremes:
     """Compute extreme eigenvalues of the Hessian H of the mean loss on the given batch indices, by Lanczos' method.
 
-    With `sqrt_rates`, the square roots of an optimizer's per-coordinate rates, the matrix is diag(root) H diag(root).
-    `num_largest` and `num_smallest` count the eigenvalues at each end, `tolerance` is their relative accuracy,
-    `max_steps` limits the Hessian products, and `with_vectors` asks for the two extreme eigenvectors.
+    **Arguments:**
+    - `sqrt_rates`: the square roots of an optimizer's per-coordinate rates. If they are given, the matrix is S H S with
+      S = diag(sqrt_rates).
+    - `num_largest`, `num_smallest`: the number of eigenvalues at each end of the spectrum.
+    - `tolerance`: their relative accuracy.
+    - `max_steps`: the largest number of Hessian products.
+    - `with_vectors`: whether to compute the two extreme eigenvectors.
     """
     # The start vector is as large as the model. Popping it from a list leaves no reference here, so it can be freed.
     start_holder = [_choose_start_vector(training, batches[0], sqrt_rates)]
     with training.hessian(batches) as product:
 
         def preconditioned_product(v: Vector) -> Vector:
-            """Multiply by diag(root) H diag(root). `own` converts a vector to the model's array type."""
+            """Multiply by S H S. `own` converts a vector to the model's array type."""
             image = product(training.own(v) * sqrt_rates)
             image *= sqrt_rates
             return image
@@ -94,10 +98,9 @@ def measure_extreme_curvatures(
 ) -> tuple[Extremes, Estimate, Estimate]:
     """Return the ends of the Hessian's spectrum on `batches`, and estimates of the largest and smallest curvature.
 
-    The spectrum has the `num_eigenvalues` largest eigenvalues and the smallest one. For a small model
-    (`budget.computes_eigenvectors`), the
-    two curvatures are measured along the extreme eigenvectors on the `held_out_batches` batches, which avoids selection
-    bias. For a large model they are the eigenvalues themselves, with their error bounds.
+    The spectrum has the `num_eigenvalues` largest eigenvalues and the smallest one. For a small model, the two
+    curvatures are measured along the extreme eigenvectors on `held_out_batches`, which avoids selection bias. For a
+    large model, they are the eigenvalues themselves, with their error bounds.
     """
     wants_eigenvectors = training.budget.computes_eigenvectors
     tolerance = 0.02 if wants_eigenvectors else 0.05
@@ -132,8 +135,8 @@ def estimate_layer_curvature_range(
 ) -> tuple[Estimate, Estimate]:
     """Estimate the largest and the smallest curvature of the loss within one layer's block of the Hessian.
 
-    A few Lanczos steps on `batches` give the two extreme directions, and the curvature along them is measured on the
-    `held_out_batches` batches. `layer.place` is the layer's slice of the flat parameter vector.
+    A few Lanczos steps on `batches` give the two extreme directions, and the curvature along them is measured on
+    `held_out_batches`. `layer.place` is the layer's slice of the flat parameter vector.
     """
 
     def pad_with_zeros(layer_vector: Vector) -> Vector:

@@ -99,33 +99,31 @@ def describe_dead_layer(layer: LayerReport) -> Finding:
 def confirm_dead_layer(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding]:
     """Return a finding for the dead `layer`, if a trial with reinitialized units beats the unchanged trial.
 
-    `diagnosis.revived` has the trials with new units. If they show that large steps or weight decay killed the layer,
-    those findings come first in the list.
+    If the trials also show that large steps or weight decay killed the layer, those findings come first in the list.
     """
-    new_trials = diagnosis.revived
-    if LOWER_RATE_TRIAL not in new_trials:
+    trials_with_new_units = diagnosis.revived
+    if LOWER_RATE_TRIAL not in trials_with_new_units:
         return []
-    best_loss = min(trial.loss for trial in new_trials.values() if trial.steps)
-    if diagnosis.trials[UNCHANGED_TRIAL].loss.value - best_loss.value < MIN_RELEVANT_GAIN * compute_loss_magnitude(
-        diagnosis
-    ):
+    best_loss = min(trial.loss for trial in trials_with_new_units.values() if trial.steps)
+    gain = diagnosis.trials[UNCHANGED_TRIAL].loss.value - best_loss.value
+    if gain < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
         return []
 
-    # A larger batch speeds up a sound start too, so the steps are blamed only if smaller ones are no worse.
-    may_blame_steps = new_trials[LOWER_RATE_TRIAL].gain.value >= 0
-    causes = _find_large_steps(diagnosis, new_trials, from_new_weights=True) if may_blame_steps else []
+    # A larger batch also speeds up a healthy start. So blame the steps only if a lower rate does no harm.
+    may_blame_steps = trials_with_new_units[LOWER_RATE_TRIAL].gain.value >= 0
+    causes = _find_large_steps(diagnosis, trials_with_new_units, from_new_weights=True) if may_blame_steps else []
     causes += _find_lasting_decay_damage(diagnosis)
 
-    # Choose the advice. Weights that have grown (`size`) point to large steps, for which the default advice is right.
-    sign = describe_dead_layer(layer)
+    finding = describe_dead_layer(layer)
     if causes:
         advice = "initialize this layer again, after the change above"
     elif (layer.size or 0) < GROWN_WEIGHT_SIZE:
         advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
     else:
-        advice = sign.advice
-    sentence = f"{sign.sentence}; with new ones the loss is {best_loss} after {diagnosis.steps} steps"
-    return [*causes, dataclasses.replace(sign, sentence=sentence, advice=advice)]
+        # Weights that have grown point to large steps, which the default advice addresses.
+        advice = finding.advice
+    sentence = f"{finding.sentence}; with new ones the loss is {best_loss} after {diagnosis.steps} steps"
+    return [*causes, dataclasses.replace(finding, sentence=sentence, advice=advice)]
 
 
 def find_unstable_rate(diagnosis: Diagnosis) -> list[Finding]:
@@ -141,62 +139,66 @@ def find_unstable_rate(diagnosis: Diagnosis) -> list[Finding]:
 def find_excessive_step_noise(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if the steps are too large, because the learning rate is too high or the batch too small.
 
-    There are three kinds of evidence, tried in order: a large gain in a trial with calmer steps (a lower rate or a
-    larger batch), a smaller gain together with dead units, and damage that shows only from new weights.
+    Three kinds of evidence are tried in order:
+    1. A lower rate or a larger batch gives a large gain.
+    2. One of them gives a smaller gain, and many units are dead.
+    3. A lower rate helps only from new weights.
     """
-    causes = _find_large_steps(diagnosis, diagnosis.trials)
-    if causes:
-        return causes
+    return (
+        _find_large_steps(diagnosis, diagnosis.trials)
+        or _find_units_killed_by_steps(diagnosis)
+        or _find_lasting_damage(diagnosis)
+    )
 
-    # The larger the gain from calmer steps, the fewer dead units are needed: the required fraction falls linearly from
-    # KILLED_FRACTION, without a gain, to 0 at a gain that is clear by itself.
+
+def _find_units_killed_by_steps(diagnosis: Diagnosis) -> list[Finding]:
+    """Return a finding if a lower rate or a larger batch gives some gain, and a layer has many dead units."""
     gains = _measure_rate_and_batch_gains(diagnosis, diagnosis.trials)
     best_gain = max(gains.values())
-    min_dead_fraction = (
-        KILLED_UNIT_FRACTION * (1 - best_gain / (MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)))
-        if best_gain
-        else KILLED_UNIT_FRACTION
-    )
-    remedy = LARGER_BATCH_TRIAL if _is_batch_to_blame(diagnosis) and gains[LARGER_BATCH_TRIAL] else LOWER_RATE_TRIAL
+
+    # A larger gain needs fewer dead units as evidence. The required fraction falls linearly to 0 at a clear gain.
+    min_dead_fraction = KILLED_UNIT_FRACTION
+    if best_gain:
+        clear_gain = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+        min_dead_fraction = KILLED_UNIT_FRACTION * (1 - best_gain / clear_gain)
+
+    blames_batch = bool(_is_batch_to_blame(diagnosis) and gains[LARGER_BATCH_TRIAL])
+    remedy = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
     layer = find_deadest_layer(diagnosis.layers)
     if not gains[remedy] or not layer.dead or layer.dead < min_dead_fraction * layer.units:
-        return _find_lasting_damage(diagnosis)
+        return []
 
     sentence = (
         f"{layer.dead} of {layer.units} units of {layer.name} are dead, as steps that are too large leave them; "
         f"with {remedy} the loss is {diagnosis.trials[remedy].gain} lower"
     )
     dead_fraction = layer.dead / layer.units
-    return [
-        _blame_rate_or_batch(
-            diagnosis, sentence, dead_fraction, min_dead_fraction, blames_batch=remedy == LARGER_BATCH_TRIAL
-        )
-    ]
+    return [_blame_rate_or_batch(diagnosis, sentence, dead_fraction, min_dead_fraction, blames_batch=blames_batch)]
 
 
 def _find_lasting_damage(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if too high a learning rate has done lasting damage, so that lowering it helps only new weights.
+    """Return a finding if a high learning rate has done lasting damage, so that a lower rate helps only new weights.
 
-    The trial from new weights (`revived`) at a lower rate must learn, and must beat both the one from new weights at
-    the usual rate (its `gain`) and the unchanged trial from the present weights.
+    The evidence is a trial from new weights at a lower rate. That trial must learn. It must also beat the usual rate,
+    both from the current weights and from new weights.
     """
-    if LOWER_RATE_TRIAL not in diagnosis.revived:
+    new_weight_trials = diagnosis.revived
+    if LOWER_RATE_TRIAL not in new_weight_trials:
         return []
-    lower_rate_trial = diagnosis.revived[LOWER_RATE_TRIAL]
-    lead_over_present = diagnosis.trials[UNCHANGED_TRIAL].loss.value - lower_rate_trial.loss.value
+    trial = new_weight_trials[LOWER_RATE_TRIAL]
+    lead_over_current_weights = diagnosis.trials[UNCHANGED_TRIAL].loss.value - trial.loss.value
     threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
-    if (
-        not has_learned_in_trial(diagnosis, lower_rate_trial)
-        or lead_over_present < threshold
-        or not is_significant_change(diagnosis, lower_rate_trial.gain, MIN_RELEVANT_GAIN)
-    ):
+    if not has_learned_in_trial(diagnosis, trial) or lead_over_current_weights < threshold:
+        return []
+    lead_over_usual_rate = trial.gain
+    if not is_significant_change(diagnosis, lead_over_usual_rate, MIN_RELEVANT_GAIN):
         return []
 
     sentence = (
-        f"from new weights the loss is {diagnosis.revived[UNCHANGED_TRIAL].loss} after {diagnosis.steps} steps, "
-        f"and with {LOWER_RATE_TRIAL} {lower_rate_trial.loss}"
+        f"from new weights the loss is {new_weight_trials[UNCHANGED_TRIAL].loss} after {diagnosis.steps} steps, "
+        f"and with {LOWER_RATE_TRIAL} {trial.loss}"
     )
-    finding = _blame_rate_or_batch(diagnosis, sentence, lower_rate_trial.gain.value, threshold)
+    finding = _blame_rate_or_batch(diagnosis, sentence, lead_over_usual_rate.value, threshold)
     return [dataclasses.replace(finding, advice="lower the learning rate, three to ten times, and start again")]
 
 
@@ -228,10 +230,9 @@ def _measure_rate_and_batch_gains(diagnosis: Diagnosis, trials: Mapping[str, Tri
 def _find_large_steps(
     diagnosis: Diagnosis, trials: Mapping[str, Trial], *, from_new_weights: bool = False
 ) -> list[Finding]:
-    """Blame the learning rate or the batch size, if a trial with a lower rate or a larger batch ends clearly lower.
+    """Return a finding if a trial with a lower learning rate or a larger batch ends with a clearly lower loss.
 
-    `trials` are those from the present weights, or with `from_new_weights` those from new ones; the trial "now" is
-    their starting loss. Return a list of at most one finding.
+    `from_new_weights` says that the `trials` started from new weights instead of the current weights.
     """
     if LOWER_RATE_TRIAL not in trials:
         return []
@@ -239,41 +240,51 @@ def _find_large_steps(
     usual_loss = trials[UNCHANGED_TRIAL].loss
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
 
-    # The training diverges, and only a far smaller rate keeps it finite.
-    if (
-        LOWEST_RATE_TRIAL in trials
-        and np.isfinite(trials[LOWEST_RATE_TRIAL].loss.value)
-        and not np.isfinite(usual_loss.value)
-    ):
+    # The training may diverge unless the rate is far smaller.
+    is_lowest_rate_finite = LOWEST_RATE_TRIAL in trials and np.isfinite(trials[LOWEST_RATE_TRIAL].loss.value)
+    if is_lowest_rate_finite and not np.isfinite(usual_loss.value):
         sentence = (
             f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; "
             f"with {LOWEST_RATE_TRIAL} it is {trials[LOWEST_RATE_TRIAL].loss}"
         )
-        finding = _blame_rate_or_batch(diagnosis, sentence, np.inf, threshold)
+        finding = _blame_rate_or_batch(diagnosis, sentence, value=np.inf, threshold=threshold)
         return [dataclasses.replace(finding, advice="lower the learning rate, a hundred times or more")]
 
     # Halving the loss also counts as a clear gain, unless the loss is near 0, where it can double by chance.
     if diagnosis.loss.value > MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
         threshold = min(threshold, DECISIVE_GAIN_FRACTION * abs(usual_loss.value))
     gains = _measure_rate_and_batch_gains(diagnosis, trials)
-    best_remedy = max(gains, key=gains.__getitem__)
-    if gains[best_remedy] <= threshold:
+    best_gain = max(gains.values())
+    if best_gain <= threshold:
         return []
 
-    # Blame the batch if a larger one gains and does not end above both an all-zero network and the start, and if either
-    # the lower rate gains nothing or the gradient is very noisy.
-    batch_helps = gains[LARGER_BATCH_TRIAL] > 0 and trials[LARGER_BATCH_TRIAL].loss.value <= max(
-        diagnosis.uninformed, trials["now"].loss.value
-    )
-    prefers_batch = _is_batch_to_blame(diagnosis) and (not from_new_weights or best_remedy == LARGER_BATCH_TRIAL)
-    blames_batch = batch_helps and (not gains[LOWER_RATE_TRIAL] or prefers_batch)
+    blames_batch = _prefers_larger_batch(diagnosis, trials, gains, from_new_weights=from_new_weights)
     remedy = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
     if not gains[remedy]:
         return []
     sentence = (
         f"{prefix}after {diagnosis.steps} steps the loss is {usual_loss}, and with {remedy} it is {trials[remedy].loss}"
     )
-    return [_blame_rate_or_batch(diagnosis, sentence, gains[best_remedy], threshold, blames_batch=blames_batch)]
+    return [_blame_rate_or_batch(diagnosis, sentence, best_gain, threshold, blames_batch=blames_batch)]
+
+
+def _prefers_larger_batch(
+    diagnosis: Diagnosis, trials: Mapping[str, Trial], gains: Mapping[str, float], *, from_new_weights: bool
+) -> bool:
+    """Return whether a larger batch is a better remedy than a lower learning rate.
+
+    `gains` has the gains of these two `trials`. `from_new_weights` says that the trials started from new weights.
+    """
+    # The larger batch must gain, and must end no higher than its starting loss or the loss of an all-zero network.
+    batch_helps = gains[LARGER_BATCH_TRIAL] > 0 and trials[LARGER_BATCH_TRIAL].loss.value <= max(
+        diagnosis.uninformed, trials["now"].loss.value
+    )
+
+    # If the lower rate helps too, the gradient noise must point to the batch. From new weights, the larger batch must
+    # also have the largest gain.
+    is_batch_best = max(gains, key=gains.__getitem__) == LARGER_BATCH_TRIAL
+    wins_against_rate = _is_batch_to_blame(diagnosis) and (is_batch_best or not from_new_weights)
+    return batch_helps and (not gains[LOWER_RATE_TRIAL] or wins_against_rate)
 
 
 def _blame_rate_or_batch(
@@ -328,16 +339,19 @@ def find_harmful_decay(diagnosis: Diagnosis) -> list[Finding]:
 
 
 def _find_lasting_decay_damage(diagnosis: Diagnosis) -> list[Finding]:
-    """Find weight decay that has left the weights too small to recover: only new ones learn without it."""
-    trial = diagnosis.revived.get(NO_DECAY_TRIAL)
-    if (
-        trial is None
-        or not has_learned_in_trial(diagnosis, trial)
-        or not is_significant_change(diagnosis, trial.gain, MIN_CLEAR_GAIN)
-    ):
+    """Return a finding if weight decay has shrunk the weights beyond recovery.
+
+    The evidence is a trial from new weights without decay. That trial must learn, and must clearly beat the trial from
+    new weights with decay.
+    """
+    new_weight_trials = diagnosis.revived
+    trial = new_weight_trials.get(NO_DECAY_TRIAL)
+    if trial is None or not has_learned_in_trial(diagnosis, trial):
+        return []
+    if not is_significant_change(diagnosis, trial.gain, MIN_CLEAR_GAIN):
         return []
     sentence = (
-        f"from new weights the loss is {diagnosis.revived[UNCHANGED_TRIAL].loss}, and {NO_DECAY_TRIAL} {trial.loss}"
+        f"from new weights the loss is {new_weight_trials[UNCHANGED_TRIAL].loss}, and {NO_DECAY_TRIAL} {trial.loss}"
     )
     advice = "lower the weight decay, ten times, and start again"
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
@@ -390,10 +404,10 @@ def _measure_higher_rate_speedup(diagnosis: Diagnosis) -> float:
 
 
 def _is_rate_adequate(diagnosis: Diagnosis) -> bool:
-    """Return whether the learning rate has taken the model most of its way, and does not hold it back now.
+    """Return whether the learning rate is high enough, even if a higher rate would be faster for a while.
 
-    Nearly any sound training falls faster for a while with a higher rate. One that is held back hardly advances, while
-    its loss is still linear in the step.
+    The model must have learned, and a higher rate must add little to the progress so far. Even then, the rate is too
+    low if the loss hardly falls, and the decrease grows in proportion to the rate.
     """
     gained_so_far = diagnosis.uninformed - diagnosis.trials["now"].loss.value
     has_far_to_go = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL) >= MAX_HEALTHY_EXTRA_GAIN * gained_so_far
@@ -401,10 +415,10 @@ def _is_rate_adequate(diagnosis: Diagnosis) -> bool:
         return False
     if diagnosis.steps < _MIN_CONCLUSIVE_STEPS:
         return True
-    advances = _compute_trial_decrease(diagnosis, UNCHANGED_TRIAL) >= MIN_RELEVANT_GAIN * compute_loss_magnitude(
-        diagnosis
-    )
-    return advances or _measure_higher_rate_speedup(diagnosis) < LINEAR_SPEEDUP
+
+    usual_decrease = _compute_trial_decrease(diagnosis, UNCHANGED_TRIAL)
+    is_still_falling = usual_decrease >= MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    return is_still_falling or _measure_higher_rate_speedup(diagnosis) < LINEAR_SPEEDUP
 
 
 def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
@@ -430,42 +444,31 @@ def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
 
 
 def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if the learning rate is too low, judged by the trials with other rates.
-
-    `has_trial_helped` tests that a named trial ended clearly lower than the unchanged one.
-    """
+    """Return a finding if the trials with other learning rates show that the rate is too low."""
     if HIGHER_RATE_TRIAL not in diagnosis.trials:
         return []
     name = "learning rate too low"
-    scale = compute_loss_magnitude(diagnosis)
+    loss_magnitude = compute_loss_magnitude(diagnosis)
 
-    # The optimizer moves nothing, but the trial in which Adam updates all weights gains.
+    # Case 1: The optimizer moves nothing, but a trial in which Adam updates all weights lowers the loss.
     if diagnosis.stands_still and has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL, MIN_INPUT_DEPENDENCE):
         gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
         sentence = (
             f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
         )
-        return [
-            Finding(
-                name,
-                sentence,
-                "raise the learning rate",
-                gain.value,
-                MIN_INPUT_DEPENDENCE * scale,
-                EMPIRICAL_THRESHOLD_SOURCE,
-            )
-        ]
+        threshold = MIN_INPUT_DEPENDENCE * loss_magnitude
+        return [Finding(name, sentence, "raise the learning rate", gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
-    # Only a hundred times the rate gets the model off a plateau.
-    if has_trial_helped(diagnosis, HIGHEST_RATE_TRIAL) and has_learned_in_trial(
-        diagnosis, diagnosis.trials[HIGHEST_RATE_TRIAL]
-    ):
+    # Case 2: Only a hundred times the rate gets the model off a plateau.
+    has_highest_rate_helped = has_trial_helped(diagnosis, HIGHEST_RATE_TRIAL)
+    if has_highest_rate_helped and has_learned_in_trial(diagnosis, diagnosis.trials[HIGHEST_RATE_TRIAL]):
         gain = diagnosis.trials[HIGHEST_RATE_TRIAL].gain
         sentence = f"the model begins to learn only with {HIGHEST_RATE_TRIAL}: the loss is then {gain} lower"
         advice = "raise the learning rate, thirty to a hundred times"
-        return [Finding(name, sentence, advice, gain.value, MIN_RELEVANT_GAIN * scale, EMPIRICAL_THRESHOLD_SOURCE)]
+        threshold = MIN_RELEVANT_GAIN * loss_magnitude
+        return [Finding(name, sentence, advice, gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
-    # Ten times the rate makes the loss fall several times as far.
+    # Case 3: Ten times the rate makes the loss fall several times as far.
     if not _is_held_back_by_rate(diagnosis):
         return []
     speedup = _measure_higher_rate_speedup(diagnosis)
@@ -474,44 +477,36 @@ def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
     else:
         sentence = f"with ten times the rate the loss falls {speedup:.2g} times as far in {diagnosis.steps} steps"
     advice = "raise the learning rate, three to ten times"
-    return [Finding(name, sentence, advice, speedup, MIN_SPEEDUP, "10 where the loss is linear in the step")]
+    return [Finding(name, sentence, advice, speedup, MIN_SPEEDUP, source="10 where the loss is linear in the step")]
 
 
 def _is_held_back_by_rate(diagnosis: Diagnosis) -> bool:
-    """Return whether the trial with ten times the learning rate shows that the present rate holds the model back.
+    """Return whether the trial with ten times the learning rate shows that the current rate is too low."""
+    trial = diagnosis.trials[HIGHER_RATE_TRIAL]
+    gain = trial.gain  # how much lower the trial ends than the unchanged trial
+    decrease = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)  # how much lower it ends than it starts
+    speedup = _measure_higher_rate_speedup(diagnosis)  # `decrease` over the decrease in the unchanged trial
 
-    `decrease` is how far the loss falls in that trial, and `speedup` its ratio to the fall in the unchanged trial.
-    """
-    higher_rate_trial = diagnosis.trials[HIGHER_RATE_TRIAL]
-    decrease = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)
-    speedup = _measure_higher_rate_speedup(diagnosis)
-
-    # The gain must be significant, and more so if no gradient can be told from the noise. A training that is already
-    # well under way is not held back.
+    # The gain must be significant. The test is stricter if the gradient cannot be told from its noise.
     min_standard_errors = 2 if diagnosis.noise_ratio < np.inf else 3
-    is_within_noise = (
-        higher_rate_trial.gain.value <= min_standard_errors * higher_rate_trial.gain.error
-        or decrease <= higher_rate_trial.gain.error
-    )
+    is_within_noise = gain.value <= min_standard_errors * gain.error or decrease <= gain.error
     if is_within_noise or speedup < MIN_SPEEDUP or _is_rate_adequate(diagnosis):
         return False
 
-    # A higher rate takes any model faster to the loss of guessing. That counts only if the model really learns, or if a
-    # hundred times the rate goes much further still.
+    # A higher rate takes any model faster to the loss of guessing. So the model must really learn, or else a hundred
+    # times the rate must lower the loss much further.
     falls_further = (
         HIGHEST_RATE_TRIAL in diagnosis.trials
         and _compute_trial_decrease(diagnosis, HIGHEST_RATE_TRIAL) >= MIN_SPEEDUP * decrease
     )
-    if not (is_learning(diagnosis) or has_learned_in_trial(diagnosis, higher_rate_trial) or falls_further):
+    is_real_progress = is_learning(diagnosis) or has_learned_in_trial(diagnosis, trial) or falls_further
+    if not is_real_progress:
         return False
 
-    # A small gain counts only if the loss falls in proportion to the rate, so that more would follow: a speedup of 10,
-    # to within a factor of 2.
-    is_linear_in_step = LINEAR_SPEEDUP <= speedup <= 100 / LINEAR_SPEEDUP
-    return (
-        is_significant_change(diagnosis, higher_rate_trial.gain, MIN_RELEVANT_GAIN, num_standard_errors=0)
-        or is_linear_in_step
-    )
+    # A small gain counts only if the loss falls in proportion to the rate, which means a speedup of about 10.
+    is_gain_relevant = is_significant_change(diagnosis, gain, MIN_RELEVANT_GAIN, num_standard_errors=0)
+    is_proportional_to_rate = LINEAR_SPEEDUP <= speedup <= 100 / LINEAR_SPEEDUP
+    return is_gain_relevant or is_proportional_to_rate
 
 
 def find_schedule_ended_early(diagnosis: Diagnosis) -> list[Finding]:

@@ -47,10 +47,8 @@ class TorchOptimizerAdapter:
     def __init__(self, optimizer: object, state: object, model: TorchModel, restarts: bool = False):
         """Check that `optimizer` belongs to `model` and needs no closure, and record its state as `current_run`.
 
-        `state` must be None or the optimizer itself. `unoptimized_names` names the parameters that the optimizer does
-        not hold.
-        With `restarts`, a schedule that has decayed to 0 sets `is_schedule_restarted`, so that steps use half of its
-        peak rate.
+        `state` must be None or the optimizer itself. If `restarts` is true and the learning rate schedule has decayed
+        to 0, later steps use half of the schedule's peak rate.
         """
         self._torch = import_torch()
         if not isinstance(optimizer, self._torch.optim.Optimizer):
@@ -76,8 +74,7 @@ class TorchOptimizerAdapter:
             expected = "the optimizer of this module's parameters: make it after copying or reloading the module"
             raise InputError("optimizer", got="one of other parameters", expected=expected)
 
-        # `get_peak_rate` is the peak rate that a scheduler has noted in a group, or 0. `NEGLIGIBLE_RATE_FRACTION` times
-        # that counts as a rate of 0.
+        # A group has a peak rate only if it has a scheduler. A tiny fraction of the peak counts as a rate of 0.
         scheduled = [group for group in self.user_optimizer.param_groups if get_peak_rate(group)]
         is_at_zero = bool(scheduled) and all(
             group["lr"] <= NEGLIGIBLE_RATE_FRACTION * get_peak_rate(group) for group in scheduled
@@ -127,42 +124,44 @@ class TorchOptimizerAdapter:
     def take_step(self, run: Run, gradient: Vector, scale: float, decays: bool) -> Run:
         """Make one optimizer step from `run` with the flat `gradient`, and return the new run.
 
-        The step has `scale` times the learning rate, and weight decay only if `decays`. It is made by a copy of the
-        user's optimizer, whose parameters are views of the flat vector `state.x`; later steps update that copy in
-        place.
+        The step uses `scale` times the learning rate, and applies weight decay only if `decays` is true. A copy of the
+        user's optimizer makes the step. Later steps from the returned run update that copy in place.
         """
-        model = self._model
-        state = run.state
-
-        # Copy the optimizer if this is the user's own (it has no flat vector) or the start, which must stay unchanged.
-        if state.x is None or state is self.current_run.state:
-            state = self._copy_state(state)
+        # The user's optimizer, which has no flat vector `x`, and the state of `current_run` must stay unchanged.
+        must_copy = run.state.x is None or run.state is self.current_run.state
+        state = self._copy_state(run.state) if must_copy else run.state
         x = state.x
         if run.x is not x:
             x[:] = run.x
-
-        # `split_into_tensors` splits a flat vector into one array for each parameter.
-        is_sparse = isinstance(state.optimizer, self._torch.optim.SparseAdam)
-        for p, weights, gradient_piece in zip(
-            state.parameters, model.split_into_tensors(x), model.split_into_tensors(gradient), strict=True
-        ):
-            p.data = weights
-            p.grad = gradient_piece.to_sparse(1) if is_sparse else gradient_piece
+        self._load_into_parameters(state, x, gradient)
 
         # An optimizer without a learning rate makes its usual step, which is scaled afterwards.
         has_rates = all(group.get("lr") is not None for group in state.optimizer.param_groups)
         x_before = None if has_rates or scale == 1 else x.clone()
-        self._apply_scaled_step(state.optimizer, scale if has_rates else 1, decays)
-
-        # Write back any parameter that is not a view of x, as one of another dtype.
-        for p, layer in zip(state.parameters, model.layers, strict=True):
-            p.grad = None
-            view = x[layer.place].view(layer.shape)
-            if p.data_ptr() != view.data_ptr():
-                view.copy_(p.detach())
+        self._apply_scaled_step(state.optimizer, rate_factor=scale if has_rates else 1, use_weight_decay=decays)
+        self._unload_parameters(state, x)
         if x_before is not None:
             x.copy_(x_before.lerp_(x, scale))
         return Run(x, state)
+
+    def _load_into_parameters(self, state: _TorchOptimizerState, x: Vector, gradient: Vector) -> None:
+        """Give each parameter of the copied optimizer its part of the flat vectors `x` and `gradient`."""
+        needs_sparse_gradients = isinstance(state.optimizer, self._torch.optim.SparseAdam)
+        weight_parts = self._model.split_into_tensors(x)
+        gradient_parts = self._model.split_into_tensors(gradient)
+        for parameter, weight_part, gradient_part in zip(state.parameters, weight_parts, gradient_parts, strict=True):
+            parameter.data = weight_part
+            parameter.grad = gradient_part.to_sparse(1) if needs_sparse_gradients else gradient_part
+
+    def _unload_parameters(self, state: _TorchOptimizerState, x: Vector) -> None:
+        """Clear the gradients of the copied optimizer's parameters, and bring the flat vector `x` up to date."""
+        for parameter, layer in zip(state.parameters, self._model.layers, strict=True):
+            parameter.grad = None
+
+            # Most parameters are views of `x`. A parameter of another dtype is a copy, and must be written back.
+            view = x[layer.place].view(layer.shape)
+            if parameter.data_ptr() != view.data_ptr():
+                view.copy_(parameter.detach())
 
     def _get_group_rate(self, group: _Options) -> float:
         return get_peak_rate(group) / 2 if self.is_schedule_restarted else group["lr"]
@@ -227,11 +226,16 @@ class TorchOptimizerAdapter:
         return _TorchOptimizerState(optimizer, parameters, x)
 
     def compute_response(self) -> Response:
-        """Describe the optimizer's step as a linear filter of the gradients: update(t) = −R Σₖ cₖ gradient(t − k).
+        """Model the optimizer's step as a linear filter of its current and past gradients.
 
-        The result has the rate R of each coordinate, Σ (−1)ᵏ cₖ, Σ cₖ, and whether the step is linear at all. The
-        formulas cover SGD, Adam, Adagrad and RMSprop. Other optimizers, and coordinates that never had a gradient, get
-        the rate 0. Of several parameter groups, the momentum of the last one counts.
+        With a rate R for each coordinate and the momentum β, the filter is
+
+            update(t) = −R Σₖ cₖ gradient(t − k),  where c₀ = 1 and cₖ = c₁ βᵏ⁻¹ for k ≥ 1.
+
+        The formulas cover SGD, Adam, Adagrad and RMSprop. Other optimizers get the rate 0, and so do coordinates that
+        never had a gradient. Of several parameter groups, the last group determines β.
+
+        The result holds R, the sums Σ (−1)ᵏ cₖ and Σ cₖ, and whether the filter applies to any coordinate.
         """
         optimizer, parameters, *_ = self.current_run.state
         slice_by_id = {id(p): layer.place for p, layer in zip(parameters, self._model.layers, strict=True)}
@@ -247,16 +251,14 @@ class TorchOptimizerAdapter:
                     rates[slice_by_id[id(p)]], momentum = rate_and_momentum
                     is_nesterov = bool(group.get("nesterov"))
 
-        # A gradient of k steps ago has the weight cₖ = c₁ · momentum^(k − 1), and the newest one c₀ = 1.
+        # Both sums are geometric series.
         c1 = momentum**2 / (1 + momentum) if is_nesterov else momentum
         alternating_sum = 1 - c1 / (1 + momentum)
         total = 1 + c1 / (1 - momentum)
-        fields: Any = (
-            rates,
-            np.float32(alternating_sum),
-            np.float32(total),
-            bool(rates.any()),
-        )  # `Response` is typed for JAX
+        is_linear = bool(rates.any())
+
+        # `Response` is annotated for JAX arrays, so the fields are passed without types.
+        fields: Any = (rates, np.float32(alternating_sum), np.float32(total), is_linear)
         return Response(*fields)
 
     def _compute_rate_and_momentum(

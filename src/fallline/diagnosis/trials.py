@@ -62,10 +62,10 @@ def run_trial(
     batch_factor: int = 1,
     use_weight_decay: bool = True,
 ) -> PyTree:
-    """Continue the optimizer's `run` for `steps` steps that cycle through the indices `batches`. Return the parameters.
+    """Continue the optimizer's `run` for `steps` steps, and return the final parameters.
 
-    Each step has `rate_factor` times the learning rate, averages `batch_factor` times as many batches as usual, and has
-    weight decay if `use_weight_decay`. A NaN loss ends the trial early.
+    The steps cycle through the batch indices `batches`. Each step uses `rate_factor` times the usual learning rate, and
+    averages `batch_factor` times the usual number of batches. A NaN loss ends the trial early.
     """
     batches_per_step = batch_factor * training.batches_per_step
     last_loss = 0.0
@@ -78,10 +78,10 @@ def run_trial(
 
     for step in range(steps):
         indices = [batches[(step * batches_per_step + k) % len(batches)] for k in range(batches_per_step)]
+        gradients = (compute_gradient(i) for i in indices)
         with np.errstate(over="ignore", invalid="ignore"):
-            run = training.follow(
-                run, average_vectors_in_place(compute_gradient(i) for i in indices), rate_factor, use_weight_decay
-            )
+            # `follow` makes one optimizer step.
+            run = training.follow(run, average_vectors_in_place(gradients), rate_factor, use_weight_decay)
         if np.isnan(float(last_loss)):
             break
     return run.x
@@ -147,11 +147,14 @@ def _divide_by_rates(training: Training, x: Vector, rates: Vector) -> Vector:
 
 
 def estimate_decay_penalty(training: Training, response: Response) -> float:
-    """Return the penalty ½ λ‖x‖² that the optimizer's weight decay amounts to, at the present parameters x.
+    """Return the penalty ½ λ‖x‖² that is equivalent to the optimizer's weight decay at the current parameters x.
 
-    A constant gradient λx would give the step d = −T R λx, where R has the optimizer's rates and T is the sum of its
-    momentum's coefficients, both from `response`. So the penalty is −⟨d, x / R⟩ / 2T. The decay's step d is measured as
-    the difference between steps with and without decay.
+    `response` gives the optimizer's per-coordinate rates R and the sum T of its momentum coefficients. The penalty's
+    gradient λx would cause the step d = −T R λx. Therefore
+
+        ½ λ‖x‖² = −⟨d, x / R⟩ / (2T).
+
+    The step d is measured as the difference between steps with and without weight decay.
     """
     x = training.vector(training.x)
     x_over_rates = _divide_by_rates(training, x, training.own(response.rates))
@@ -159,27 +162,26 @@ def estimate_decay_penalty(training: Training, response: Response) -> float:
     del response  # it is as large as the model
 
     def project_steps(count: int, *, decays: bool) -> np.ndarray:
-        """Return ⟨step, x / R⟩ for consecutive steps with a gradient of 0, each of which starts at x."""
+        """Return ⟨step, x / R⟩ for `count` steps with a gradient of 0, each of which starts at x."""
         run = training.run
         projections: list[float] = []
         for _ in range(count):
             run = training.follow(run, training.zeros(), decays=decays)
             end = training.vector(run.x)
-            places = (layer.place for layer in training.layers)
-            projections.append(sum(float((end[place] - x[place]) @ x_over_rates[place]) for place in places))
+            layer_slices = (layer.place for layer in training.layers)
+            projections.append(sum(float((end[part] - x[part]) @ x_over_rates[part]) for part in layer_slices))
             run = Run(training.x, run.state)
         return np.array(projections)
 
-    def measure_decay(count: int) -> np.ndarray:
+    def measure_decay_effects(count: int) -> np.ndarray:
         """Return −⟨d, x / R⟩ for each of `count` consecutive steps."""
         return project_steps(count, decays=False) - project_steps(count, decays=True)
 
-    # Decoupled decay has its full effect at once. If the effect is still changing, the decay passes through the
-    # momentum, and needs many more steps to settle.
-    *_, previous, effect = measure_decay(_DECOUPLED_DECAY_STEPS)
-    if abs(effect - previous) > _SETTLED_DECAY_TOLERANCE * abs(effect):
-        effect = measure_decay(_COUPLED_DECAY_STEPS)[-1]
-    return float(effect) / (2 * momentum_sum)
+    # Decoupled decay has its full effect at once. Decay that passes through the momentum needs many steps to settle.
+    *_, previous_effect, effect = measure_decay_effects(_DECOUPLED_DECAY_STEPS)
+    is_still_changing = abs(effect - previous_effect) > _SETTLED_DECAY_TOLERANCE * abs(effect)
+    settled_effect = measure_decay_effects(_COUPLED_DECAY_STEPS)[-1] if is_still_changing else effect
+    return float(settled_effect) / (2 * momentum_sum)
 
 
 serve_old_names(__name__)

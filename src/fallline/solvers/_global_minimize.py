@@ -124,7 +124,7 @@ def global_minimize(
         raise InputError("problem", got=type(problem).__name__, expected="a plain function, with workers or vectorized")
 
     with contextlib.ExitStack() as stack, suppress_divergence_warnings():
-        # `hosted` problems are functions of one NumPy vector. Preparing one needs a point, which is drawn from the box.
+        # Converting the problem to functions of one NumPy vector needs a point, which is drawn between the bounds.
         spec = ProblemSpec(meter or problem, None, args, constraints=constraints, lower=lower, upper=upper)
         host = _prepare_at_random_point(stack, spec, options.seed)
 
@@ -165,32 +165,37 @@ def _check_options(
 
     max_seconds = math.inf if seconds is None else float(seconds)
     max_calls = None if calls is None else int(calls)
-    return GlobalOptions(max_seconds, max_calls, float(gap), absolute_gap, numpy_seed_from_key(key), progress)
+    relative_gap = float(gap)
+    seed = numpy_seed_from_key(key)
+    return GlobalOptions(max_seconds, max_calls, relative_gap, absolute_gap, seed, progress)
 
 
 def _as_finite_bounds(lower: PyTree, upper: PyTree) -> tuple[PyTree, PyTree]:
     """Convert both bounds to pytrees of finite float64 arrays, with the same structure and shapes.
 
-    Labeled pandas bounds are first put in the same order. Raise an `InputError` if the two do not fit together.
+    Labeled pandas bounds are first put in the same order. Raise an `InputError` if the bounds do not fit together.
     """
-    upper = _align_labels(lower, upper)
-    lower = _as_finite_bound("lower", lower)
-    upper = _as_finite_bound("upper", upper)
-
-    # A single number bounds all variables.
-    if isinstance(lower, np.ndarray) and lower.ndim == 0:
-        lower = jax.tree.map(lambda _, number=lower: number, upper)
-    if isinstance(upper, np.ndarray) and upper.ndim == 0:
-        upper = jax.tree.map(lambda _, number=upper: number, lower)
+    aligned_upper = _align_labels(lower, upper)
+    lower_arrays = _as_finite_bound("lower", lower)
+    upper_arrays = _as_finite_bound("upper", aligned_upper)
+    lower_tree = _repeat_if_single_number(lower_arrays, template=upper_arrays)
+    upper_tree = _repeat_if_single_number(upper_arrays, template=lower_tree)
 
     # Adding zeros of the common shape broadcasts each pair of leaves.
-    if jax.tree.structure(lower) == jax.tree.structure(upper):
-        with contextlib.suppress(ValueError):  # raised for shapes that do not broadcast
-            zeros = jax.tree.map(lambda a, b: np.zeros(np.broadcast_shapes(a.shape, b.shape)), lower, upper)
-            return jax.tree.map(np.add, lower, zeros), jax.tree.map(np.add, upper, zeros)
+    if jax.tree.structure(lower_tree) == jax.tree.structure(upper_tree):
+        with contextlib.suppress(ValueError):  # NumPy raises this error for shapes that do not broadcast.
+            zeros = jax.tree.map(lambda a, b: np.zeros(np.broadcast_shapes(a.shape, b.shape)), lower_tree, upper_tree)
+            return jax.tree.map(np.add, lower_tree, zeros), jax.tree.map(np.add, upper_tree, zeros)
     raise InputError(
-        "upper", got=trees.describe_array(upper), expected=f"the form of lower, {trees.describe_array(lower)}"
+        "upper", got=trees.describe_array(upper_tree), expected=f"the form of lower, {trees.describe_array(lower_tree)}"
     )
+
+
+def _repeat_if_single_number(bound: PyTree, template: PyTree) -> PyTree:
+    """Repeat a bound that is a single number for each leaf of `template`. Return any other bound unchanged."""
+    if isinstance(bound, np.ndarray) and bound.ndim == 0:
+        return jax.tree.map(lambda _: bound, template)
+    return bound
 
 
 def _as_finite_bound(argument_name: str, bound: PyTree) -> PyTree:

@@ -67,11 +67,14 @@ def two_sided_quantile(level: float, degrees_of_freedom: int | None) -> float:
 def confidence_interval(
     problem: HostProblem, uncertainty: Uncertainty, i: int, quantile: float, default_rise: float, method: str
 ) -> tuple[float, float]:
-    """Return the confidence interval of parameter `i` that corresponds to `quantile` standard errors to each side.
+    """Return the confidence interval of parameter `i` that corresponds to `quantile` standard errors on each side.
 
-    The `method` "normal" uses the standard error itself. "profile" minimizes over the other parameters, and finds where
-    the objective has risen by quantile² times its rise at one standard error (`uncertainty.rise`). `default_rise`
-    replaces that rise for a parameter without a finite standard error.
+    The `method` "normal" uses the standard error itself. The method "profile" minimizes over the other parameters, and
+    finds the two points where the objective has risen by
+
+        quantile² · (rise at one standard error).
+
+    `default_rise` is the rise at one standard error for a parameter whose standard error is not finite.
     """
     x = uncertainty.values
     error = uncertainty.standard_errors[i]

@@ -109,11 +109,11 @@ class Uncertainty:
         return self.profiler(self, self.names.index(name), level, method)
 
     def times(self, units: np.ndarray) -> Uncertainty:
-        """Return the uncertainty of the parameters after each is multiplied by its positive entry of `units`.
+        """Return the uncertainty of the parameters after each parameter is multiplied by its positive entry of `units`.
 
-        `flat` has the undetermined directions as rows, and `rest` the covariance orthogonal to them. The standard
-        errors are stored explicitly, since their squares may now be out of range. The profiler is dropped, since it
-        works in the old units.
+        The undetermined directions (`flat`) and the covariance orthogonal to them (`rest`) are scaled too. The standard
+        errors are stored explicitly, because their squares may overflow or underflow. The profiler is dropped, because
+        it works in the old units.
         """
         row_units = units[:, None]
         unit_of = dict(zip(self.names, units.tolist(), strict=True))
@@ -245,44 +245,48 @@ def _least_squares_uncertainty(
 ) -> Uncertainty | None:
     """Compute the covariance of a least-squares fit from its inverse curvature and its residuals.
 
-    `model` is the quadratic model at the minimum, and `inverse.flat_directions` has the undetermined directions as
-    rows.
-    `has_absolute_errors` says that the errors of the data are known. Otherwise their variance is estimated from the
-    residuals, and the result is None if no degree of freedom is left for that.
-    """
-    # If rounding errors are a notable part of the residuals, average them over nearby points.
-    residuals = _averaged_residuals(model) if _rounding_warnings(model) else objective.function.values(model.x)
+    `model` is the quadratic model at the minimum. `has_absolute_errors` says that the errors of the data are known.
 
-    # The degrees of freedom are the residuals less the fitted directions: those along the active constraints, without
-    # the undetermined ones.
-    has_tangent_basis = model.num_active and len(model.x) <= MAX_DENSE_VARIABLES
-    tangent_dimension = model.tangent_basis.shape[1] if has_tangent_basis else model.num_free - model.num_active
-    freedom = len(residuals) + len(inverse.flat_directions) - tangent_dimension
-    if freedom < 1 and not has_absolute_errors:
+    Return None if the errors must be estimated from the residuals, but no degree of freedom is left.
+    """
+    has_notable_rounding_errors = bool(_rounding_warnings(model))
+    residuals = _averaged_residuals(model) if has_notable_rounding_errors else objective.function.values(model.x)
+
+    degrees_of_freedom = len(residuals) - _count_fitted_directions(model, inverse)
+    if degrees_of_freedom < 1 and not has_absolute_errors:
         return None
-    variance = float(residuals @ residuals) / max(freedom, 1)
+    divisor = max(degrees_of_freedom, 1)
+    variance = float(residuals @ residuals) / divisor
 
     if objective.loss is None:
         covariance = inverse.matrix * (1 if has_absolute_errors else variance)
     else:
-        # Huber's sandwich estimate. Row i of `scores` is the gradient of the loss of residual i.
-        jacobian = submatrix(objective.function.jacobian(model.x), None, model.is_free)
+        # A robust loss gets Huber's sandwich estimate. Row i of `scores` is the gradient of the loss of residual i.
+        jacobian = submatrix(objective.function.jacobian(model.x), rows=None, columns=model.is_free)
         scores = scaled(jacobian, objective.forces(model.x))
-        covariance = inverse.matrix @ (scores.T @ scores @ inverse.matrix) * (len(residuals) / max(freedom, 1))
+        covariance = inverse.matrix @ (scores.T @ scores @ inverse.matrix) * (len(residuals) / divisor)
 
     estimate = _expand_to_all_parameters(model, inverse, covariance)
-    return dataclasses.replace(estimate, freedom=freedom, variance=variance)
+    return dataclasses.replace(estimate, freedom=degrees_of_freedom, variance=variance)
+
+
+def _count_fitted_directions(model: ActiveSetModel, inverse: _InverseCurvature) -> int:
+    """Count the directions of the parameters that the active constraints leave free and that the data determine."""
+    has_tangent_basis = model.num_active and len(model.x) <= MAX_DENSE_VARIABLES
+    tangent_dimension = model.tangent_basis.shape[1] if has_tangent_basis else model.num_free - model.num_active
+    return tangent_dimension - len(inverse.flat_directions)
 
 
 def _expand_to_all_parameters(
     model: ActiveSetModel, inverse: _InverseCurvature, free_covariance: np.ndarray
 ) -> Uncertainty:
-    """Build the uncertainty of all parameters from the covariance of the free ones, which are not fixed or at a bound.
+    """Build the uncertainty of all parameters from the covariance of the free parameters.
 
-    `model` is the quadratic model at the minimum, with the mask `model.is_free`. `inverse.matrix` is the pseudoinverse
-    of its
-    curvature, and `inverse.flat_directions` has the directions of zero curvature as rows. A parameter that is not free
-    gets NaN, and one that takes part in such a direction an infinite variance.
+    A parameter that is fixed or at a bound gets the variance NaN. A parameter that takes part in a direction of zero
+    curvature gets an infinite variance.
+
+    `model` is the quadratic model at the minimum. `inverse` holds the pseudoinverse of its curvature, and the
+    directions of zero curvature.
     """
     n = len(model.x)
     free = np.flatnonzero(model.is_free)
@@ -346,8 +350,9 @@ def _averaged_residuals(model: ActiveSetModel) -> np.ndarray:
 def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
     """Return a warning if cancellation in a fit's model makes rounding errors a notable part of the residuals.
 
-    `model` is the quadratic model at the minimum, whose value is ½‖r‖². The result is a tuple with one message, or
-    empty.
+    `model` is the quadratic model at the minimum, whose value is half the squared norm of the residuals.
+
+    The result is a tuple with one message, or an empty tuple.
     """
     residual_norm = np.sqrt(2 * abs(model.value))
     rounding_error = _cancellation_error(model)
@@ -366,35 +371,44 @@ def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
 
 
 def invert_curvature(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
-    """Invert the curvature of the free variables along the active constraints, for the quadratic model `model`.
+    """Invert the curvature of a quadratic model in its free variables, along its active constraints.
 
-    The curvature is the Gauss–Newton matrix JᵀJ if `uses_gauss_newton`, and otherwise the Hessian H. Return its
-    pseudoinverse with the directions of zero curvature, or None for a large problem whose matrix is singular. A small
-    one is inverted from a root R, a matrix with RᵀR equal to the curvature. `model.gram_factor` is that of JᵀJ.
+    The curvature is the Gauss–Newton matrix JᵀJ if `uses_gauss_newton`, and otherwise the Hessian.
+
+    Return the pseudoinverse with the directions of zero curvature, or None if a large problem has a singular matrix.
     """
     if len(model.x) > MAX_DENSE_VARIABLES:
         return _invert_by_factorization(model, uses_gauss_newton=uses_gauss_newton)
 
+    # A small matrix is inverted from a factor R for which RᵀR equals the matrix.
     rounding_error = model.num_free * model.problem.rounding
     if uses_gauss_newton:
         assert model.gram_factor is not None
-        return _invert_from_gram_factor(model, model.gram_factor, rounding_error + 3 * model.jacobian_error)
+        return _invert_from_gram_factor(model, model.gram_factor, tolerance=rounding_error + 3 * model.jacobian_error)
+    hessian_factor = _factor_hessian(model, rounding_error)
 
-    # With A the Jacobian of the active constraints, adding AᵀA changes nothing along them and adds curvature across.
+    # Finite differences may hide a small curvature c in one direction. That direction can then be coupled to the other
+    # directions by up to √c.
+    coupling = 0.0
+    if model.problem.objective.function.is_approximate:
+        coupling = min(model.eigenvalue_error**0.5, _MAX_COUPLING)
+    return _invert_from_gram_factor(model, hessian_factor, tolerance=rounding_error, coupling=coupling)
+
+
+def _factor_hessian(model: ActiveSetModel, rounding_error: float) -> np.ndarray:
+    """Return a matrix R in the user's units for which RᵀR equals the model's Hessian along the active constraints.
+
+    Eigenvalues count as 0 if they are within the relative `rounding_error` and the error of the Hessian.
+    """
+    # For the Jacobian A of the active constraints, adding AᵀA adds curvature only across the constraints.
     eigenvalues, eigenvectors = np.linalg.eigh(dense(model.hessian + model.jacobian.T @ model.jacobian))
-
-    # Eigenvalues within the Hessian's errors count as 0. The root is then taken back from the model's scaled, and
-    # perhaps whitened, coordinates to the user's.
     is_curved = eigenvalues > rounding_error * eigenvalues[-1] + model.eigenvalue_error
-    curvature_root = np.sqrt(np.where(is_curved, eigenvalues, 0))[:, None] * eigenvectors.T / model.scales
-    if model.whitening_basis is not None:
-        curvature_root = curvature_root @ np.linalg.inv(model.whitening_basis[model.is_free])
 
-    # Curvature that errors hide in one direction couples it to the others by up to its square root.
-    coupling = (
-        min(model.eigenvalue_error**0.5, _MAX_COUPLING) if model.problem.objective.function.is_approximate else 0.0
-    )
-    return _invert_from_gram_factor(model, curvature_root, rounding_error, coupling)
+    # Undo the model's scaling of the variables, and its change of basis if it has one.
+    factor = np.sqrt(np.where(is_curved, eigenvalues, 0))[:, None] * eigenvectors.T / model.scales
+    if model.whitening_basis is None:
+        return factor
+    return factor @ np.linalg.inv(model.whitening_basis[model.is_free])
 
 
 def _invert_by_factorization(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
@@ -457,9 +471,12 @@ def _profile_intervals(
 ) -> dict[str, tuple[float, float]]:
     """Return 68% profile intervals, by name, for the parameters whose standard errors would mislead.
 
-    That is the case if one standard error away the objective does not rise as a parabola would, by `estimate.rise`.
-    `model` is the quadratic model at the minimum, and `inverse` the inverse curvature of its free variables. `refit`
-    minimizes with one parameter fixed. At most `MAX_PROFILED_PARAMETERS` intervals are computed.
+    A standard error misleads if the objective does not rise like a parabola over that distance.
+
+    **Arguments:**
+    - `model`: the quadratic model at the minimum.
+    - `inverse`: the inverse curvature of the model's free variables.
+    - `refit`: minimizes the objective with one parameter fixed.
     """
     assert estimate.rise is not None
     problem = model.problem
@@ -469,7 +486,7 @@ def _profile_intervals(
 
     intervals = {}
     for free_index, i in enumerate(np.flatnonzero(model.is_free).tolist()):
-        rise = float(estimate.rise[i])
+        rise = float(estimate.rise[i])  # A parabola would rise by this much at one standard error.
         has_usable_error = _MIN_RELATIVE_ERROR * abs(model.x[i]) < errors[i] < np.inf
         is_measurable = has_usable_error and rise > _MIN_RISE_TO_NOISE * noise
         if len(intervals) == MAX_PROFILED_PARAMETERS or not is_measurable:
@@ -478,18 +495,26 @@ def _profile_intervals(
         # Step by one standard error, while the other parameters follow as the quadratic model predicts.
         step = np.zeros(len(model.x))
         step[model.is_free] = errors[i] * inverse[free_index] / inverse[free_index, free_index]
-
-        # Test only the sides that are within the bounds.
-        sides = [
-            x for x in (model.x - step, model.x + step) if np.array_equal(x, np.clip(x, problem.lower, problem.upper))
-        ]
-        is_parabola = all(abs((model.lagrangian(x) - min_lagrangian) / rise - 1) <= _PARABOLA_TOLERANCE for x in sides)
-
-        if not is_parabola:
+        if not _rises_like_parabola(model, step, min_lagrangian, rise):
             lower_end = find_profile_endpoint(refit, model.x, model.value, i, -step, rise, problem.lower[i])
             upper_end = find_profile_endpoint(refit, model.x, model.value, i, step, rise, problem.upper[i])
             intervals[estimate.names[i]] = lower_end, upper_end
     return intervals
+
+
+def _rises_like_parabola(model: ActiveSetModel, step: np.ndarray, min_lagrangian: float, expected_rise: float) -> bool:
+    """Return whether the Lagrangian rises by about `expected_rise` at one `step` to each side of the minimum.
+
+    A side that lies outside the bounds is not tested.
+    """
+    for x in (model.x - step, model.x + step):
+        is_within_bounds = np.array_equal(x, np.clip(x, model.problem.lower, model.problem.upper))
+        if is_within_bounds:
+            ratio = (model.lagrangian(x) - min_lagrangian) / expected_rise
+            is_as_expected = abs(ratio - 1) <= _PARABOLA_TOLERANCE
+            if not is_as_expected:
+                return False
+    return True
 
 
 def _objective_noise(model: ActiveSetModel, degrees_of_freedom: int | None) -> float:

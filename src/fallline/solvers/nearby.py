@@ -66,11 +66,12 @@ class NearbySearch:
         return may_retry and self._search_with_adapted_basis()
 
     def _search_with_adapted_basis(self) -> bool:
-        """Search around `x` for a lower point, while adapting a basis until the function is well conditioned in it.
+        """Search around `x` for a lower point, in a basis that is adapted until the function is well conditioned.
 
-        Return True if that succeeds and no lower point is found. The rows of the basis are steps from `x`. Each round
-        sizes them, fits a quadratic model by finite differences, and takes the model's axes as the next basis. Every
-        evaluation updates `_has_found_lower`. `has_flat_direction` is set if some direction shows no rise.
+        The rows of the basis are steps from `x`. Each round scales the steps, fits a quadratic model by finite
+        differences, and takes the model's axes as the next basis. Every evaluation updates `_has_found_lower`.
+
+        Return True if the adaptation succeeds and no lower point is found.
         """
         basis = np.diag(_INITIAL_RELATIVE_STEP * np.where(self._x == 0, 1, np.abs(self._x)))
         with np.errstate(all="ignore"):
@@ -92,7 +93,7 @@ class NearbySearch:
                 curvatures, axes = self._try_newton_steps(probes, hessian)
                 basis = axes * np.sqrt(self._target_rise)
 
-                # With similar curvatures, no narrow valley hides in the basis. A simplex search then has the last word.
+                # With similar curvatures, no narrow valley hides in the basis. A simplex search then decides.
                 if curvatures[0] > _MIN_CURVATURE_RATIO * curvatures[-1]:
                     return not self._has_found_lower and self._survives_simplex_search(basis)
         return False

@@ -44,12 +44,15 @@ def find_profile_endpoint(
 ) -> float:
     """Find the value of parameter `i` at which its profile has risen by `rise`, on one side of the minimum `x`.
 
-    The profile is the objective minimized over the other parameters, which `refit(starts, i, value)` does. `min_value`
-    is the objective at `x`, and `step` leads from `x` to where a parabola would put the answer. If the profile stays
-    lower, the result is the parameter's `bound` on this side, which may be infinite.
+    The profile is the objective minimized over the other parameters. A safeguarded secant method solves
 
-    A safeguarded secant method solves height = 1, where height = √(the profile's rise / `rise`). Distances are in
-    multiples of `step`.
+        height = √((profile − min_value) / rise) = 1.
+
+    **Arguments:**
+    - `refit`: `refit(starts, i, value)` minimizes the objective with parameter `i` fixed at `value`.
+    - `min_value`: the objective at `x`.
+    - `step`: leads from `x` to the answer for a parabolic profile. Distances are measured in multiples of this step.
+    - `bound`: the parameter's bound on this side, which may be infinite. It is returned if the profile stays too low.
     """
     bound_distance = (bound - x[i]) / step[i]
     if not bound_distance > 0:  # the parameter is at its bound already
@@ -108,11 +111,13 @@ def _next_distance(
 def _predict_starts(
     x: np.ndarray, start: np.ndarray, step: np.ndarray, distance: float, i: int, parameter: float
 ) -> np.ndarray:
-    """Return, as rows, guesses of the best parameters when parameter `i` moves from the point `start` to `parameter`.
+    """Return, as rows, guesses of the best parameters after parameter `i` has moved from `start[i]` to `parameter`.
 
     `step` is the direction of the profile at the minimum `x`. The guesses are `start` itself, and `start` moved by
-    `distance` times `step`. A scale factor, such as a in a·exp(k·year), follows the others by its logarithm, so
-    parameters with a large relative change are also moved that way.
+    `distance` times `step`.
+
+    A scale factor, such as a in a·exp(k·year), changes linearly in its logarithm. So further guesses move the
+    parameters with a large relative change along their logarithms.
     """
     rates = np.divide(step, x, out=np.zeros(len(x)), where=x != 0)  # the step in the logarithms
 

@@ -396,11 +396,16 @@ def _run_all(
     progress_bar: ProgressBar,
     must_end: Callable[[], bool],
 ) -> tuple[dict[str, tuple[Solution, ...]], bool]:
-    """Call `run_once(name, key_index, callback)` for each random key and solver, until `must_end()` is true.
+    """Run each solver with each random key, until all runs are done or `must_end()` is true.
 
-    Return each solver's runs, and whether the race ended early. `setups` has the prepared solvers by name, and `starts`
-    the initial point of each key. All solvers run with one key before the next, so that an interrupted race still
-    compares them.
+    All solvers run with one key before the next key is used, so that an interrupted race still compares them.
+
+    **Arguments:**
+    - `run_once`: `run_once(name, key_index, callback)` makes one run.
+    - `setups`: the prepared solvers, by name.
+    - `starts`: the initial point for each key.
+
+    Return each solver's runs, and whether the race has ended early.
     """
     runs: dict[str, list[Solution]] = {}
     schedule = list(itertools.product(range(len(starts)), setups))
@@ -477,10 +482,12 @@ def _check_keys(keys: Sequence[int] | Array) -> tuple[int | Array, ...]:
 
 
 def _expand_solvers(solvers: Mapping[str, Solver | Sequence[Solver]]) -> tuple[dict[str, Solver], list[list[str]]]:
-    """Give each solver in a list of solvers its own name, from the settings in which it differs from the others there.
+    """Expand each list of solvers into separately named solvers.
 
-    Return all solvers by name, and for each entry of `solvers` the list of names that it has become. An entry that is a
-    single solver keeps its name. Raise an `InputError` for anything else.
+    A solver in a list is named after the settings in which it differs from the rest of the list. A single solver keeps
+    its name. Any other entry raises an `InputError`.
+
+    Return all solvers by name, and one list of names for each entry of `solvers`.
     """
     if not isinstance(solvers, Mapping):
         raise InputError("solvers", got=type(solvers).__name__, expected="a dictionary of solvers by name")

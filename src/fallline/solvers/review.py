@@ -61,9 +61,13 @@ def review_final_point(
 ) -> Solution:
     """Test the final point of the solution `found`, and warn of data columns whose units may have misled the solver.
 
-    `prepared` is the traced problem with its initial point, and `args` are the function's further arguments. The point
-    is tested only with `uses_solver_stopping_rule`, which says that the user gave no stopping rule. A run that stalled
-    at a minimum then gets the status "converged", and one that ended near a minimum gets `is_final`.
+    A run that has stalled at a minimum gets the status "converged". A run that has ended near a minimum gets the flag
+    `is_final`.
+
+    **Arguments:**
+    - `prepared`: the traced problem with its initial point.
+    - `args`: the further arguments of the user's function.
+    - `uses_solver_stopping_rule`: whether the user gave no stopping rule. The point is tested only in that case.
     """
     solution = found
 
@@ -110,13 +114,11 @@ def _add_column_warnings(solution: Solution, causes: Causes) -> Solution:
 
 
 def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
-    """Return the solution with `is_final` set if a search by values around its point finds nothing clearly lower.
+    """Search the values around a solution's point, and set `is_final` if no point is clearly lower.
 
-    A gain is tolerated if it is small beside both the value and its decrease since the initial point `x0`. A large
-    constant or a poor start makes these large, so the gain must also be small beside the changes in the run's second
-    half. If the search meets a flat direction, the solution gets a warning instead.
+    `x0` is the initial point of the run. If the search meets a flat direction, the solution gets a warning instead.
     """
-    function, x = _function_to_search(solution, problem)  # for a bilevel problem, of its upper variables
+    function, x = _function_to_search(solution, problem)
     if function is None or trees.flat_size(x) > _MAX_SEARCH_VARIABLES:
         return solution
     final_value = float(solution.value)
@@ -125,28 +127,36 @@ def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
     def evaluate(point: np.ndarray) -> float:
         return float(_evaluate_flat(function, x, point.astype(flat_x.dtype)))
 
+    # The function may fail at points that the run has never visited.
     try:
-        initial_value = float(_evaluate_flat(jax.tree_util.Partial(_projected_value, problem), x0, _flatten(x0)))
-        max_gain = _MAX_RELATIVE_GAIN * min(abs(final_value), initial_value - final_value)
-        tolerance = min(max_gain, _negligible_gain(solution) + _VALUE_WEIGHT * abs(final_value))
+        max_gain, tolerance = _choose_gain_limits(solution, problem, x0)
 
-        # A bilevel problem solves its inner problem again here, so its value must be checked against the run's.
+        # A bilevel problem solves its inner problem again here, so the value must be compared with the run's value.
         value = evaluate(flat_x)
         matches_run = abs(value - final_value) <= _MAX_RELATIVE_MISMATCH * abs(value)
         search = NearbySearch(evaluate, flat_x.astype(np.float64), value, tolerance)
         is_final = tolerance > 0 and matches_run and search.finds_no_lower_point(max_gain)
-    except (
-        *NO_DERIVATIVE_ERRORS,
-        FalllineError,
-        jax.errors.JaxRuntimeError,
-    ):  # a function may fail where no step has been
+    except (*NO_DERIVATIVE_ERRORS, FalllineError, jax.errors.JaxRuntimeError):
         return solution
 
-    # A feasible set, or a limit of a bilevel problem such as a penalty of 0, makes a flat side at a true minimum.
+    # In a bilevel problem, or with a projection onto a feasible set, even a true minimum may have a flat side.
     may_be_flat = hasattr(problem, "reduced") or "project" in problem.oracles
     if is_final and search.has_flat_direction and not may_be_flat:
         return dataclasses.replace(solution, warnings=(*solution.warnings, _PLATEAU_WARNING))
     return dataclasses.replace(solution, is_final=is_final)
+
+
+def _choose_gain_limits(solution: Solution, problem: Problem, x0: PyTree) -> tuple[float, float]:
+    """Return a loose and a strict limit on the decrease that a nearby point may offer without counting as lower.
+
+    The loose limit is a small fraction of both the final value and the total decrease since the initial point `x0`. A
+    large constant or a poor start inflates that limit. So the strict limit also reflects the run's second half.
+    """
+    final_value = float(solution.value)
+    initial_value = float(_evaluate_flat(jax.tree_util.Partial(_projected_value, problem), x0, _flatten(x0)))
+    loose_limit = _MAX_RELATIVE_GAIN * min(abs(final_value), initial_value - final_value)
+    strict_limit = min(loose_limit, _negligible_gain(solution) + _VALUE_WEIGHT * abs(final_value))
+    return loose_limit, strict_limit
 
 
 def _function_to_search(solution: Solution, problem: Any) -> tuple[Callable[[PyTree], Array] | None, PyTree]:
@@ -222,7 +232,10 @@ def _diagnose_data_columns(data: PyTree, prepared: PreparedProblem) -> Causes:
 
 
 def _is_feature_table(leaf: PyTree, parameter_count: int) -> bool:
-    """Return whether `leaf` is a tall table on one device, or a stack of such, with a parameter for each column."""
+    """Return whether `leaf` looks like a matrix of features, or a stack of such matrices, on the host or one device.
+
+    Such a matrix has more rows than columns, and has at least 2 and at most `parameter_count` columns.
+    """
     is_host_array = isinstance(leaf, np.ndarray) or inputs.has_third_party_arrays(leaf)
     is_on_one_device = isinstance(leaf, jax.Array) and not is_traced(leaf) and len(leaf.devices()) == 1
     if not (is_host_array or is_on_one_device):

@@ -347,7 +347,7 @@ def _compile_unweighted_squares(
     if not isinstance(problem, LeastSquares) or type(problem).weights is not LeastSquares.weights:
         return None
     size = jax.eval_shape(problem.residuals, x).size
-    is_pure_sum = isinstance(problem, TracedSquares) and bool(problem.program.squares(up_to_constant=False))
+    is_pure_sum = isinstance(problem, TracedSquares) and bool(problem.program.find_square_terms(up_to_constant=False))
     residuals = Compiled(_flat_residuals, problem, x, size, lower, upper)
     return Squares(residuals, total=None if is_pure_sum else compile_scalar(), as_scalar=compile_scalar)
 

@@ -107,7 +107,8 @@ def _search_direction(
     free_changes = np.reshape(gradient_changes, free_steps.shape) * free
 
     # Only pairs with positive curvature in the free variables keep the matrix positive definite.
-    min_curvatures = _MIN_CURVATURE * np.einsum("ij,ij->i", np.abs(free_steps), np.abs(free_changes))
+    term_sizes = np.einsum("ij,ij->i", np.abs(free_steps), np.abs(free_changes))  # Σ |sᵢ yᵢ| for each pair
+    min_curvatures = _MIN_CURVATURE * term_sizes
     pairs = []
     for s, y, min_curvature in zip(free_steps, free_changes, min_curvatures.tolist(), strict=True):
         curvature = s @ y

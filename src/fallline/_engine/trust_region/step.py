@@ -183,7 +183,7 @@ def accept_or_reject_step(oracle: Oracle, box: Box, current: Iterate, model: obj
     new_x = select(xp.isfinite(snapped_x).all(), snapped_x, current.x)
     has_moved = (new_x != current.x).any()
     is_unmeasurable = ~(trial.predicted_without_bounds > value_error) | ~has_moved  # NaN is unmeasurable too.
-    new_value, new_gradient = oracle.first_order(new_x, above=current.value + value_error)
+    new_value, new_gradient = oracle.first_order(new_x, current.value + value_error)
     projected_gradient = box.projected_gradient(new_x, new_gradient)
 
     # If the values cannot measure the predicted reduction, the step must halve the Newton decrement instead.
@@ -593,50 +593,48 @@ def truncated_cg_step(
 ) -> tuple[TrialStep, Array]:
     """Compute a trust-region step by Steihaug's truncated conjugate gradients, and project it onto the bounds.
 
-    `hessian_product` multiplies by the Hessian. The trust region is a ball in the variables multiplied by `scale`, in
-    which `gradient` and `step` are expressed below. Return the trial step and the number of products.
+    The trust region is a ball in the variables multiplied by `scale`.
+
+    Return the trial step and the number of products with the Hessian.
     """
     xp, select, _, _ = backend_of(current.x)
-    free = box.is_free(current.x, current.gradient)
+    is_free = box.is_free(current.x, current.gradient)
     projected_gradient = box.projected_gradient(current.x, current.gradient)
-    gradient = projected_gradient / scale
+    scaled_gradient = projected_gradient / scale
 
     def scaled_product(v: Array) -> Array:
-        return free * hessian_product(free * v / scale) / scale
+        return is_free * hessian_product(is_free * v / scale) / scale
 
-    gradient_norm = xp.linalg.norm(gradient)
-    radius = select(current.radius > 0, current.radius, gradient_norm)  # the radius is 0 before the first step
+    gradient_norm = xp.linalg.norm(scaled_gradient)
+    radius = select(current.radius > 0, current.radius, gradient_norm)  # The radius is 0 before the first step.
 
-    # This relative residual gives superlinear convergence (Nocedal and Wright, Theorem 7.2). `first_gradient` is the
-    # gradient's norm at the start of the run.
-    forcing = xp.minimum(0.1, xp.sqrt(xp.linalg.norm(projected_gradient) / current.first_gradient))
-    step, predicted, on_boundary, num_products = truncated_step(
-        scaled_product, gradient, radius, forcing, _MAX_CG_STEPS
+    # This relative residual gives superlinear convergence (Nocedal and Wright, Theorem 7.2).
+    initial_gradient_norm = current.first_gradient
+    relative_tolerance = xp.minimum(0.1, xp.sqrt(xp.linalg.norm(projected_gradient) / initial_gradient_norm))
+    scaled_step, predicted_without_bounds, on_boundary, num_products = truncated_step(
+        scaled_product, scaled_gradient, radius, relative_tolerance, _MAX_CG_STEPS
     )
 
-    predicted_without_bounds = predicted
+    predicted = predicted_without_bounds
     if box.lower is not None:
-        step = (xp.clip(current.x + step / scale, box.lower, box.upper) - current.x) * scale
-        predicted = -step @ (gradient + scaled_product(step) / 2)
+        scaled_step = (xp.clip(current.x + scaled_step / scale, box.lower, box.upper) - current.x) * scale
+        predicted = -scaled_step @ (scaled_gradient + scaled_product(scaled_step) / 2)
         num_products = num_products + 1
 
     def estimate_gain(other_gradient: Array) -> Array:
         """Estimate the reduction for another gradient, in proportion to its squared norm."""
-        return (
-            predicted_without_bounds
-            * ((other_gradient / scale) ** 2).sum()
-            / xp.maximum(gradient_norm**2, _smallest_normal(current.x))
-        )
+        squared_norm = ((other_gradient / scale) ** 2).sum()
+        return predicted_without_bounds * squared_norm / xp.maximum(gradient_norm**2, _smallest_normal(current.x))
 
     trial = TrialStep(
-        step=step / scale,
+        step=scaled_step / scale,
         radius=radius,
-        scaled_length=xp.linalg.norm(step),
-        directional_derivative=step @ gradient,
+        scaled_length=xp.linalg.norm(scaled_step),
+        directional_derivative=scaled_step @ scaled_gradient,
         predicted_reduction=predicted,
         predicted_without_bounds=predicted_without_bounds,
         on_boundary=on_boundary,
-        is_convex=~on_boundary,  # an interior step has met no negative curvature
+        is_convex=~on_boundary,  # An interior step has met no negative curvature.
         newton_gain=predicted_without_bounds,
         newton_gain_for=estimate_gain,
     )

@@ -213,7 +213,7 @@ def _broadcast_limits(lower_limit: ArrayLike, upper_limit: ArrayLike) -> tuple[n
     upper = _as_limit("most", upper_limit)
     if lower.ndim == upper.ndim == 1 and lower.size != upper.size:
         raise InputError(
-            "most", got=trees.describe_array(upper), expected=f"as many numbers as `lower_limit`, {lower.size}"
+            "most", got=trees.describe_array(upper), expected=f"as many numbers as `least`, {lower.size}"
         )
     lower, upper = np.broadcast_arrays(lower, upper)
     return lower, upper

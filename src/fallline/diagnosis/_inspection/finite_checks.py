@@ -80,7 +80,7 @@ def find_nonfinite_operation(trace: Trace, batch_name: str) -> Sequence[FaultSig
             return [_explain_nonfinite_value(operand, batch_name)]
 
     sentence = f"the loss is finite, but the derivative of {node} is not, on {batch_name}"
-    advice = f"{_ADVICE_BY_OP.get(node.op, _SINGULARITY_ADVICE)}; a `location` after it does not protect the gradient"
+    advice = f"{_ADVICE_BY_OP.get(node.op, _SINGULARITY_ADVICE)}; a `where` after it does not protect the gradient"
     return [make_fault_sign("gradient not finite", sentence, advice, node.location)]
 
 

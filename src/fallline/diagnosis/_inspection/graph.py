@@ -172,20 +172,23 @@ class Trace:
 
     @functools.cached_property
     def loss_function_calls(self) -> list[LossFunctionCall]:
-        """The loss functions that the loss is made of: the last one first, but a mere `log_softmax` after others."""
+        """The calls of known loss functions, such as a cross entropy, that contribute to the loss.
+
+        They are ordered from the last call to the first. A bare `log_softmax` is listed after all other functions.
+        """
         if self.loss_node is None:
             return []
-        # A difference is a loss function only if its square or its absolute value is taken.
-        squared = {
-            find_producer(node.inputs[0]) for node in self.loss_formula_nodes if node.inputs and _is_even_function(node)
-        }
 
-        # Nothing with parameters comes after a loss function.
-        after_layers = walk_ancestors([self.loss_node], lambda node: not has_parameter_operand(node))
+        # A difference counts as a loss function only if its square or its absolute value is taken.
+        even_functions = [node for node in self.loss_formula_nodes if node.inputs and _is_even_function(node)]
+        even_function_arguments = {find_producer(node.inputs[0]) for node in even_functions}
+
+        # Loss functions come after the last layer, so the search stops at operations with parameters.
+        after_layers = walk_ancestors([self.loss_node], should_descend=lambda node: not has_parameter_operand(node))
         candidates = [node for node in after_layers if node.operands and node.op in PREDICTION_KIND_BY_LOSS]
-        losses = [node for node in candidates if node.op != "sub" or node in squared]
-        losses.sort(key=lambda node: (node.op == "log_softmax", -node.index))
-        return [_read_loss_function_call(node) for node in losses]
+        loss_nodes = [node for node in candidates if node.op != "sub" or node in even_function_arguments]
+        loss_nodes.sort(key=lambda node: (node.op == "log_softmax", -node.index))
+        return [_read_loss_function_call(node) for node in loss_nodes]
 
 
 def _is_even_function(node: Node) -> bool:
@@ -287,10 +290,10 @@ def is_equation_residual_loss(trace: Trace) -> bool:
 
     Such a loss has several terms, or predictions that are computed further after the last layer.
     """
-    comparisons = trace.loss_function_calls
-    if not comparisons or comparisons[0].prediction_kind != "values":
+    loss_calls = trace.loss_function_calls
+    if not loss_calls or loss_calls[0].prediction_kind != "values":
         return False
-    return len(comparisons) > 1 or not has_parameter_operand(find_producer(comparisons[0].prediction_node))
+    return len(loss_calls) > 1 or not has_parameter_operand(find_producer(loss_calls[0].prediction_node))
 
 
 def has_parameter_operand(node: Node) -> bool:

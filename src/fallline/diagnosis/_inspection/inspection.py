@@ -64,29 +64,27 @@ def _classify_nonfinite(array: PyTree) -> str:
 
 
 def check_weights_finite(model: PyTree) -> list[FaultSign]:
-    """Return a list with one sign of a fault if the model has weights that are not finite, and else an empty list.
+    """Return a list with one sign if the model has weights that are not finite, and otherwise an empty list.
 
     The model is a PyTorch module or a JAX pytree.
     """
     nonfinite_kinds: dict[str, str] = {}  # "NaN" or "inf", by the name of the parameter
     if is_torch_module(model):
         for name, parameter in model.named_parameters():
-            is_readable = (
-                type(parameter).__name__ == "Parameter"
-            )  # lazy and sharded parameters have other types, and cannot be read
+            # Lazy and sharded parameters have other types, and cannot be read.
+            is_readable = type(parameter).__name__ == "Parameter"
             if is_readable and (kind := classify_nonfinite_tensor(parameter)):
                 nonfinite_kinds[name] = kind
     else:
         for path, leaf in jax.tree_util.tree_leaves_with_path(model):
-            # The leaves include constants, and a mask may be infinite, so only NaN counts.
+            # A leaf may be a constant mask with intended infinities, so only NaN counts.
             if is_array(leaf) and _classify_nonfinite(leaf) == "NaN":
                 name = jax.tree_util.keystr(path, simple=True, separator=".") or "x"
                 nonfinite_kinds[name.removesuffix(".value")] = "NaN"
-    return (
-        [finite_checks.make_nonfinite_weights_sign(nonfinite_kinds, can_watch=is_torch_module(model))]
-        if nonfinite_kinds
-        else []
-    )
+
+    if not nonfinite_kinds:
+        return []
+    return [finite_checks.make_nonfinite_weights_sign(nonfinite_kinds, can_watch=is_torch_module(model))]
 
 
 class Inspection:
@@ -145,14 +143,19 @@ class Inspection:
                 self._run_check(name, check)
 
     def check_hidden_causes(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
-        """Check the properties whose failure would pass for a wrong hyperparameter."""
+        """Check for two bugs that look like a wrong hyperparameter: faulty updates, and a drowned term of the loss.
+
+        `trial_steps` is the length of a trial, and changes of the loss are judged relative to `loss_magnitude`. The
+        second check runs only if the batches have labels that can be shuffled.
+        """
         is_torch = isinstance(self.training.model, TorchModel)
         self._run_check(
             properties.UPDATE_CHECK,
             lambda: find_bad_updates(self.training, trial_steps, loss_magnitude, is_torch=is_torch),
         )
         if has_labels:
-            self.completed_checks.append(properties.INPUT_DEPENDENCE_CHECK)  # the examination has shuffled them
+            # An earlier stage has already tested the dependence on the inputs by shuffling the labels.
+            self.completed_checks.append(properties.INPUT_DEPENDENCE_CHECK)
             self._run_check(
                 properties.TERM_BALANCE_CHECK,
                 lambda: find_dominated_terms(self.pass_recorder, self._first_batch_trace, trial_steps, has_labels=True),
@@ -161,10 +164,9 @@ class Inspection:
     def check_health_properties(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
         """Check the general properties of a healthy training, for a trained model in which the trials found no fault.
 
-        `trial_steps` is the length of a trial, and `loss_magnitude` the size of the loss, against which changes are
-        judged.
-        `has_labels` says that the batches have labels that can be shuffled; `check_hidden_causes` has then covered the
-        first and the third property below.
+        `trial_steps` is the length of a trial, and changes of the loss are judged relative to `loss_magnitude`.
+        `has_labels` says that the batches have labels that can be shuffled. In that case, two of the properties have
+        been checked earlier, and are skipped here.
         """
         passes = self.pass_recorder
 
@@ -212,7 +214,10 @@ class Inspection:
         return tuple(name for name in names if name not in self.completed_checks)
 
     def _run_check(self, name: str, check: Callable[[], Iterable[FaultSign]]) -> None:
-        """Keep the signs of a check, and list its name, if it has one. A check that fails only gives a warning."""
+        """Run a check, record its signs, and add its `name` to `completed_checks`, unless the name is empty.
+
+        An unexpected exception in the check only causes a warning.
+        """
         try:
             self.record_signs(check())
         except (DiagnosisInterrupted, InputError):
@@ -220,38 +225,35 @@ class Inspection:
         except Exception as error:
             warnings.warn(f"diagnose could not check {name or 'a step'}: {summarize_error(error)}", stacklevel=2)
         else:
-            had_nothing_to_check = (
-                name in (_LOSS_CHECK_NAME, _DEPENDENCE_CHECK_NAME) and not self._first_batch_trace.loss_function_calls
-            )
-            if name and not had_nothing_to_check:
+            needs_loss_function = name in (_LOSS_CHECK_NAME, _DEPENDENCE_CHECK_NAME)
+            was_applicable = not needs_loss_function or self._first_batch_trace.loss_function_calls
+            if name and was_applicable:
                 self.completed_checks.append(name)
 
     def explain_nonfinite_batch(self, batch_index: int) -> list[FaultSign]:
-        """Return the cause of a non-finite loss or gradient on batch `batch_index`: its data, or else an operation.
+        """Find out whether the data or an operation makes the loss or the gradient of a batch NaN or inf.
 
-        The list has one sign. This also clears `is_finite`, which ends the inspection.
+        Return a list with one sign. This also clears `is_finite`, which ends the inspection.
         """
         batch = self.training.batches[batch_index]
         batch_name = f"batches[{batch_index}]"
         self.is_finite = False
 
-        checked_trace = self.pass_recorder.record_trace(batch, seed=batch_index, checks=True)
-        signs = finite_checks.find_nonfinite_operation(checked_trace, batch_name)
+        trace = self.pass_recorder.record_trace(batch, seed=batch_index, checks=True)
+        traced_signs = finite_checks.find_nonfinite_operation(trace, batch_name)
 
-        # NaN in the data is always to blame. An inf may be a mask, so it counts only if the traced pass blames the
-        # data.
+        # NaN in the data is always to blame. An inf may be a mask, so it counts only if the trace blames the data.
         arrays = arrays_by_path(batch)
         bad_paths = [path for path, array in arrays.items() if _classify_nonfinite(array) == "NaN"]
-        if not bad_paths and signs and signs[0].finding.name == "data not finite":
+        if not bad_paths and traced_signs and traced_signs[0].finding.name == "data not finite":
             bad_paths = [path for path, array in arrays.items() if _classify_nonfinite(array)]
         if bad_paths:
-            return [
-                finite_checks.make_nonfinite_data_sign(
-                    f"{batch_name}{bad_paths[0]}", batching.batch_array_to_numpy(arrays[bad_paths[0]])
-                )
-            ]
-        if signs:
-            return list(signs)
+            bad_path = bad_paths[0]
+            bad_values = batching.batch_array_to_numpy(arrays[bad_path])
+            return [finite_checks.make_nonfinite_data_sign(f"{batch_name}{bad_path}", bad_values)]
+
+        if traced_signs:
+            return list(traced_signs)
         advice = "look for logarithms, roots, norms and quotients at 0"
         return [make_fault_sign("gradient not finite", f"the gradient is not finite on {batch_name}", advice)]
 
@@ -263,26 +265,27 @@ class Inspection:
         return bool(np.isfinite(float(loss)) and self.training.is_finite(gradient))
 
     def _check_finite(self) -> Iterator[FaultSign]:
-        """Check that loss and gradient are finite, on batch 0 and on the first batches whose data contain NaN or inf.
+        """Check that the loss and the gradient are finite, and yield the causes for the first batch that fails.
 
-        Yield the causes for the first batch that fails.
+        At most three batches are tested: batch 0, the first batch with NaN in its data, and the first batch with inf.
         """
-        # Map each kind of data ("NaN", "inf", or "" for finite) to the index of the first batch that has it.
-        first_batch_with = {"": 0}
+        # The kind of an array is "NaN", "inf", or "" if the array is finite.
+        first_batch_by_kind = {"": 0}
         for i, batch in enumerate(self.training.batches):
             for array in arrays_by_path(batch).values():
-                first_batch_with.setdefault(_classify_nonfinite(array), i)
+                first_batch_by_kind.setdefault(_classify_nonfinite(array), i)
 
-        for i in sorted(set(first_batch_with.values())):
+        for i in sorted(set(first_batch_by_kind.values())):
             if self._has_finite_gradient(i):  # NaN or inf in the data is harmless if the loss masks it
                 continue
             causes = self.explain_nonfinite_batch(i)
             trace = self.pass_recorder.record_trace(self.training.batches[i], seed=i)
-            # A fault in the labels or in the loss is the deeper cause of an operation that fails.
-            if causes[0].finding.name != "data not finite":
-                yield from (
-                    sign for sign in (*check_ignored_labels(trace), *check_loss_formula(trace)) if sign.is_certain
-                )
+
+            # If an operation fails, a fault in the labels or in the loss may be the deeper cause.
+            is_data_to_blame = causes[0].finding.name == "data not finite"
+            if not is_data_to_blame:
+                deeper_causes = (*check_ignored_labels(trace), *check_loss_formula(trace))
+                yield from (sign for sign in deeper_causes if sign.is_certain)
             yield from causes
             return
 
@@ -300,32 +303,28 @@ class Inspection:
         yield from _check_target_scale(trace)
 
     def _check_gradient_path(self) -> Iterator[FaultSign]:
-        """Check that the gradient reaches every parameter that should learn, from every term of the loss.
-
-        It uses the recorded pass `_first_batch_trace` and the flat gradient `_first_batch_gradient` of the first batch,
-        in which `layer.place` is the slice of one array of parameters.
-        """
+        """Check on the first batch that every term of the loss, and every trainable parameter, has a gradient."""
         training = self.training
         model = training.model
         trace = self._first_batch_trace
 
-        # In float16, underflow could pass for a missing gradient, so first scale the loss if necessary.
+        # In float16, underflow could look like a missing gradient, so first scale the loss if necessary.
         if isinstance(model, TorchModel) and any(node.dtype == "float16" for node in trace.nodes):
             self._choose_loss_scale(model)
 
-        assert self._first_batch_gradient is not None
+        # A layer that is not in the optimizer needs no gradient.
+        gradient = self._first_batch_gradient
+        assert gradient is not None
         not_optimized = frozenset[str]() if training.optimizer is None else training.optimizer.unoptimized_names
-        with_gradient = [layer.name for layer in training.layers if bool(self._first_batch_gradient[layer.place].any())]
+        with_gradient = [layer.name for layer in training.layers if bool(gradient[layer.place].any())]
         accounted_for = not_optimized.union(with_gradient)
         without_gradient = [layer.name for layer in training.layers if layer.name not in accounted_for]
         yield from find_gradient_cuts(trace, without_gradient, affects_all_parameters=not with_gradient)
 
-        # An inert term is a summand of the loss without a gradient. It is a fault only if it changes with the batch, so
-        # record two more batches.
+        # A term without a gradient is a fault only if its value changes with the batch, so record two more batches.
         if list_gradient_free_terms(trace):
-            later_traces = [
-                self.pass_recorder.record_trace(batch, seed=i) for i, batch in enumerate(training.batches[1:3], 1)
-            ]
+            later_batches = enumerate(training.batches[1:3], start=1)
+            later_traces = [self.pass_recorder.record_trace(batch, seed=i) for i, batch in later_batches]
             yield from find_gradient_free_terms([trace, *later_traces])
         if isinstance(model, TorchModel):
             yield from self._check_torch_parameters(model, with_gradient, without_gradient)
@@ -351,28 +350,26 @@ class Inspection:
             yield from (sign for sign in signs if sign.is_certain)  # a trial decides on the others
 
     def _choose_loss_scale(self, model: TorchModel) -> None:
-        """Set `model.loss_scale`, as `GradScaler` would, if over a tenth of the gradient underflows in float16.
+        """Scale the loss up, as `GradScaler` would, if over a tenth of the gradient's entries underflow in float16.
 
-        In that case `_first_batch_gradient` becomes the gradient computed with the scale, and a note is added.
-        Otherwise the scale is 1.
+        If a scale is needed, it is stored in `model.loss_scale`, `_first_batch_gradient` is recomputed, and a note is
+        recorded. Otherwise the scale is 1.
         """
         assert self._first_batch_gradient is not None
         unscaled_gradient = self._first_batch_gradient
         unscaled_nonzero_count = int((unscaled_gradient != 0).sum())
 
-        for scale in (_INITIAL_LOSS_SCALE, _INITIAL_LOSS_SCALE**0.5):  # the first one may overflow
+        for scale in (_INITIAL_LOSS_SCALE, _INITIAL_LOSS_SCALE**0.5):  # the larger scale may overflow
             model.loss_scale = scale
 
             # This call also stores the new gradient in `_first_batch_gradient`.
-            is_finite = self._has_finite_gradient(0)
-            if (
-                is_finite
-                and _MIN_NONZERO_FRACTION * int((self._first_batch_gradient != 0).sum()) > unscaled_nonzero_count
-            ):
+            if not self._has_finite_gradient(0):
+                continue
+            scaled_nonzero_count = int((self._first_batch_gradient != 0).sum())
+            if _MIN_NONZERO_FRACTION * scaled_nonzero_count > unscaled_nonzero_count:
                 sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
-                self.record_signs(
-                    [make_fault_sign("underflow", sentence, "use torch.amp.GradScaler, or bfloat16", is_certain=False)]
-                )
+                advice = "use torch.amp.GradScaler, or bfloat16"
+                self.record_signs([make_fault_sign("underflow", sentence, advice, is_certain=False)])
                 return
 
         model.loss_scale = 1.0
@@ -387,36 +384,39 @@ class Inspection:
 
     def _find_label_paths(self) -> list[str]:
         """Return the paths of the batch's labels: what only the targets come from, or else what is named as labels."""
-        comparisons = self._first_batch_trace.loss_function_calls
-        if comparisons and comparisons[0].target_node is not None:
-            return sorted(
-                comparisons[0].target_node.batch_input_paths - comparisons[0].prediction_node.batch_input_paths
-            )
+        loss_calls = self._first_batch_trace.loss_function_calls
+        if loss_calls and loss_calls[0].target_node is not None:
+            return sorted(loss_calls[0].target_node.batch_input_paths - loss_calls[0].prediction_node.batch_input_paths)
         read_paths = {node.name for node in self._first_batch_trace.loss_ancestors if node.op == "data"}
         return [path for path in batching.find_label_paths(self.training.batches[0]) if path in read_paths]
 
     def _check_label_order(self) -> Iterator[FaultSign]:
-        """Check that the batches' one array of labels varies, and that the examples are not sorted by it."""
+        """Check that the labels vary, and that the examples are not sorted by their labels.
+
+        The check applies only to batches with exactly one array of labels.
+        """
         paths = self._find_label_paths()
         if len(paths) != 1:
             return
-        labels = [batching.batch_array_to_numpy(arrays_by_path(batch)[paths[0]]) for batch in self.training.batches]
+        (path,) = paths
+        labels = [batching.batch_array_to_numpy(arrays_by_path(batch)[path]) for batch in self.training.batches]
         shuffling = Remedy("with shuffled examples", transform_batches=batching.reshuffle_examples)
-        sign = check_label_order(labels, f"batch{paths[0]}", shuffling)
+        sign = check_label_order(labels, f"batch{path}", shuffling)
         if sign is None:
             return
 
-        # Constant labels are only a suspicion if the loss function is unknown, compares a residual with zeros, or has
-        # concatenated logits with the right class first (contrastive losses); or if shuffled data have a rare class.
-        loss_functions = self._first_batch_trace.loss_function_calls
+        # Some losses need constant labels. The residual of an equation is compared with zeros, and a contrastive loss
+        # puts the right class first. An unknown loss function may be of either kind.
+        loss_calls = self._first_batch_trace.loss_function_calls
         may_be_intended = (
-            not loss_functions
+            not loss_calls
             or is_equation_residual_loss(self._first_batch_trace)
-            or has_concatenated_logits(loss_functions[0])
+            or has_concatenated_logits(loss_calls[0])
         )
-        may_lack_rare_class = (
-            bool(loss_functions) and self.training.is_shuffled and loss_functions[0].prediction_kind != "values"
-        )
+
+        # Shuffled data for classification may lack a rare class by chance.
+        is_classification = bool(loss_calls) and loss_calls[0].prediction_kind != "values"
+        may_lack_rare_class = is_classification and self.training.is_shuffled
         if sign.finding.name == "constant labels" and (may_be_intended or may_lack_rare_class):
             sign = sign._replace(is_certain=False)
         yield sign
@@ -442,34 +442,25 @@ class Inspection:
     def _check_learned_targets(self) -> Iterator[FaultSign]:
         """Look for labels and sequence positions that a trained PyTorch model has not learned.
 
-        It reads the cross entropy of each single target on some batches, and does nothing for other kinds of loss.
+        The check reads the cross entropy of each single target on some batches. It skips other kinds of loss.
         """
         training = self.training
-        assert isinstance(training.model, TorchModel)
-        targets_by_batch: list[PerTargetResults] = []
-        for i, batch in enumerate(training.batches[: training.budget.max_batches // 2]):
-            # `before_each_pass` advances the progress bar and may stop the diagnosis. `using_parameters` loads the
-            # parameters, with the dropout seed i.
-            training.before_each_pass()
-            with training.model.using_parameters(training.x, i):
-                targets = read_per_target_results(
-                    training.model.loss_tensor(batch), batching.count_batch_examples(batch)
-                )
-            if targets is None:
+        model = training.model
+        assert isinstance(model, TorchModel)
+        results_by_batch: list[PerTargetResults] = []
+        for seed, batch in enumerate(training.batches[: training.budget.max_batches // 2]):
+            training.before_each_pass()  # advances the progress bar, and may stop the diagnosis
+            with model.using_parameters(training.x, seed):
+                results = read_per_target_results(model.loss_tensor(batch), batching.count_batch_examples(batch))
+            if results is None:
                 return
-            targets_by_batch.append(targets)
+            results_by_batch.append(results)
 
-        # The layer and the source line of the loss function, for the message.
-        place = (
-            self._first_batch_trace.loss_function_calls[0].node.location
-            if self._first_batch_trace.loss_function_calls
-            else ""
-        )
+        loss_calls = self._first_batch_trace.loss_function_calls
+        location = loss_calls[0].node.location if loss_calls else ""
+        has_trained_enough = count_trained_steps(training) >= MIN_STEPS_TO_LEARN_LABELS
         yield from check_learned_targets(
-            targets_by_batch,
-            training.tokenizer,
-            place,
-            has_trained_enough=count_trained_steps(training) >= MIN_STEPS_TO_LEARN_LABELS,
+            results_by_batch, training.tokenizer, location, has_trained_enough=has_trained_enough
         )
 
     def _check_torch_setup(self) -> Iterator[FaultSign]:
@@ -567,20 +558,16 @@ def _check_target_scale(trace: Trace) -> Iterator[FaultSign]:
     badly_scaled = find_badly_scaled_targets(trace)
     if badly_scaled is None:
         return
-    comparison, sentence = badly_scaled
+    loss_call, sentence = badly_scaled
 
-    # `batch_input_paths` are the paths of the batch's arrays that a node depends on. Standardize only arrays that are
-    # targets and not also inputs, as those of an autoencoder are.
-    target_only_paths = (
-        comparison.target_node.batch_input_paths - comparison.prediction_node.batch_input_paths
-        if comparison.target_node
-        else frozenset[str]()
-    )
+    # Standardize only arrays of the batch that are targets but not inputs. In an autoencoder, they are both.
+    target_paths = loss_call.target_node.batch_input_paths if loss_call.target_node else frozenset[str]()
+    target_only_paths = target_paths - loss_call.prediction_node.batch_input_paths
     remedy = None
     if target_only_paths:
         standardize = functools.partial(batching.standardize_arrays_at, paths=target_only_paths)
         remedy = Remedy("with standardized targets", transform_batches=standardize, changes_loss_unit=True)
-    place = comparison.node.location
+    location = loss_call.node.location
     yield make_fault_sign(
-        "badly scaled targets", sentence, STANDARDIZE_TARGETS_ADVICE, place, is_certain=False, remedy=remedy
+        "badly scaled targets", sentence, STANDARDIZE_TARGETS_ADVICE, location, is_certain=False, remedy=remedy
     )

@@ -78,7 +78,7 @@ def check_label_shift(trace: Trace, is_causal: bool | None) -> Iterator[FaultSig
     An offset k means that the label at position i is the input token at i + k; the right one is 1. `is_causal` says
     whether the predictions ignore later tokens, and is None if that is unknown.
     """
-    offsets = {offset for comparison in trace.loss_function_calls for offset in find_label_offsets(trace, comparison)}
+    offsets = {offset for loss_call in trace.loss_function_calls for offset in find_label_offsets(trace, loss_call)}
     if not offsets:
         return
     place = trace.loss_function_calls[0].node.location
@@ -101,17 +101,13 @@ def check_label_shift(trace: Trace, is_causal: bool | None) -> Iterator[FaultSig
 
 
 def check_ignored_labels(trace: Trace) -> Iterator[FaultSign]:
-    """Yield signs of class labels that a loss function wrongly ignores, or of padding that it wrongly counts.
-
-    `trace.loss_function_calls` are the loss functions of the recorded pass, and a node's `ignore_index` is its
-    `ignore_index`.
-    """
-    for comparison in trace.loss_function_calls:
-        loss_function = comparison.node
-        labels = comparison.target_values
-        if labels is None or comparison.target_node is None or labels.dtype.kind not in "iu":
+    """Yield signs of class labels that a loss function wrongly ignores, or of padding that it wrongly counts."""
+    for loss_call in trace.loss_function_calls:
+        loss_function = loss_call.node
+        labels = loss_call.target_values
+        if labels is None or loss_call.target_node is None or labels.dtype.kind not in "iu":
             continue
-        if labels.size < comparison.target_node.size:  # the recording has kept only the first rows of a large array
+        if labels.size < loss_call.target_node.size:  # the recording has kept only the first rows of a large array
             continue
 
         if labels.size and np.all(labels == loss_function.ignore_index):
@@ -119,52 +115,50 @@ def check_ignored_labels(trace: Trace) -> Iterator[FaultSign]:
                 f"all {labels.size} labels of a batch are {loss_function.ignore_index}, which {loss_function} ignores"
             )
             advice = "check the masking of the labels, and that truncation leaves some of them"
+            is_only_loss = len(trace.loss_function_calls) == 1
             yield make_fault_sign(
-                "all labels ignored",
-                sentence,
-                advice,
-                loss_function.location,
-                is_certain=len(trace.loss_function_calls) == 1,
+                "all labels ignored", sentence, advice, loss_function.location, is_certain=is_only_loss
             )
             continue
 
-        # Only a scalar loss certainly counts the padding. One that is not reduced may be masked later.
+        # Only a scalar loss certainly counts the padding. An array of losses may still be masked later.
         if loss_function.shape == ():
-            yield from _find_counted_padding(trace, comparison)
+            yield from _find_counted_padding(trace, loss_call)
         yield from _find_ignored_class(trace, loss_function, labels)
 
 
 def _find_counted_padding(trace: Trace, loss_call: LossFunctionCall) -> Iterator[FaultSign]:
-    """Yield a sign if most labels that a loss function counts are padding at the ends of the rows.
-
-    `loss_call.node.ignore_index` is the loss function's `ignore_index`. The input tokens must be padded at the same
-    places.
-    """
+    """Yield a sign if most labels that a loss function counts are padding at the ends of the rows."""
     node = loss_call.node
     for _, tokens, labels in _pair_tokens_with_labels(trace, loss_call):
-        if len(np.unique(tokens)) <= 2:  # these are the numbers of segments, which are constant where words vary
+        are_segment_ids = len(np.unique(tokens)) <= 2  # unlike words, segment ids take at most two values
+        if are_segment_ids:
             continue
 
-        # The padding is the most frequent last label, repeated up to the end of a row.
-        padding = np.bincount(np.maximum(labels[:, -1], 0)).argmax()
-        is_trailing = np.cumprod(labels[:, ::-1] == padding, axis=1).astype(bool)[:, ::-1]
-        fraction = is_trailing.sum() / max(np.sum(labels != node.ignore_index), 1)
+        # Take the most frequent last label for the padding, and mark its run at the end of each row.
+        padding_label = np.bincount(np.maximum(labels[:, -1], 0)).argmax()
+        is_padding_from_end = np.cumprod(labels[:, ::-1] == padding_label, axis=1).astype(bool)
+        is_padding = is_padding_from_end[:, ::-1]
+        fraction = is_padding.sum() / max(np.sum(labels != node.ignore_index), 1)
 
-        # The inputs count as padded if they are nearly all the same token at those positions.
-        width = min(tokens.shape[1], labels.shape[1])
-        tokens_under_padding = tokens[:, :width][is_trailing[:, :width]]
-        has_padded_inputs = (
-            tokens_under_padding.size
-            and np.mean(tokens_under_padding == np.median(tokens_under_padding)) > _MIN_PADDED_INPUT_FRACTION
-        )
-
-        if padding != node.ignore_index and fraction >= _MIN_PADDING_FRACTION and has_padded_inputs:
+        has_padded_inputs = _are_tokens_padded_at(tokens, is_padding)
+        if padding_label != node.ignore_index and fraction >= _MIN_PADDING_FRACTION and has_padded_inputs:
             sentence = (
-                f"{fraction:.0%} of the labels that {node} counts are the padding {padding} at the ends of the rows"
+                f"{fraction:.0%} of the labels that {node} counts are the padding {padding_label} "
+                "at the ends of the rows"
             )
-            advice = f"pass ignore_index={padding}, or set these labels to -100"
+            advice = f"pass ignore_index={padding_label}, or set these labels to -100"
             yield make_fault_sign("padding in the loss", sentence, advice, node.location)
             return
+
+
+def _are_tokens_padded_at(tokens: np.ndarray, mask: np.ndarray) -> bool:
+    """Return whether nearly all tokens under `mask` are equal. The two matrices may differ slightly in width."""
+    width = min(tokens.shape[1], mask.shape[1])
+    masked_tokens = tokens[:, :width][mask[:, :width]]
+    if not masked_tokens.size:
+        return False
+    return bool(np.mean(masked_tokens == np.median(masked_tokens)) > _MIN_PADDED_INPUT_FRACTION)
 
 
 def _find_ignored_class(trace: Trace, loss_function: Node, labels: np.ndarray) -> Iterator[FaultSign]:
@@ -181,20 +175,18 @@ def _find_ignored_class(trace: Trace, loss_function: Node, labels: np.ndarray) -
 
 
 def find_badly_scaled_targets(trace: Trace) -> tuple[LossFunctionCall, str] | None:
-    """Find a regression loss whose targets are far from order 1, and which the model does not fit anyway.
+    """Find a regression loss whose targets are far from order 1 and are fitted poorly.
 
-    Return that loss function with a sentence on the targets' mean and standard deviation, or None.
+    Return the call of that loss function and a sentence on the targets' mean and standard deviation, or else None.
     """
-    for comparison in trace.loss_function_calls:
-        targets = comparison.target_values
-
-        # The kind "values" marks a regression loss.
-        if comparison.prediction_kind != "values" or targets is None or targets.size < _MIN_EXAMPLES:
+    for loss_call in trace.loss_function_calls:
+        targets = loss_call.target_values
+        is_regression = loss_call.prediction_kind == "values"
+        if not is_regression or targets is None or targets.size < _MIN_EXAMPLES:
             continue
 
-        # `compute_unexplained_variance` is the mean squared error over the targets' variance. If it is small, the scale
-        # does no harm.
-        if compute_unexplained_variance(comparison) < _MIN_UNEXPLAINED_VARIANCE:
+        # If the model fits the targets well, their scale does no harm.
+        if compute_unexplained_variance(loss_call) < _MIN_UNEXPLAINED_VARIANCE:
             continue
 
         mean = float(np.mean(targets))
@@ -202,7 +194,7 @@ def find_badly_scaled_targets(trace: Trace) -> tuple[LossFunctionCall, str] | No
         are_large = max(abs(mean), deviation) > _MAX_SIZE_RATIO
         are_tiny = deviation < 1 / _MAX_SIZE_RATIO**2
         if deviation > 0 and (are_large or are_tiny):
-            return comparison, f"the targets have the mean {mean:.3g} and the standard deviation {deviation:.3g}"
+            return loss_call, f"the targets have the mean {mean:.3g} and the standard deviation {deviation:.3g}"
     return None
 
 

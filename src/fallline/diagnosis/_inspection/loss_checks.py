@@ -43,17 +43,16 @@ def check_loss_formula(trace: Trace) -> Iterator[FaultSign]:
     yield from _find_hidden_softmax(trace)
     yield from _find_wrong_label_axis(trace)
     yield from _find_unnormalized_ctc(trace)
-    for comparison in trace.loss_function_calls:
-        sign = check_loss_operands(trace, comparison)
+    for loss_call in trace.loss_function_calls:
+        sign = check_loss_operands(trace, loss_call)
         if sign is not None:
             yield sign
 
 
 def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if predictions and targets of equal size, such as (n, 1) and (n,), broadcast to all their pairs.
+    """Yield a sign if predictions and targets of equal size are broadcast to a table of all their pairs.
 
-    `trace.loss_formula_nodes` has the arithmetic operations that lead to the loss. A node `depends_on_parameters` if it
-    depends on parameters.
+    For example, the difference of the shapes (n, 1) and (n,) has the shape (n, n).
     """
     for node in trace.loss_formula_nodes:
         if node.op not in _BINARY_OPS or len(node.inputs) < 2:
@@ -61,7 +60,7 @@ def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
         first, second = node.inputs[:2]
         compares_with_data = first.depends_on_parameters != second.depends_on_parameters
         compares_two_outputs = first.depends_on_parameters and node.op.endswith("_loss")
-        if not compares_with_data and not compares_two_outputs:
+        if not (compares_with_data or compares_two_outputs):
             continue
         try:
             shape = np.broadcast_shapes(first.shape, second.shape)
@@ -69,14 +68,13 @@ def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
             continue
 
         if first.size == second.size < math.prod(shape):
-            # JAX inserts a `broadcast_in_dim` of its own. Report the shape before it, which is the one that the user
-            # knows.
-            shapes = [
+            # JAX inserts its own `broadcast_in_dim`. Report the shapes before that operation, which the user knows.
+            first_shape, second_shape = (
                 operand.inputs[0].shape if operand.op == "broadcast_in_dim" else operand.shape
                 for operand in (first, second)
-            ]
+            )
             sentence = (
-                f"{node} broadcasts the shapes {shapes[0]} and {shapes[1]} to {shape}, "
+                f"{node} broadcasts the shapes {first_shape} and {second_shape} to {shape}, "
                 "so each prediction meets the targets of all examples, and the model learns their mean"
             )
             advice = "give both the same shape, as by squeeze(-1)"
@@ -163,30 +161,40 @@ def _has_gradient_path(node: Node) -> bool:
 
 
 def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if one of the loss functions that make up the loss passes no gradient, while the rest does.
+    """Yield a sign if one loss function within the loss passes no gradient, while the rest of the loss does.
 
-    The sign blames the operation, such as `detach` or `argmax`, that cuts the gradient.
+    The sign blames the operation that cuts the gradient, such as `detach` or `argmax`.
     """
     if trace.loss_node is None or not _has_gradient_path(trace.loss_node):
         return
     for term in trace.loss_formula_nodes:
-        # "sub" and "log_softmax" are listed in LOSSES, but may be mere parts of a hand-written formula.
+        # "sub" and "log_softmax" may be mere parts of a hand-written formula.
         is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in ("sub", "log_softmax")
         if not is_loss_function or _has_gradient_path(term):
             continue
-        if any(node.op == "constant" and node.passes_gradient for node in walk_ancestors([term])):
-            continue  # the term trains a part of the model that was not recorded
+        trains_unrecorded_part = any(node.op == "constant" and node.passes_gradient for node in walk_ancestors([term]))
+        if trains_unrecorded_part:
+            continue
 
-        # The cut is an earlier operation that passes no gradient, although one of its operands would. It may also be
-        # one of the `escaping_nodes`, such as `item`, which take a value out of the framework.
-        for cut in walk_ancestors([term, *trace.escaping_nodes]):
-            if cut.index > term.index or cut.passes_gradient:
-                continue
-            if any(operand.passes_gradient and _has_gradient_path(operand) for operand in cut.inputs):
-                sentence = f"the term {term} of the loss changes no parameter: {cut} passes no gradient"
-                advice = "compute it from the output by differentiable operations"
-                yield make_fault_sign("no gradient", sentence, advice, cut.location)
-                return
+        cut = _find_cut_before(term, trace)
+        if cut is not None:
+            sentence = f"the term {term} of the loss changes no parameter: {cut} passes no gradient"
+            advice = "compute it from the output by differentiable operations"
+            yield make_fault_sign("no gradient", sentence, advice, cut.location)
+            return
+
+
+def _find_cut_before(term: Node, trace: Trace) -> Node | None:
+    """Return an operation, no later than `term`, that passes no gradient although one of its operands does.
+
+    The search starts at `term` and at the operations, such as `item`, that take a value out of the framework.
+    """
+    for node in walk_ancestors([term, *trace.escaping_nodes]):
+        if node.index > term.index or node.passes_gradient:
+            continue
+        if any(operand.passes_gradient and _has_gradient_path(operand) for operand in node.inputs):
+            return node
+    return None
 
 
 def _find_hidden_softmax(trace: Trace) -> Iterator[FaultSign]:
@@ -233,49 +241,59 @@ def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
 
 
 def _find_class_axes(node: Node, shape: tuple[int, ...]) -> list[int]:
-    """Return the axes that may be the class axis, if `node` applies labels to log probabilities of this `shape`.
+    """Return the possible class axes of log probabilities of this `shape`, judged by how `node` applies the labels.
 
-    The labels are either indices, or one-hot or soft labels in a product. For any other operation the list is empty.
+    The node may index the log probabilities by class numbers, or multiply them by one-hot or soft labels. For any
+    other node the list is empty.
     """
-    # Indexing a matrix by class numbers leaves one entry for each example. So the class axis is the one whose opposite
-    # axis has that length.
+    # Indexing a matrix by class numbers leaves one entry per example. The other axis then holds the classes.
     has_index_array = any(not operand.depends_on_parameters and operand.size > 1 for operand in node.inputs)
     if node.op in _INDEXING_OPS and len(shape) == 2 and has_index_array:
         return [axis for axis in (0, 1) if node.size == shape[1 - axis]]
 
     if not is_log_likelihood(node) or not node.operands:
         return []
-
-    # The labels are the operand that does not depend on the parameters.
-    labels = node.operands[1 if node.inputs[0].depends_on_parameters else 0]
+    label_position = 1 if node.inputs[0].depends_on_parameters else 0
+    labels = node.operands[label_position]
     if labels is None or labels.shape != shape or labels.min() < 0:
         return []
+    return _find_normalized_axes(labels)
 
-    # Along the class axis, some sums must be 1, and all must be 1 or, where masked, 0.
-    sums = {axis: labels.sum(axis=axis) for axis, length in enumerate(shape) if length > 1}
-    if not any(np.abs(total - 1).max() < PROBABILITY_SUM_TOLERANCE for total in sums.values()):
+
+def _find_normalized_axes(labels: np.ndarray) -> list[int]:
+    """Return the axes along which nonnegative `labels` sum to 1, or to 0 where they are masked.
+
+    The list is empty unless there is an axis along which all sums are 1.
+    """
+    sums_by_axis = {axis: labels.sum(axis=axis) for axis, length in enumerate(labels.shape) if length > 1}
+    has_normalized_axis = any(np.abs(sums - 1).max() < PROBABILITY_SUM_TOLERANCE for sums in sums_by_axis.values())
+    if not has_normalized_axis:
         return []
-    return [
-        axis for axis, total in sums.items() if np.minimum(total, np.abs(total - 1)).max() < PROBABILITY_SUM_TOLERANCE
-    ]
+
+    axes: list[int] = []
+    for axis, sums in sums_by_axis.items():
+        distances_to_0_or_1 = np.minimum(sums, np.abs(sums - 1))
+        if distances_to_0_or_1.max() < PROBABILITY_SUM_TOLERANCE:
+            axes.append(axis)
+    return axes
 
 
 def _find_unnormalized_ctc(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if PyTorch's `ctc_loss` gets scores that are no log probabilities along the last axis."""
+    """Yield a sign if PyTorch's `ctc_loss` gets scores that are not log probabilities along the last axis."""
     for node in trace.loss_ancestors:
-        if node.op != "ctc_loss" or not node.operands or node.operands[0] is None:
+        scores = node.operands[0] if node.op == "ctc_loss" and node.operands else None
+        if scores is None:
             continue
 
-        # For log probabilities, the log-sum-exp over the classes is 0. `operands[0]` has the recorded scores.
-        log_sums = np.logaddexp.reduce(node.operands[0].astype(float), axis=-1)
+        # For log probabilities, the log-sum-exp over the classes is 0.
+        log_sums = np.logaddexp.reduce(scores.astype(float), axis=-1)
         is_normalized = np.median(np.abs(log_sums)) < _LOG_SUM_TOLERANCE
 
-        # Judge only scores that come straight from a layer or an activation (the keys of RANGES). Those that were
-        # processed further, as by subtracting a prior, need not be normalized.
+        # Judge only scores that come straight from a layer or an activation. Scores that were processed further, as by
+        # subtracting a prior, need not be normalized.
         source = find_producer(node.inputs[0])
         is_raw_output = has_parameter_operand(source) or source.op in ACTIVATION_RANGES
         if is_raw_output and not is_normalized:
             sentence = f"{node} expects log probabilities, but those from {source} do not sum to 1 over the classes"
-            yield make_fault_sign(
-                "no log probabilities", sentence, "apply log_softmax over the last axis", node.location
-            )
+            advice = "apply log_softmax over the last axis"
+            yield make_fault_sign("no log probabilities", sentence, advice, node.location)

@@ -92,17 +92,12 @@ def _check_argument_order(loss_call: LossFunctionCall) -> FaultSign | None:
 
 
 def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
-    """Return a sign if a loss function that expects logits gets bounded values instead.
-
-    These may be the output of an activation (a key of `ACTIVATION_RANGES`), probabilities, or cosines. `loss_call`
-    describes the loss function and its operands in the recorded pass `trace`.
-    """
+    """Return a sign if a loss function that expects logits gets activations, probabilities or cosines."""
     if loss_call.prediction_kind not in ("logits", "binary logits"):
         return None
-    loss_function = loss_call.node
     values = loss_call.predicted_values
 
-    # The operation that computed the predictions, looking past reshapes, casts and clamps.
+    # Find the operation that computed the predictions, looking past reshapes, casts and clamps.
     source = find_producer_before_clamps(loss_call.prediction_node)
 
     # Log probabilities are valid logits, provided that they are normalized over the class axis.
@@ -110,31 +105,32 @@ def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None
         return _check_softmax_axis(trace, loss_call, source)
     if source.op in ACTIVATION_RANGES:
         return _blame_activation(trace, loss_call, source)
-
     if _are_probabilities(values):
-        sentence = f"{loss_function} expects logits, but gets probabilities: each row is positive and sums to 1"
-
-        # Blame an activation after the last layer with parameters, if there is one.
-        after_layers = walk_ancestors([source], lambda other: not has_parameter_operand(other))
-        activation = next((other for other in after_layers if other.op in ACTIVATION_RANGES), None)
-        if activation is not None:
-            return make_fault_sign(
-                _EXTRA_ACTIVATION_FINDING, sentence, f"remove this {activation}", activation.location
-            )
-        return make_fault_sign(
-            _EXTRA_ACTIVATION_FINDING,
-            sentence,
-            "pass the scores before the softmax",
-            source.location or loss_function.location,
-        )
+        return _blame_probabilities(loss_call.node, source)
 
     operand_ops = [find_producer(operand).op for operand in source.inputs]
     multiplies_unit_vectors = len(operand_ops) == 2 and all(op in _NORMALIZING_OPS for op in operand_ops)
     if source.op in _NORMALIZING_OPS or multiplies_unit_vectors:
-        sentence = f"the logits of {loss_function} are cosines{_describe_range(values)}, so the loss cannot approach 0"
+        sentence = f"the logits of {loss_call.node} are cosines{_describe_range(values)}, so the loss cannot approach 0"
         advice = "divide them by a temperature, such as 0.05"
         return make_fault_sign("bounded logits", sentence, advice, source.location, is_certain=False)
     return None
+
+
+def _blame_probabilities(loss_function: Node, source: Node) -> FaultSign:
+    """Return the sign for a loss function that expects logits, but gets probabilities from the operation `source`."""
+    sentence = f"{loss_function} expects logits, but gets probabilities: each row is positive and sums to 1"
+
+    # Blame an activation after the last layer with parameters, if there is one.
+    after_layers = walk_ancestors([source], should_descend=lambda node: not has_parameter_operand(node))
+    activation = next((node for node in after_layers if node.op in ACTIVATION_RANGES), None)
+    if activation is not None:
+        advice = f"remove this {activation}"
+        location = activation.location
+    else:
+        advice = "pass the scores before the softmax"
+        location = source.location or loss_function.location
+    return make_fault_sign(_EXTRA_ACTIVATION_FINDING, sentence, advice, location)
 
 
 def _blame_activation(trace: Trace, loss_call: LossFunctionCall, activation: Node) -> FaultSign:
@@ -305,7 +301,7 @@ def _check_target_range(loss_call: LossFunctionCall) -> FaultSign | None:
 def _check_class_indices(loss_call: LossFunctionCall, labels: np.ndarray) -> FaultSign | None:
     """Return a sign if an integer label is not a valid index into the model's classes.
 
-    Labels that equal the loss function's `ignore_index` (`node.ignore_index`) are left out.
+    Labels that equal the loss function's `ignore_index` are left out.
     """
     loss_function = loss_call.node
     class_count = loss_call.prediction_node.shape[loss_function.class_axis]

@@ -67,8 +67,8 @@ def check_padding_invariance(
         swapped_positions = np.concatenate([padding_positions, text_positions])
         swapped_text_start = padding_length
     sentence = (
-        f"without its {padding_length} tokens of padding on the {side}, an example's prediction changes by {change:.2g}, "
-        f"where predictions differ by {prediction_spread:.2g}"
+        f"without its {padding_length} tokens of padding on the {side}, "
+        f"an example's prediction changes by {change:.2g}, where predictions differ by {prediction_spread:.2g}"
     )
     advice = "pass the attention mask on and pool with it; check the pad_token_id of the model's configuration"
 

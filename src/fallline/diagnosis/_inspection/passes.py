@@ -110,10 +110,11 @@ class PassRecorder:
     def make_repaired_training(self, remedy: Remedy) -> Training | None:
         """Return a copy of the training with a remedy applied, or None if that is impossible.
 
-        A remedy does one of four things: it transforms the `transform_batches`, makes an `edit` to one operation of the
-        loss,
-        trains further `extra_parameters`, or inverts (`flag_to_toggle`) a boolean attribute of a layer. The last two
-        need PyTorch.
+        A remedy does one of four things:
+        - It transforms the batches.
+        - It edits one operation of the loss.
+        - It trains extra parameters (only in PyTorch).
+        - It toggles a boolean attribute of a layer (only in PyTorch).
         """
         training = self.training
         model = training.model
@@ -134,9 +135,8 @@ class PassRecorder:
             layer = dict(model.module.named_modules()).get(layer_name)
             if not hasattr(layer, flag):
                 return None
-            changed_model.loss_function = _make_loss_with_flag(
-                model.loss_function, layer, flag, not getattr(layer, flag)
-            )
+            toggled_value = not getattr(layer, flag)
+            changed_model.loss_function = _make_loss_with_flag(model.loss_function, layer, flag, toggled_value)
         return training.with_model(changed_model)
 
 

@@ -41,56 +41,52 @@ _STEPS_TO_SETTLE_STATISTICS = (
 def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[FaultSign]:
     """Yield a sign if the predictions do not correlate with their targets, neither now nor after `steps` more steps.
 
-    Unlike the test with shuffled labels, this also covers autoencoders, whose inputs are their targets.
+    Unlike a test with shuffled labels, this test also covers autoencoders, whose inputs are their targets.
     """
     training = passes.training
-    trained_on, held_out = trials.split_train_and_held_out(len(training.batches))
+    training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
-    def find_uncorrelated(x: PyTree) -> LossFunctionCall | None:
-        """Return the first loss function if, at x, the held-out correlations are negligible; otherwise None."""
-        traces = [passes.record_trace(training.batches[i], x, seed=i) for i in held_out[:_NUM_BATCHES]]
-        comparisons = [comparison for trace in traces for comparison in trace.loss_function_calls]
-        correlations = [correlate_with_targets(comparison) for comparison in comparisons]
-        is_negligible = bool(comparisons) and np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
-        return comparisons[0] if is_negligible else None
+    def find_uncorrelated_loss_call(x: PyTree) -> LossFunctionCall | None:
+        """Return the first call of a loss function if the held-out correlations at `x` are negligible, or else None."""
+        traces = [passes.record_trace(training.batches[i], x, seed=i) for i in held_out_batches[:_NUM_BATCHES]]
+        loss_calls = [loss_call for trace in traces for loss_call in trace.loss_function_calls]
+        correlations = [correlate_with_targets(loss_call) for loss_call in loss_calls]
+        is_negligible = bool(loss_calls) and np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
+        return loss_calls[0] if is_negligible else None
 
-    if find_uncorrelated(training.x) is None:
+    if find_uncorrelated_loss_call(training.x) is None:
         return
-    x_after_trial = trials.run_trial(training, training.run, steps, trained_on)
-    comparison = find_uncorrelated(x_after_trial)
-    if comparison is not None:
+    x_after_trial = trials.run_trial(training, training.run, steps, training_batches)
+    loss_call = find_uncorrelated_loss_call(x_after_trial)
+    if loss_call is not None:
         sentence = (
-            f"the predictions in {comparison.node} correlate with their targets by less than {MIN_CORRELATION}, "
+            f"the predictions in {loss_call.node} correlate with their targets by less than {MIN_CORRELATION}, "
             f"also after {steps} more steps: the mean target would do as well"
         )
         advice = "look for another term of the loss that drowns this one, as a sum does beside a mean"
-        yield make_fault_sign("predictions ignore the inputs", sentence, advice, comparison.node.location)
+        yield make_fault_sign("predictions ignore the inputs", sentence, advice, loss_call.node.location)
 
 
 def correlate_with_targets(loss_call: LossFunctionCall) -> float:
     """Return the Pearson correlation of a loss function's predictions and targets, across the examples of a batch.
 
-    Each column is centered separately, and all are pooled. The result is NaN unless the targets have the predictions'
-    shape, vary, and come from the batch (they have `batch_input_paths`) and not from the model
-    (`depends_on_parameters`).
+    Each column is centered separately, and then all columns are pooled. The result is NaN if the targets are constant,
+    do not come from the batch, or differ in shape from the predictions.
     """
     predictions = loss_call.predicted_values
     targets = loss_call.target_values
     if predictions is None or targets is None or predictions.shape != targets.shape or not targets.ndim:
         return np.nan
-    if (
-        loss_call.target_node is None
-        or loss_call.target_node.depends_on_parameters
-        or not loss_call.target_node.batch_input_paths
-    ):
+    target_node = loss_call.target_node
+    if target_node is None or target_node.depends_on_parameters or not target_node.batch_input_paths:
         return np.nan
 
-    predictions = predictions.astype(float) - predictions.astype(float).mean(axis=0)
-    targets = targets.astype(float) - targets.astype(float).mean(axis=0)
-    if not targets.any():
+    centered_predictions = predictions.astype(float) - predictions.astype(float).mean(axis=0)
+    centered_targets = targets.astype(float) - targets.astype(float).mean(axis=0)
+    if not centered_targets.any():
         return np.nan
-    norms = np.linalg.norm(predictions) * np.linalg.norm(targets)
-    return float(np.sum(predictions * targets) / (norms or 1))
+    norm_product = np.linalg.norm(centered_predictions) * np.linalg.norm(centered_targets)
+    return float(np.sum(centered_predictions * centered_targets) / (norm_product or 1))
 
 
 def is_harmful_mode_gap(rise: float, training_loss: float, loss_magnitude: float) -> bool:
@@ -123,9 +119,8 @@ def find_mode_gap(
 def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float) -> Iterator[FaultSign]:
     """Yield a sign if the model cannot fit even a single batch because its logits are bounded.
 
-    The fit takes `steps` steps, and `loss_magnitude` is the loss of guessing. Noisy data and regularizers also prevent
-    a fit, so the test is whether multiplying the logits by `_LOGIT_FACTOR` would lower the loss
-    (`_measure_logit_scaling_gain`).
+    Each attempt to fit the batch takes `steps` steps. The fit succeeds if the loss falls to a small fraction of
+    `loss_magnitude`, which is the loss of guessing.
     """
     training = passes.training
     target_loss = _FITTED_LOSS_FRACTION * loss_magnitude
@@ -133,13 +128,18 @@ def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float)
     if loss < target_loss:
         return
 
-    loss_functions = passes.record_trace(training.batches[0], x).loss_function_calls
-    if not loss_functions or not _measure_logit_scaling_gain(loss_functions[0]) > _FITTED_LOSS_FRACTION:
+    # Noisy data and regularizers also prevent a fit. So blame the logits only if scaling them up would lower the loss.
+    loss_calls = passes.record_trace(training.batches[0], x).loss_function_calls
+    if not loss_calls:
+        return
+    loss_call = loss_calls[0]
+    does_scaling_help = _measure_logit_scaling_gain(loss_call) > _FITTED_LOSS_FRACTION
+    if not does_scaling_help:
         return
 
-    # The sign is certain if larger logits also help the present model on held-out batches.
-    _, held_out = trials.split_train_and_held_out(len(training.batches))
-    traces = (passes.record_trace(training.batches[i], seed=i) for i in held_out[:_NUM_BATCHES])
+    # The sign is certain if larger logits also help the current model on held-out batches.
+    _, held_out_batches = trials.split_train_and_held_out(len(training.batches))
+    traces = (passes.record_trace(training.batches[i], seed=i) for i in held_out_batches[:_NUM_BATCHES])
     gain = np.mean([_measure_logit_scaling_gain(trace.loss_function_calls[0]) for trace in traces])
 
     sentence = (
@@ -147,8 +147,8 @@ def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float)
         f"on other batches, logits {_LOGIT_FACTOR:.0f} times as large would lower it by {gain:.0%} of that of guessing"
     )
     advice = "look for what bounds the logits, such as a normalization; divide cosines by a temperature, such as 0.05"
-    place = find_producer(loss_functions[0].prediction_node).location or loss_functions[0].node.location
-    yield make_fault_sign("bounded logits", sentence, advice, place, is_certain=bool(gain > MIN_CLEAR_GAIN))
+    location = find_producer(loss_call.prediction_node).location or loss_call.node.location
+    yield make_fault_sign("bounded logits", sentence, advice, location, is_certain=bool(gain > MIN_CLEAR_GAIN))
 
 
 def _fit_first_batch(training: Training, steps: int, target_loss: float) -> tuple[PyTree, float]:

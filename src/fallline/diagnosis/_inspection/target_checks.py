@@ -97,33 +97,39 @@ def _number_positions(is_counted: np.ndarray) -> np.ndarray:
 def check_learned_targets(
     batches: Sequence[PerTargetResults], tokenizer: Tokenizer | None, location: str, *, has_trained_enough: bool
 ) -> Iterator[FaultSign]:
-    """Find classes that are never a label, and labels or positions that stay unlearned while the others are learned.
+    """Yield signs of classes that never occur as a label, and of labels or positions that the model does not learn.
 
-    `batches` has the per-target results of several batches, which are pooled. `location` names the loss function in
-    messages. `has_trained_enough` says that the training has been long enough for an unlearned label to be a fault.
+    **Arguments:**
+    - `batches`: the per-target results of several batches.
+    - `location`: where the loss function is called, for the messages.
+    - `has_trained_enough`: whether the training has been long enough for an unlearned label to be a fault.
     """
-    # Keep only batches with the same number of classes as the latest one.
-    batches = [targets for targets in batches if targets.num_classes == batches[-1].num_classes]
     if not batches:
         return
-    positions = [targets.positions for targets in batches if targets.positions is not None]
-    targets = PerTargetResults(
-        labels=np.concatenate([targets.labels for targets in batches]),
-        losses=np.concatenate([targets.losses for targets in batches]),
-        is_predicted_correctly=np.concatenate([targets.is_predicted_correctly for targets in batches]),
-        positions=np.concatenate(positions) if len(positions) == len(batches) else None,
-        num_classes=batches[-1].num_classes,
-    )
+    targets = _pool_target_results(batches)
     if not targets.labels.size or not np.isfinite(targets.losses).all():
         return
 
-    has_vocabulary = tokenizer is not None and targets.num_classes > _MAX_CLASSES
+    are_labels_tokens = tokenizer is not None and targets.num_classes > _MAX_CLASSES
+    label_tokenizer = tokenizer if are_labels_tokens else None
     yield from _find_single_class(targets, location)
     yield from _find_absent_classes(targets, location)
-    yield from _find_unlearned_label(
-        targets, tokenizer if has_vocabulary else None, location, has_trained_enough=has_trained_enough
-    )
+    yield from _find_unlearned_label(targets, label_tokenizer, location, has_trained_enough=has_trained_enough)
     yield from _find_unlearned_position(targets, location)
+
+
+def _pool_target_results(batches: Sequence[PerTargetResults]) -> PerTargetResults:
+    """Concatenate the results of all batches that have the same number of classes as the last batch."""
+    num_classes = batches[-1].num_classes
+    matching = [batch for batch in batches if batch.num_classes == num_classes]
+    positions = [batch.positions for batch in matching if batch.positions is not None]
+    return PerTargetResults(
+        labels=np.concatenate([batch.labels for batch in matching]),
+        losses=np.concatenate([batch.losses for batch in matching]),
+        is_predicted_correctly=np.concatenate([batch.is_predicted_correctly for batch in matching]),
+        positions=np.concatenate(positions) if len(positions) == len(matching) else None,
+        num_classes=num_classes,
+    )
 
 
 def _compute_frequency_baseline(labels: np.ndarray) -> np.ndarray:
@@ -203,10 +209,10 @@ def _find_unlearned_label(
 
 
 def _find_unlearned_position(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
-    """Yield a sign for a position in the sequences at which the model is never right, while it has learned the others.
+    """Yield a sign for a sequence position at which the model is never right, although it has learned other positions.
 
-    The first few labeled positions and the last one (−1) are tested. The loss there must clearly exceed that of
-    guessing labels by their frequency.
+    The first few labeled positions are tested, and the last position, which has the number −1. The loss at the
+    position must clearly exceed the loss of guessing.
     """
     if targets.positions is None:
         return
@@ -216,18 +222,17 @@ def _find_unlearned_position(targets: PerTargetResults, location: str) -> Iterat
         if count < _MIN_TARGETS or targets.is_predicted_correctly[is_at_position].any():
             continue
         mean_loss = targets.losses[is_at_position].mean()
+        labels = targets.labels[is_at_position]
 
-        # A small sample underestimates the labels' entropy, unless each occurs several times. Then use uniform
-        # guessing.
-        is_sampled_well = count >= _NUM_LEADING_POSITIONS * len(np.unique(targets.labels[is_at_position]))
-        guessing_loss = _compute_frequency_baseline(targets.labels[is_at_position]).mean()
-        if not is_sampled_well:
-            guessing_loss = math.log(targets.num_classes)
+        # Guess the labels by their frequencies if each label occurs several times. Otherwise guess uniformly.
+        are_frequencies_reliable = count >= _NUM_LEADING_POSITIONS * len(np.unique(labels))
+        frequency_loss = _compute_frequency_baseline(labels).mean()
+        guessing_loss = frequency_loss if are_frequencies_reliable else math.log(targets.num_classes)
 
         if mean_loss > guessing_loss + _MIN_EXCESS_LOSS and _are_other_targets_learned(targets, is_at_position):
-            which = "the last label" if position == -1 else f"label number {position + 1}"
+            label_name = "the last label" if position == -1 else f"label number {position + 1}"
             sentence = (
-                f"{which} of a sequence is never predicted in {count} examples: its loss is {mean_loss:.3g}, "
+                f"{label_name} of a sequence is never predicted in {count} examples: its loss is {mean_loss:.3g}, "
                 f"and that of the other positions {targets.losses[~is_at_position].mean():.3g}"
             )
             advice = "check the mask and the shift of the labels there, and that the input before it is no padding"

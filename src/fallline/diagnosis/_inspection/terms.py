@@ -55,33 +55,35 @@ def _is_linear_in_scalars(node: Node) -> bool:
 
 
 def list_gradient_free_terms(trace: Trace) -> list[Node]:
-    """Return the additions that bring an inert term into the loss: one that comes from the model but has no gradient.
+    """Return the additions that add a term to the loss which comes from the model but has no gradient.
 
-    `walk_ancestors` walks back through the recorded graph. A node has `summand_values` if it adds two scalars of which
-    exactly one has a gradient.
+    An example is the addition in `loss + penalty.item()`.
     """
+    if trace.loss_node is None:
+        return []
+
     # Consider only the scalar sums and scalings at the end of the loss.
-    linear_part = [] if trace.loss_node is None else list(walk_ancestors([trace.loss_node], _is_linear_in_scalars))
+    linear_part = list(walk_ancestors([trace.loss_node], should_descend=_is_linear_in_scalars))
     with_gradient = {node for node in linear_part if node.passes_gradient}
 
     additions: list[Node] = []
     for addition in linear_part:
+        # `summand_values` is set only for a sum of two scalars of which exactly one has a gradient.
         if addition.summand_values is None:
             continue
         term_ancestors = list(walk_ancestors(operand for operand in addition.inputs if not operand.passes_gradient))
 
-        # The term is computed from the rest of the loss: a surrogate with the gradient of one loss and the value of
-        # another. That is intended, so report nothing.
+        # A term that is computed from the rest of the loss is intended. It gives a surrogate loss another value.
         if with_gradient.intersection(term_ancestors):
             return []
 
-        # The term was either detached, or is a plain number that may stem from an earlier `item` call (an escape).
-        is_detached = any(origin.passes_gradient for origin in term_ancestors)
-        is_number = not any(origin.depends_on_parameters or origin.batch_input_paths for origin in term_ancestors)
-        follows_escape = any(
+        # The term was either detached, or is a plain number that may come from an earlier call such as `item`.
+        is_detached = any(ancestor.passes_gradient for ancestor in term_ancestors)
+        is_number = not any(ancestor.depends_on_parameters or ancestor.batch_input_paths for ancestor in term_ancestors)
+        follows_item_call = any(
             escape.depends_on_parameters and escape.index <= addition.index for escape in trace.escaping_nodes
         )
-        if is_detached or (is_number and follows_escape):
+        if is_detached or (is_number and follows_item_call):
             additions.append(addition)
     return additions
 
@@ -95,7 +97,7 @@ def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
         # `summand_values` is the pair (value of the term without a gradient, value of the other operand).
         inert, others = np.array([addition.summand_values for addition in additions]).T
         loss_size = np.mean(np.abs(inert) + np.abs(others))
-        is_same_line = len({addition.where for addition in additions}) == 1
+        is_same_line = len({addition.location for addition in additions}) == 1
         if is_same_line and np.ptp(inert) > _RELATIVE_ROUNDING_ERROR * loss_size:
             sentence = (
                 f"a term of the loss, of {inert.mean():.3g} beside {others.mean():.3g}, changes from batch to batch "
@@ -103,83 +105,99 @@ def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
             )
             advice = "compute it from the model's output by differentiable operations, without item, numpy or detach"
             has_harm = bool(np.abs(inert).mean() > _MIN_HARMFUL_FRACTION * loss_size)
-            yield make_fault_sign("no gradient", sentence, advice, additions[0].where, is_certain=has_harm)
+            yield make_fault_sign("no gradient", sentence, advice, additions[0].location, is_certain=has_harm)
 
 
 def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_labels: bool) -> Iterator[FaultSign]:
-    """Yield a sign for a term of the loss that the training does not learn, although a trial on that term alone does.
+    """Yield a sign for a term of the loss that is drowned by the other terms.
 
-    Such a term is drowned by the others. With `has_labels`, a term counts as learned if shuffling the labels raises it;
-    otherwise, if its predictions correlate with their targets. The trials last a multiple of `steps`.
+    A term is drowned if training on the whole loss does not learn it, but training on the term alone does. With
+    `has_labels`, a term counts as learned if shuffled labels raise it. Otherwise it counts as learned if its
+    predictions correlate with their targets. The trials last a multiple of `steps`.
     """
     training = passes.training
     terms = split_loss_terms(trace)
     if len(terms) < 2:
         return
-    trained_on, held_out = trials.split_train_and_held_out(len(training.batches))
+    training_batches, held_out = trials.split_train_and_held_out(len(training.batches))
     trial_steps = _TRIAL_LENGTH_FACTOR * steps
-    x_usual = None  # after a trial of the whole loss, which is made once and only if needed
+    x_whole_loss = None  # the parameters after a trial on the whole loss, which is run only when first needed
 
-    def is_learned(term: Node, alone: Training, x: PyTree, min_rise: float) -> bool:
+    def is_learned(term: Node, term_training: Training, x: PyTree, min_rise: float) -> bool:
         if has_labels:
-            return _is_input_dependent(alone, x, held_out, min_rise)
+            return _is_input_dependent(term_training, x, held_out, min_rise)
         return _is_correlated_with_targets(passes, trace, term, x, held_out)
 
     # Only scalar terms that depend on the batch are tested, which leaves out regularizers.
     data_terms = [term for term in terms if term.batch_input_paths and not term.shape]
     for term in data_terms[:_MAX_TERMS]:
-        # The same training with this term as its whole loss. Its scale is its value for a model that knows nothing.
-        alone = passes.make_repaired_training(Remedy("alone", make_operation_edit(trace.nodes, term, "only")))
-        if (
-            alone is None
-            or not term.passes_gradient
-            or (has_labels and not measurements.is_loss_label_dependent(alone))
-        ):
+        term_training = _isolate_term(passes, trace, term, has_labels=has_labels)
+        if term_training is None:
             continue
 
-        # Skip the term if it is learned now, or after a trial with the whole loss.
-        term_scale = abs(measurements.compute_uninformed_loss(alone, held_out))
-        if is_learned(term, alone, training.x, MIN_RELEVANT_GAIN * term_scale):
+        # Skip the term if it is learned now, or after a trial on the whole loss.
+        term_scale = abs(measurements.compute_uninformed_loss(term_training, held_out))
+        if is_learned(term, term_training, training.x, MIN_RELEVANT_GAIN * term_scale):
             continue
-        if x_usual is None:
-            x_usual = trials.run_trial(training, training.run, trial_steps, trained_on)
-        if is_learned(term, alone, x_usual, MIN_RELEVANT_GAIN * term_scale):
+        if x_whole_loss is None:
+            x_whole_loss = trials.run_trial(training, training.run, trial_steps, training_batches)
+        if is_learned(term, term_training, x_whole_loss, MIN_RELEVANT_GAIN * term_scale):
             continue
 
-        # It is drowned if training on it alone clearly lowers it and makes it learned.
-        x_alone = trials.run_trial(alone, alone.begun(training.x), trial_steps, trained_on)
-        usual_losses = measurements.compute_batch_losses(alone, x_usual, held_out)
-        losses_alone = measurements.compute_batch_losses(alone, x_alone, held_out)
+        # Test whether training on the term alone clearly lowers the term, and learns it.
+        x_alone = trials.run_trial(term_training, term_training.begun(training.x), trial_steps, training_batches)
+        usual_losses = measurements.compute_batch_losses(term_training, x_whole_loss, held_out)
+        losses_alone = measurements.compute_batch_losses(term_training, x_alone, held_out)
         gain = measurements.estimate_loss_gain(losses_alone, usual_losses)
-        if gain.value > max(2 * gain.error, MIN_CLEAR_GAIN * term_scale) and is_learned(
-            term, alone, x_alone, MIN_CLEAR_GAIN * term_scale
-        ):
-            symptom = "is the same with shuffled labels" if has_labels else "has predictions unrelated to their targets"
-            sentence = (
-                f"one of the {len(terms)} terms of the loss {symptom}; after {trial_steps} steps it is "
-                f"{measurements.estimate_mean(usual_losses)}, "
+        clear_change = MIN_CLEAR_GAIN * term_scale
+        if gain.value > max(2 * gain.error, clear_change) and is_learned(term, term_training, x_alone, clear_change):
+            outcome = (
+                f"after {trial_steps} steps it is {measurements.estimate_mean(usual_losses)}, "
                 f"but {measurements.estimate_mean(losses_alone)} if it is trained alone"
             )
-            other_places = "; ".join(
-                dict.fromkeys(other.location for other in terms if other is not term and other.location)
-            )
-            advice = f"lower the weight of the other terms ({other_places}); look for a sum beside a mean"
-            yield make_fault_sign("loss term drowned", sentence, advice, term.location)
+            yield _blame_drowned_term(term, terms, outcome, has_labels=has_labels)
             return
 
 
+def _isolate_term(passes: PassRecorder, trace: Trace, term: Node, *, has_labels: bool) -> Training | None:
+    """Return a copy of the training whose whole loss is `term`, or None if the term cannot be tested.
+
+    The term must have a gradient. With `has_labels`, it must also depend on the labels.
+    """
+    term_training = passes.make_repaired_training(Remedy("alone", make_operation_edit(trace.nodes, term, "only")))
+    if term_training is None or not term.passes_gradient:
+        return None
+    if has_labels and not measurements.is_loss_label_dependent(term_training):
+        return None
+    return term_training
+
+
+def _blame_drowned_term(term: Node, terms: Sequence[Node], outcome: str, *, has_labels: bool) -> FaultSign:
+    """Return the sign for a `term` that the other `terms` of the loss drown. `outcome` describes the trials."""
+    symptom = "is the same with shuffled labels" if has_labels else "has predictions unrelated to their targets"
+    sentence = f"one of the {len(terms)} terms of the loss {symptom}; {outcome}"
+    other_locations = dict.fromkeys(other.location for other in terms if other is not term and other.location)
+    advice = f"lower the weight of the other terms ({'; '.join(other_locations)}); look for a sum beside a mean"
+    return make_fault_sign("loss term drowned", sentence, advice, term.location)
+
+
 def _is_correlated_with_targets(passes: PassRecorder, trace: Trace, term: Node, x: PyTree, batches: range) -> bool:
-    """Return whether the predictions in a term correlate with their targets at x. True for a term without targets."""
+    """Return whether the predictions in a term of the loss correlate with their targets, at the parameters `x`.
+
+    The result is also True if the correlation cannot be measured, as for a term without targets.
+    """
+    # The loss functions of the term are identified in other passes by their positions in the list of calls.
     term_nodes = set(walk_ancestors([term]))
-    indices = [i for i, comparison in enumerate(trace.loss_function_calls) if comparison.node in term_nodes]
-    if not indices:
+    call_indices = [i for i, loss_call in enumerate(trace.loss_function_calls) if loss_call.node in term_nodes]
+    if not call_indices:
         return True
 
     correlations: list[float] = []
-    for batch in batches[:_NUM_BATCHES]:
-        comparisons = passes.record_trace(passes.training.batches[batch], x, seed=batch).loss_function_calls
-        correlations += [correlate_with_targets(comparison) for i, comparison in enumerate(comparisons) if i in indices]
-    return not correlations or not np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
+    for batch_index in batches[:_NUM_BATCHES]:
+        loss_calls = passes.record_trace(passes.training.batches[batch_index], x, seed=batch_index).loss_function_calls
+        correlations += [correlate_with_targets(call) for i, call in enumerate(loss_calls) if i in call_indices]
+    is_negligible = bool(correlations) and np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
+    return not is_negligible
 
 
 def _is_input_dependent(training: Training, x: PyTree, batches: range, min_rise: float) -> bool:

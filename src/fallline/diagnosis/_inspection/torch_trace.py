@@ -223,8 +223,8 @@ class TraceRecorder:
     def _record_operation(self, op: str, args: _Args, kwargs: _Kwargs, result: object) -> None:
         """Add a node to the trace for a finished PyTorch call of the operation `op`.
 
-        A call that takes a value out of PyTorch, as `item` does, goes to `trace.escaping_nodes` instead. Other calls
-        that return no tensor are ignored.
+        A call that takes a value out of PyTorch, such as `item`, is added to `trace.escaping_nodes` instead. Other
+        calls that return no tensor are ignored.
         """
         # Item assignment returns nothing, but changes its first argument.
         outputs = list(iterate_tensors([args[0] if op == "setitem" else result]))
@@ -249,26 +249,28 @@ class TraceRecorder:
         self.trace.nodes.append(node)
         self.is_recording = len(self.trace.nodes) < _MAX_NODES
 
-        # Store in the node the few values and options that the checks need.
-        with import_torch().no_grad():
-            self._store_result_summary(node, first_output)
-            _store_call_options(node, operands, args, kwargs, first_output)
+        self._store_call_details(node, operands, args, kwargs, first_output)
+        self._register_outputs(node, outputs)
 
-            # A product of probabilities and targets outside the model, as in a Dice loss: check the sign of its
-            # gradient.
+    def _store_call_details(
+        self, node: Node, operands: list[Tensor], args: _Args, kwargs: _Kwargs, output: Tensor
+    ) -> None:
+        """Store in `node` the few values and options of a PyTorch call that the later checks need."""
+        with import_torch().no_grad():
+            self._store_result_summary(node, output)
+            _store_call_options(node, operands, args, kwargs, output)
+
+            # A Dice loss multiplies probabilities and targets outside the model. Check the sign of its gradient.
             if self.checks_finiteness and graph.is_probability_overlap(node) and not node.layer_name:
                 predictions, targets = sorted(operands, key=lambda operand: not operand.requires_grad)
                 self._measure_gradient_direction(node, predictions, targets)
             _copy_operands(node, operands)
-        self._register_outputs(node, outputs)
 
     def _make_node(self, op: str, operands: Sequence[Tensor]) -> Node:
-        """Return the next node of the trace for the operation `op`, without its shape.
+        """Return the next node of the trace for the operation `op`. The caller sets its shape.
 
-        From its operands it inherits whether it depends on parameters (`depends_on_parameters`), and on which arrays of
-        the batch
-        (`batch_input_paths`). The call stack gives the user's line (`source_line`) and the module that runs it
-        (`layer_name`).
+        The node inherits from its operands whether it depends on parameters, and on which arrays of the batch. Its
+        source line and its layer are read from the call stack.
         """
         inputs = tuple(map(self.get_producer_node, operands))
         node = Node(op, inputs, index=len(self.trace.nodes))
@@ -348,47 +350,54 @@ class TraceRecorder:
     def checking_gradients(self, loss: Tensor) -> Generator[None]:
         """Open a context in which a backward pass from `loss` is checked for NaN, inf and float16 underflow.
 
-        A hook on each autograd function sets `trace.nonfinite_gradient_node` to the operation that made a parameter's
-        gradient not finite, and `trace.underflow_node` to the first one whose gradient is lost in float16.
+        `trace.nonfinite_gradient_node` becomes the operation that made the gradient of a parameter NaN or inf.
+        `trace.underflow_node` becomes the first operation whose gradient underflows.
         """
         numbered_nodes = sorted(self._autograd_order)
-        suspects: list[Node] = []  # the operations that made a finite gradient NaN or inf
+        suspects: list[Node] = []  # the operations that turned a finite gradient into NaN or inf
 
-        def check(
-            number: int, leaf_positions: set[int], computed: Sequence[Tensor | None], received: Sequence[Tensor | None]
+        def check_gradients(
+            sequence_number: int,
+            parameter_positions: set[int],
+            computed: Sequence[Tensor | None],
+            received: Sequence[Tensor | None],
         ) -> None:
-            """Check the gradients that the autograd function of this `number` has `received` and `computed`."""
+            """Check the gradients that one autograd function has `received` and `computed`."""
             if self.trace.nonfinite_gradient_node is not None or not numbered_nodes:
                 return
+            node = self._find_node_by_sequence_number(numbered_nodes, sequence_number)
 
-            # Find the recorded operation. It may consist of several autograd functions, and has the number of the last
-            # one.
-            position = min(bisect.bisect_left(numbered_nodes, (number, -1)), len(numbered_nodes) - 1)
-            _, node_index = numbered_nodes[position]
-            node = self.trace.nodes[node_index]
-
-            with contextlib.suppress(RuntimeError):  # a kind of tensor without `aminmax`
-                nonfinite = [
+            with contextlib.suppress(RuntimeError):  # some kinds of tensor cannot be tested for NaN and inf
+                nonfinite_positions = [
                     i for i, grad in enumerate(computed) if grad is not None and classify_nonfinite_tensor(grad)
                 ]
-                if nonfinite and not any(map(classify_nonfinite_tensor, iterate_tensors(received))):
+                if nonfinite_positions and not any(map(classify_nonfinite_tensor, iterate_tensors(received))):
                     suspects.append(node)
 
                 # NaN or inf counts only once it reaches a parameter, since a ReLU on the way may set it to 0.
-                if suspects and leaf_positions.intersection(nonfinite):
+                if suspects and parameter_positions.intersection(nonfinite_positions):
                     self.trace.nonfinite_gradient_node = suspects[-1]
                 if self.trace.underflow_node is None and _is_float16_underflow(computed, received):
                     self.trace.underflow_node = node
 
         with contextlib.ExitStack() as hooks:
             for function in walk_autograd_graph(loss):
+                # A successor that has a `variable` accumulates the gradient of a parameter.
                 successors = [successor for successor, _ in function.next_functions]
-
-                # The positions of the gradients that go straight into a parameter, whose accumulator has a `variable`.
-                leaf_positions = {i for i, successor in enumerate(successors) if hasattr(successor, "variable")}
-                hook = functools.partial(check, _get_autograd_sequence_number(function), leaf_positions)
+                parameter_positions = {i for i, successor in enumerate(successors) if hasattr(successor, "variable")}
+                hook = functools.partial(check_gradients, _get_autograd_sequence_number(function), parameter_positions)
                 hooks.enter_context(function.register_hook(hook))
             yield
+
+    def _find_node_by_sequence_number(self, numbered_nodes: Sequence[tuple[int, int]], sequence_number: int) -> Node:
+        """Return the recorded operation that contains the autograd function with this sequence number.
+
+        `numbered_nodes` has sorted pairs (sequence number, node index). An operation may consist of several autograd
+        functions, and is listed under the number of its last function.
+        """
+        first_not_below = bisect.bisect_left(numbered_nodes, (sequence_number, -1))
+        _, node_index = numbered_nodes[min(first_not_below, len(numbered_nodes) - 1)]
+        return self.trace.nodes[node_index]
 
 
 def _get_autograd_sequence_number(backward_function: Any) -> int:

@@ -25,32 +25,32 @@ _OUTLIER_FACTOR = 30.0  # times the median step of the weights: where all steps 
 
 
 def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, is_torch: bool) -> Iterator[FaultSign]:
-    """Yield a sign for layers whose updates point uphill, or are far larger than those of the other layers.
+    """Yield a sign for layers whose updates point uphill, or are far larger than the updates of the other layers.
 
-    Two trials of `steps` steps follow, one as usual and one with these layers held fixed. The updates do harm if the
-    second ends significantly lower, relative to `loss_magnitude`, the size of the loss. `is_torch` selects the advice.
+    Two trials of `steps` steps test the suspicion: a usual trial, and a trial in which the suspect layers stay fixed.
+    The updates are harmful if fixing the layers lowers the loss by a relevant fraction of `loss_magnitude`.
     """
-    trained_on, held_out = trials.split_train_and_held_out(len(training.batches))
+    training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
-    # For each layer: the cosine between update and gradient, and the update's size relative to the weights.
-    cosines, relative_changes = _measure_updates(training, trained_on)
+    # Each layer has a cosine between its update and its gradient, and a ratio of its update to its weights.
+    cosines, relative_changes = _measure_updates(training, training_batches)
     is_uphill = cosines > MIN_ASCENT_COSINE
     is_suspect = is_uphill if is_uphill.any() else _mark_oversized_updates(training.layers, relative_changes)
     if not is_suspect.any():
         return
-    first_suspect = np.flatnonzero(is_suspect)[0]
-    suspects = [training.layers[i] for i in np.flatnonzero(is_suspect)]
+    suspect_indices = np.flatnonzero(is_suspect)
+    suspects = [training.layers[i] for i in suspect_indices]
 
-    usual_losses = measurements.compute_batch_losses(
-        training, trials.run_trial(training, training.run, steps, trained_on), held_out
-    )
-    fixed_losses = measurements.compute_batch_losses(
-        training, _train_with_fixed_layers(training, suspects, steps, trained_on), held_out
-    )
+    def evaluate(x: PyTree) -> np.ndarray:
+        return measurements.compute_batch_losses(training, x, held_out_batches)
+
+    usual_losses = evaluate(trials.run_trial(training, training.run, steps, training_batches))
+    fixed_losses = evaluate(_train_with_fixed_layers(training, suspects, steps, training_batches))
     gain = measurements.estimate_loss_gain(fixed_losses, usual_losses)
-    has_harm = gain.value > max(2 * gain.error, MIN_RELEVANT_GAIN * loss_magnitude)
+    is_harmful = gain.value > max(2 * gain.error, MIN_RELEVANT_GAIN * loss_magnitude)
 
     names = format_name_list([layer.name for layer in suspects])
+    first_suspect = suspect_indices[0]
     outcome = (
         f"after {steps} steps the loss is {measurements.estimate_mean(usual_losses)}, "
         f"and {measurements.estimate_mean(fixed_losses)} if they stay as they are"
@@ -58,13 +58,14 @@ def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, i
     if is_uphill.any():
         sentence = f"the updates of {names} point along their gradient (cosine {cosines[first_suspect]:.2f}); {outcome}"
         advice = ASCENT_ADVICE if is_torch else _MASK_ADVICE
-        # Where a gradient is mere rounding error, as that of the keys' bias in attention, its cosine means nothing.
-        yield make_fault_sign("update goes uphill", sentence, advice, names, is_certain=has_harm)._replace(
-            is_note=gain.value > gain.error
-        )
-    elif has_harm:
+        sign = make_fault_sign("update goes uphill", sentence, advice, location=names, is_certain=is_harmful)
+
+        # The cosine is meaningless for a gradient that is only rounding error. So without any gain, show no note.
+        yield sign._replace(is_note=gain.value > gain.error)
+    elif is_harmful:
         sentence = f"a step changes {names} by {relative_changes[first_suspect]:.0%} of their size; {outcome}"
-        yield make_fault_sign("learning rate too high", sentence, "lower the learning rate of these weights", names)
+        advice = "lower the learning rate of these weights"
+        yield make_fault_sign("learning rate too high", sentence, advice, location=names)
 
 
 def _mark_oversized_updates(layers: Sequence[Layer], relative_changes: np.ndarray) -> np.ndarray:

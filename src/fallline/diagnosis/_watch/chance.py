@@ -47,47 +47,52 @@ class RecognizedLoss(NamedTuple):
     def from_trace(cls, trace: Trace) -> RecognizedLoss | None:
         """Identify the loss function of a recorded pass, or return None if the loss is not a plain multiple of one.
 
-        The pass must have a positive loss and a single comparison of predictions with targets, without weights. `op` in
-        the result names the only nonlinear operation from that comparison on, such as "cross_entropy" or "square".
+        The loss must be positive, and must come from a single loss function without weights. In the result, `op` names
+        the one nonlinear operation of the loss, such as "cross_entropy" or "square".
         """
         if len(trace.loss_function_calls) != 1 or not trace.loss_value > 0:
             return None
-        (comparison,) = trace.loss_function_calls
+        (loss_call,) = trace.loss_function_calls
 
-        # Walk back from the loss to the comparison. Reshapes, means and constant factors leave the loss proportional.
+        # Walk back from the loss to the loss function. Reshapes, means and constant factors keep the loss proportional.
         nonlinear_ops: list[str] = []
         node = trace.loss_node
-        while node is not comparison.node:
+        while node is not loss_call.node:
             if node is None or len(node.parameter_dependent_inputs) != 1:
                 return None
             if node.op not in _PROPORTIONAL_OPS:
                 nonlinear_ops.append(node.op)
             node = node.parameter_dependent_inputs[0]
-        if comparison.node.op != "sub":  # a difference becomes a loss only by a later square or absolute value
-            nonlinear_ops.append(comparison.node.op)
+        if loss_call.node.op != "sub":  # a difference becomes a loss only by a later square or absolute value
+            nonlinear_ops.append(loss_call.node.op)
 
         # Weights would be a third operand, after predictions and targets.
-        has_no_weights = len(comparison.node.inputs) == 2
-        return (
-            cls(comparison, nonlinear_ops[0], trace.loss_value) if len(nonlinear_ops) == 1 and has_no_weights else None
-        )
+        is_unweighted = len(loss_call.node.inputs) == 2
+        if len(nonlinear_ops) == 1 and is_unweighted:
+            return cls(loss_call, op=nonlinear_ops[0], loss_value=trace.loss_value)
+        return None
 
     def estimate_best_constant_loss(self, labels: Sequence[np.ndarray]) -> ConstantPredictionLoss:
         """Estimate the loss of the best constant prediction, in the unit of the user's loss.
 
-        `labels` are the targets of many batches; without them those of the recorded batch are used.
+        `labels` has the targets of many batches. If it is empty, the targets of the recorded batch are used.
         """
-        mean_loss, chance = self._compute_mean_losses(labels)
-        if not 0 < mean_loss < math.inf or not 0 < chance.upper_bound < math.inf:
-            return ConstantPredictionLoss()
+        mean_loss, constant_loss = self._compute_mean_losses(labels)
+        are_losses_usable = 0 < mean_loss < math.inf and 0 < constant_loss.upper_bound < math.inf
+        if not are_losses_usable:
+            return ConstantPredictionLoss()  # unknown
 
-        # The user's loss may be a sum, or have a weight.
+        # Convert from a mean per entry to the user's loss, which may be a sum or have a weight.
         factor = self.loss_value / mean_loss
+
+        # A factor above half the batch size indicates a sum. A sum depends on the batch size, so use the mean size.
         is_sum = bool(labels) and 2 * factor > len(labels[0]) > 2
-        if is_sum:  # it is smaller on the last batch of an epoch
+        if is_sum:
             factor *= float(np.mean([batch.size for batch in labels])) / labels[0].size
         return ConstantPredictionLoss(
-            factor * chance.estimate, factor * chance.lower_bound, factor * chance.upper_bound
+            estimate=factor * constant_loss.estimate,
+            lower_bound=factor * constant_loss.lower_bound,
+            upper_bound=factor * constant_loss.upper_bound,
         )
 
     def _compute_mean_losses(self, labels: Sequence[np.ndarray]) -> tuple[float, ConstantPredictionLoss]:
@@ -97,32 +102,32 @@ class RecognizedLoss(NamedTuple):
         batch is used. Where the formula or the operands are unknown, the result is NaN and an empty
         `ConstantPredictionLoss`.
         """
-        comparison = self.loss_call
-        predictions = comparison.predicted_values
-        if predictions is None or comparison.target_values is None or not predictions.ndim:
+        loss_call = self.loss_call
+        predictions = loss_call.predicted_values
+        if predictions is None or loss_call.target_values is None or not predictions.ndim:
             return math.nan, ConstantPredictionLoss()
 
         # The recording keeps only the first rows of each operand, and not always equally many.
-        targets = np.atleast_1d(comparison.target_values)
+        targets = np.atleast_1d(loss_call.target_values)
         row_count = min(len(predictions), len(targets))
         predictions = predictions[:row_count].astype(float)
         targets = targets[:row_count]
 
         # With integer class labels, the best constant loss is their entropy.
-        has_class_numbers = comparison.has_class_axis and targets.shape == predictions.shape[:-1]
+        has_class_numbers = loss_call.has_class_axis and targets.shape == predictions.shape[:-1]
         if has_class_numbers:
-            return _compute_entropies(predictions, targets, labels or [targets], comparison.node.ignore_index)
+            return _compute_entropies(predictions, targets, labels or [targets], loss_call.node.ignore_index)
 
         # Otherwise there is a target for each prediction, and the loss is a mean over entries.
         entry_loss = self._choose_entry_loss(targets) if targets.shape == predictions.shape else None
         if entry_loss is None:
             return math.nan, ConstantPredictionLoss()
-        mean_loss = float(entry_loss(_logits_to_probabilities(comparison, predictions), targets).mean())
+        mean_loss = float(entry_loss(_logits_to_probabilities(loss_call, predictions), targets).mean())
         matching_batches = [
-            batch for batch in labels if batch.shape[1:] == targets.shape[1:] and not comparison.has_class_axis
+            batch for batch in labels if batch.shape[1:] == targets.shape[1:] and not loss_call.has_class_axis
         ]
         all_targets = np.concatenate(matching_batches or [targets]).astype(float)
-        return mean_loss, _estimate_constant_loss(entry_loss, all_targets, comparison.has_class_axis)
+        return mean_loss, _estimate_constant_loss(entry_loss, all_targets, loss_call.has_class_axis)
 
     def _choose_entry_loss(self, targets: np.ndarray) -> _EntryLoss | None:
         """Return the loss of each entry as a function of predictions p and targets y; None for an unknown formula."""

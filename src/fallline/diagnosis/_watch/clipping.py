@@ -26,18 +26,22 @@ class _GradientNorms(NamedTuple):
 
 
 def _compute_gradient_norms(models: Iterable[nn.Module]) -> _GradientNorms:
-    """Return the Euclidean norm and the largest entry of all dense gradients of some models."""
+    """Return the joint Euclidean norm and the maximum norm of all dense gradients of the models."""
     torch = import_torch()
+
+    # Models may share parameters, so deduplicate them by `id`.
     gradients = {id(p): p.grad for model in models for p in model.parameters()}.values()
     dense = [g.detach() for g in gradients if g is not None and type(g) is torch.Tensor and not g.is_sparse]
-    dense = [g for g in dense if g.numel() and not g.is_meta]
-    if not dense:
-        return _GradientNorms(0.0, 0.0)
+    readable = [g for g in dense if g.numel() and not g.is_meta]
+    if not readable:
+        return _GradientNorms(euclidean=0.0, maximum=0.0)
 
-    device = dense[0].device
-    norms = [torch.linalg.vector_norm(g, order).to(device) for g in dense for order in (2, math.inf)]
-    on_host = torch.stack(norms).tolist()  # one copy, since each waits for the device
-    return _GradientNorms(euclidean=math.hypot(*on_host[::2]), maximum=max(on_host[1::2]))
+    # Copy both norms of all gradients to the host at once, since each copy waits for the device.
+    device = readable[0].device
+    norms = [torch.linalg.vector_norm(g, order).to(device) for g in readable for order in (2, math.inf)]
+    host_norms = torch.stack(norms).tolist()
+    euclidean_norms, maximum_norms = host_norms[::2], host_norms[1::2]
+    return _GradientNorms(euclidean=math.hypot(*euclidean_norms), maximum=max(maximum_norms))
 
 
 class ManualClippingDetector:
@@ -61,9 +65,8 @@ class ManualClippingDetector:
     def detect_clipping(self, models: Iterable[nn.Module]) -> bool:
         """Return whether the user's own code seems to have clipped the gradients since `record_gradient_norms`.
 
-        Clipping brings gradients of different norms down to the same norm, so this shrinkage is compared with the
-        previous one, in both the Euclidean and the maximum norm. The call consumes the measurement, and stores the new
-        shrinkage.
+        Clipping shrinks gradients of different norms to the same norm. So each shrinkage is stored and compared with
+        the previous shrinkage, in both the Euclidean and the maximum norm. The call consumes the recorded norms.
         """
         norms_before = self._norms_after_backward
         self._norms_after_backward = None
@@ -74,14 +77,13 @@ class ManualClippingDetector:
         if not has_shrunk:
             return False
 
-        # A shrinkage has a pair (before, after) for each of the two norms. The first time, there is no earlier one.
-        earlier_shrinkage = self._last_shrinkage
-        self._last_shrinkage = list(zip(norms_before, norms_after, strict=True))
-        for (before, after), (earlier_before, earlier_after) in zip(
-            self._last_shrinkage, earlier_shrinkage, strict=False
-        ):
-            ends_alike = math.isclose(after, earlier_after, rel_tol=_NORM_TOLERANCE)
-            starts_alike = math.isclose(before, earlier_before, rel_tol=10 * _NORM_TOLERANCE)
+        # A shrinkage has a pair (before, after) for each of the two norms. At first, the previous shrinkage is empty.
+        shrinkage = list(zip(norms_before, norms_after, strict=True))
+        previous_shrinkage = self._last_shrinkage
+        self._last_shrinkage = shrinkage
+        for (before, after), (previous_before, previous_after) in zip(shrinkage, previous_shrinkage, strict=False):
+            ends_alike = math.isclose(after, previous_after, rel_tol=_NORM_TOLERANCE)
+            starts_alike = math.isclose(before, previous_before, rel_tol=10 * _NORM_TOLERANCE)
             if ends_alike and not starts_alike:
                 return True
         return False

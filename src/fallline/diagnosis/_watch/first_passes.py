@@ -180,16 +180,17 @@ class FirstPassInspector:
 
     def has_varying_targets(self) -> bool:
         """Return whether a loss function of the last recorded pass has targets that are not all equal."""
-        comparisons = [] if self.last_trace is None else self.last_trace.loss_function_calls
-        all_targets = (comparison.target_values for comparison in comparisons)
+        loss_calls = [] if self.last_trace is None else self.last_trace.loss_function_calls
+        all_targets = (loss_call.target_values for loss_call in loss_calls)
         return any(targets is not None and targets.size and targets.min() < targets.max() for targets in all_targets)
 
     def restart_for_new_model(self, model: nn.Module) -> bool:
-        """Record further passes if a new trainable model runs after the recorded ones. Return whether one does."""
-        is_unfinished = self._passes_left > 0 and self._calls_left > 0
-        if is_unfinished or not self._models_left or unwrap_module(model) in self._recorded_models:
+        """Renew the spent recording budgets if a new trainable model runs, and return whether they were renewed."""
+        has_budget_left = self._passes_left > 0 and self._calls_left > 0
+        if has_budget_left or not self._models_left or unwrap_module(model) in self._recorded_models:
             return False
-        if not import_torch().is_grad_enabled() or not any(p.requires_grad for p in model.parameters()):
+        is_being_trained = import_torch().is_grad_enabled() and any(p.requires_grad for p in model.parameters())
+        if not is_being_trained:
             return False
 
         self._passes_left = _NUM_INSPECTED_PASSES
@@ -310,7 +311,7 @@ class FirstPassInspector:
         is_first_pass = self._passes_left == _NUM_INSPECTED_PASSES - 1
         yield from _check_trace(trace, pass_name, is_first_pass=is_first_pass)
 
-        # A term of the loss without a gradient (an inert one) is a fault only if it changes between passes. So keep
+        # A term of the loss without a gradient is a fault only if it changes between passes. So keep
         # such traces until the last inspected pass.
         if list_gradient_free_terms(trace):
             self._gradient_free_term_traces.append(trace)
@@ -354,9 +355,9 @@ def _check_trace(trace: Trace, pass_name: str, *, is_first_pass: bool) -> Iterat
     yield from check_first_layer_inputs(trace)
     badly_scaled = find_badly_scaled_targets(trace)
     if badly_scaled is not None:
-        comparison, sentence = badly_scaled
+        loss_call, sentence = badly_scaled
         yield make_fault_sign(
-            "badly scaled targets", sentence, STANDARDIZE_TARGETS_ADVICE, comparison.node.location, is_certain=False
+            "badly scaled targets", sentence, STANDARDIZE_TARGETS_ADVICE, loss_call.node.location, is_certain=False
         )
 
 
@@ -374,9 +375,9 @@ def _check_dependence(trace: Trace, call: ModelCall, batch_sizes: Collection[int
         new_trace, predictions = replayed
 
         # The loss function's class axis applies only if the model's output enters it without a reshape.
-        comparison = trace.loss_function_calls[0]
-        enters_loss_as_is = tuple(predictions.shape) == comparison.prediction_node.shape
-        class_axis = comparison.node.class_axis if enters_loss_as_is else -1
+        loss_call = trace.loss_function_calls[0]
+        enters_loss_as_is = tuple(predictions.shape) == loss_call.prediction_node.shape
+        class_axis = loss_call.node.class_axis if enters_loss_as_is else -1
         return new_trace, np.array(as_array(graph.sample_class_columns(predictions, class_axis)))
 
     # The first axis is known to count examples only if its length is the batch size of a loader.

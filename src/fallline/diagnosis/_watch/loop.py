@@ -289,8 +289,8 @@ class LoopWatcher:
         is_for_training = call is not None and not any(
             argument.requires_grad and argument.is_leaf for argument in iterate_tensors(call.args)
         )
-        for optimizer_steps in self._tracker_by_optimizer.values():
-            optimizer_steps.before_backward(is_for_training)
+        for tracker in self._tracker_by_optimizer.values():
+            tracker.before_backward(is_for_training)
         self._update_checks.record_weight_changes()
         self._replay_probes.before_backward(loss)
 
@@ -358,17 +358,16 @@ class LoopWatcher:
         self._report_signs(self.fine_tuning_checks.check_pass(loss, call, trace if is_recorded else None))
 
     def after_backward(self) -> None:
-        """After a backward pass, let the checks read the gradients, and inspect the pass if it was recorded.
-
-        Reading gradients is costly, so most checks do so only in the first steps.
-        """
+        """Let the checks read the gradients of a finished backward pass, and inspect the pass if it was recorded."""
         step_count = self.event_counts["step"]
         pass_count = self.event_counts["backward"]
 
-        for optimizer_steps in self._tracker_by_optimizer.values():
-            optimizer_steps.after_backward()
+        for tracker in self._tracker_by_optimizer.values():
+            tracker.after_backward()
         self._replay_probes.after_backward()
         self._update_checks.sample_weights_and_gradients(self._called_models)
+
+        # Reading gradients is costly, so the clipping checks read them only in the first steps.
         if step_count < _MANUAL_CLIP_STEPS and pass_count <= _MANUAL_CLIP_PASSES:
             self._clipping_detector.record_gradient_norms(self._called_models)
         if self.event_counts["clip"] and step_count <= NUM_GRADIENT_CHECK_STEPS:
@@ -378,12 +377,18 @@ class LoopWatcher:
             self._report_signs(self.pass_inspector.after_backward(self._batch_sizes, f"pass {pass_count}"))
         if self.has_one_optimizer:
             self._report_signs(self.loss_history.check_collected_label_order(has_ended=False))
+        self._track_weights_without_steps(step_count, pass_count)
 
-        # Follow one parameter, to tell a forgotten `optimizer.step()` from weights that are updated by hand.
-        if not self._weight_change_detector.has_tracked_parameter and pass_count <= NUM_GRADIENT_CHECK_STEPS:
-            self._weight_change_detector.track_parameter_with_gradient(self._called_models)
+    def _track_weights_without_steps(self, step_count: int, pass_count: int) -> None:
+        """Follow one parameter, to tell a forgotten `optimizer.step()` from weights that are updated by hand.
+
+        `step_count` and `pass_count` are the numbers of optimizer steps and of backward passes so far.
+        """
+        detector = self._weight_change_detector
+        if not detector.has_tracked_parameter and pass_count <= NUM_GRADIENT_CHECK_STEPS:
+            detector.track_parameter_with_gradient(self._called_models)
         if not step_count and pass_count in (_UNSTEPPED_PASSES_AT_END, _UNSTEPPED_PASSES_IN_LOOP):
-            self._weight_change_detector.compare_tracked_parameter()
+            detector.compare_tracked_parameter()
             if pass_count == _UNSTEPPED_PASSES_IN_LOOP:
                 self._check_missing_step()
 
@@ -436,8 +441,8 @@ class LoopWatcher:
 
         # Count the step as skipped for now; `after_step` resets the count if the optimizer really makes it.
         self._num_skipped_steps += 1
-        for optimizer_steps in self._tracker_by_optimizer.values():
-            optimizer_steps.allow_skipped_step()
+        for tracker in self._tracker_by_optimizer.values():
+            tracker.allow_skipped_step()
         if self._num_skipped_steps == _MAX_SKIPPED_STEPS:
             sentence = (
                 f"the scaler has skipped {_MAX_SKIPPED_STEPS} steps in a row, "
@@ -457,34 +462,34 @@ class LoopWatcher:
             self._check_step(optimizer, has_closure=False)
 
     def _track_optimizer(self, optimizer: Optimizer) -> None:
-        """Begin to follow an optimizer at its first step, by a new `OptimizerTracker` in the list `optimizer_trackers`.
+        """Create a tracker for an optimizer that is about to make its first step.
 
-        Also count optimizers that replace one of the same parameters after a single step, which reveals a loop that
-        makes a new optimizer for each step. The record of the replaced one is dropped.
+        A faulty loop may create a new optimizer for each step. To detect that, count the optimizers that replace a
+        predecessor with the same parameters after a single step. The tracker of the predecessor is dropped.
         """
         first_group = optimizer.param_groups[0]["params"]
         first_parameter_id = id(first_group[0]) if first_group else 0
-        replaces_last = first_parameter_id == self._first_parameter_id and self.optimizer_trackers[-1].num_steps == 1
+        has_same_parameters = first_parameter_id == self._first_parameter_id
+        replaces_predecessor = has_same_parameters and self.optimizer_trackers[-1].num_steps == 1
         self._first_parameter_id = first_parameter_id
-        if replaces_last:
+        if replaces_predecessor:
             self._num_one_step_optimizers += 1
             self.optimizer_trackers.pop()
         else:
             self._num_one_step_optimizers = 0
 
         # The search for a scheduler reads all objects of the process, so it is done for only a few optimizers.
-        finds_scheduler = len(self.optimizer_trackers) < _MAX_SCHEDULER_SEARCHES and not replaces_last
-        optimizer_steps = OptimizerTracker(optimizer, search_for_schedulers=finds_scheduler)
-        self._tracker_by_optimizer[optimizer] = optimizer_steps
-        self.optimizer_trackers.append(optimizer_steps)
+        should_search = len(self.optimizer_trackers) < _MAX_SCHEDULER_SEARCHES and not replaces_predecessor
+        tracker = OptimizerTracker(optimizer, search_for_schedulers=should_search)
+        self._tracker_by_optimizer[optimizer] = tracker
+        self.optimizer_trackers.append(tracker)
         if "backward" in self._step_events:  # the backward pass came before this optimizer was known
-            optimizer_steps.after_backward()
+            tracker.after_backward()
 
     def _check_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
-        """Check the gradients of an optimizer step, and in the first two steps the setup of models and optimizer.
+        """End the recordings of the current pass, and check the gradients that an optimizer step uses.
 
-        This runs before the step, or after it if the step `has_closure`. It also ends all recordings of the current
-        pass.
+        This runs before the step, or after the step if it `has_closure`. The first two steps also check the setup.
         """
         self.pass_inspector.discard_recording()
         self._replay_probes.discard_recording()
@@ -493,30 +498,31 @@ class LoopWatcher:
             self._detect_manual_clipping()
         self._clipping_detector.forget_gradient_norms()
 
-        optimizer_steps = self._tracker_by_optimizer.get(optimizer)
-
-        # An optimizer that the user has not asked to watch has no record.
-        if optimizer_steps is None:
+        tracker = self._tracker_by_optimizer.get(optimizer)
+        if tracker is None:  # the user has not asked to watch this optimizer
             return
         if self._are_gradients_scaled:
             sentence = "the optimizer steps with gradients that are still multiplied by the loss scale"
             advice = "call scaler.step(optimizer) and scaler.update()"
             self._report_sign(make_fault_sign("step on scaled gradients", sentence, advice, find_user_line()))
 
-        if optimizer_steps.num_steps == 0:
-            for model in self._called_models:
-                parameters = dict(unwrap_module(model).named_parameters())
-                self._report_signs(torch_checks.check_half_precision_updates(parameters, optimizer))
-        if optimizer_steps.num_steps == 1:  # by now every optimizer of the loop has made a step
-            self._report_signs(self._find_untrained_parameters(optimizer))
-
-        self._report_signs(optimizer_steps.check_gradients(self.has_one_optimizer, has_closure))
+        self._check_setup_in_first_steps(optimizer, tracker)
+        self._report_signs(tracker.check_gradients(self.has_one_optimizer, has_closure))
         if self.has_one_optimizer:
             self._report_signs(self.fine_tuning_checks.check_step_gradients())
         can_accumulate = self.has_one_optimizer and not has_closure
         self._report_signs(
             self._clip_order_check.check_step(self._step_events, self.event_counts, can_accumulate=can_accumulate)
         )
+
+    def _check_setup_in_first_steps(self, optimizer: Optimizer, tracker: OptimizerTracker) -> None:
+        """Check the weights' precision in an optimizer's first step, and look for untrained weights in its second."""
+        if tracker.num_steps == 0:
+            for model in self._called_models:
+                parameters = dict(unwrap_module(model).named_parameters())
+                self._report_signs(torch_checks.check_half_precision_updates(parameters, optimizer))
+        if tracker.num_steps == 1:  # by now every optimizer of the loop has made a step
+            self._report_signs(self._find_untrained_parameters(optimizer))
 
     def _find_untrained_parameters(self, optimizer: Optimizer) -> Iterator[FaultSign]:
         """Yield signs of parameters that `optimizer` cannot train properly.
@@ -559,19 +565,38 @@ class LoopWatcher:
             yield from find_gradient_cuts(self.pass_inspector.last_trace, without_gradient, are_all_zero)
 
     def after_step(self, optimizer: Optimizer, has_closure: bool) -> None:
-        """After an optimizer step, count it, and check the modes, the schedule and the optimizer's lifetime.
+        """Count a finished optimizer step, and check the modes, the schedule and the optimizer's lifetime.
 
         A step with a closure computes its gradients itself, so they are checked only now.
         """
         if has_closure:
             self._check_step(optimizer, has_closure=True)
-        optimizer_steps = self._tracker_by_optimizer.get(optimizer)
-        if optimizer_steps is None:
+        tracker = self._tracker_by_optimizer.get(optimizer)
+        if tracker is None:
             return
 
+        self._count_step()
+        self._report_signs(tracker.after_step(has_scaler=self.event_counts["scale"] > 0))
+        self._report_signs(self._mode_checks.check_step())
+
+        # The schedule is checked periodically. The gradients and batch statistics are checked once.
+        if tracker.num_steps % NUM_GRADIENT_CHECK_STEPS == 0:
+            self._report_signs(tracker.check_schedule(self._epoch, has_ended=False, is_loss_flat=False))
+        if tracker.num_steps == NUM_GRADIENT_CHECK_STEPS:
+            self._report_signs(tracker.find_zero_gradients(self._backward_line))
+            for model in self._trained_models:
+                self._report_signs(torch_checks.find_frozen_running_statistics(unwrap_module(model)))
+
+        if self._num_one_step_optimizers == _MAX_ONE_STEP_OPTIMIZERS and optimizer.state:
+            sentence = "a new optimizer is made for each step, so its momentum and averages are lost"
+            advice = "make it once, before the loop"
+            self._report_sign(make_fault_sign("optimizer made anew", sentence, advice, find_user_line()))
+
+    def _count_step(self) -> None:
+        """Record an optimizer step, reset the per-step records, and update the epoch."""
         self._record_event("step")
 
-        # Keep the events of the second step as the typical order, since those of the first include the setup.
+        # Keep the events of the second step as the typical order, since the first step includes the setup.
         if self.event_counts["step"] <= 2:
             self.step_event_order = self._step_events
         self._step_events = []
@@ -581,23 +606,6 @@ class LoopWatcher:
         loader = None if self._last_loader is None else self._last_loader()
         if loader is not None:
             self._epoch = max(self._epoch, self._epochs_by_loader[loader])
-
-        self._report_signs(optimizer_steps.after_step(has_scaler=self.event_counts["scale"] > 0))
-        self._report_signs(self._mode_checks.check_step())
-
-        # The schedule is checked periodically, and the gradients and batch statistics once, after the early steps.
-        if optimizer_steps.num_steps % NUM_GRADIENT_CHECK_STEPS == 0:
-            self._report_signs(optimizer_steps.check_schedule(self._epoch, has_ended=False, is_loss_flat=False))
-        if optimizer_steps.num_steps == NUM_GRADIENT_CHECK_STEPS:
-            self._report_signs(optimizer_steps.find_zero_gradients(self._backward_line))
-            for model in self._trained_models:
-                self._report_signs(torch_checks.find_frozen_running_statistics(unwrap_module(model)))
-
-        if self._num_one_step_optimizers == _MAX_ONE_STEP_OPTIMIZERS and optimizer.state:
-            sentence = "a new optimizer is made for each step, so its momentum and averages are lost"
-            self._report_sign(
-                make_fault_sign("optimizer made anew", sentence, "make it once, before the loop", find_user_line())
-            )
 
     def finish(self) -> None:
         """After the loop, end all recordings and report the faults that only the whole run shows.
@@ -615,12 +623,10 @@ class LoopWatcher:
             self._check_missing_step()
         self._check_forward_only()
 
-        for optimizer_steps in self.optimizer_trackers:
-            self._report_signs(optimizer_steps.find_zero_gradients(self._backward_line))
+        for tracker in self.optimizer_trackers:
+            self._report_signs(tracker.find_zero_gradients(self._backward_line))
             has_loss_leveled_off = not self.loss_history.is_still_falling()
-            self._report_signs(
-                optimizer_steps.check_schedule(self._epoch, has_ended=True, is_loss_flat=has_loss_leveled_off)
-            )
+            self._report_signs(tracker.check_schedule(self._epoch, has_ended=True, is_loss_flat=has_loss_leveled_off))
         if self.has_one_optimizer and self.is_training:
             self._report_signs(self.loss_history.check_collected_label_order(has_ended=True))
 

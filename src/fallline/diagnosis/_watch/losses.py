@@ -153,25 +153,20 @@ class LossHistory:
     ) -> FaultSign:
         """Return a sign for the cause of a loss that is NaN or inf.
 
-        The candidates are tried in order: the data, a divergence of the loss, weights spoiled by the last step, an
-        operation in the model, and the loss function. `nonfinite_weights` has "NaN" or "inf" for each parameter with
-        such entries. `call` is the model's last call, and `trace` an earlier recorded pass, if any.
+        The possible causes are tested in order: the data, a diverging loss, weights that the last step has spoiled, an
+        operation in the model, and the loss function.
+
+        `nonfinite_weights` maps the name of each spoiled parameter to "NaN" or "inf". `call` is the model's last call,
+        and `trace` is an earlier recorded pass, if there is one.
         """
         pass_name = f"pass {len(self.values)}"
-        place = find_user_line()
-        data_sign = None if nonfinite_weights else _find_nonfinite_data(loss, call, pass_name, place)
+        location = find_user_line()
+        data_sign = None if nonfinite_weights else _find_nonfinite_data(loss, call, pass_name, location)
         if data_sign is not None:
             return data_sign
-
-        # The loss has diverged if its last values are far above its minimum. That minimum is floored at a tenth of the
-        # first loss, since a loss near 0 can grow a hundredfold by chance.
-        earlier = np.abs(self._current_training_losses[:-1])
-        if earlier.size and earlier[-3:].max() > _EXPLOSION_FACTOR * max(earlier.min(), earlier[0] / 10):
-            sentence = (
-                f"the loss grew from {earlier.min():.3g} to {earlier[-3:].max():.3g}, and is not finite in {pass_name}"
-            )
-            advice = "lower the learning rate ten times, and standardize the inputs and the targets"
-            return make_fault_sign("learning rate too high", sentence, advice, place)
+        divergence_sign = self._find_divergence(pass_name, location)
+        if divergence_sign is not None:
+            return divergence_sign
 
         singular_operations = _list_singular_operations(trace)
         guard_advice = f"guard the arguments of {singular_operations}" if singular_operations else ""
@@ -179,18 +174,37 @@ class LossHistory:
             layer, kind = next(iter(nonfinite_weights.items()))
             sentence = f"the loss was finite until the step before {pass_name} made {layer} {kind}"
             advice = guard_advice or "lower the learning rate, or clip the gradients"
-            return make_fault_sign("gradient not finite", sentence, advice, place)
+            return make_fault_sign("gradient not finite", sentence, advice, location)
 
-        # Rerun the model with checks of every result. `replay_model_call` returns (trace, predictions).
+        # Rerun the model, and check every intermediate result.
         replayed = replay_model_call(call, evaluation=False, checks=True)
-        signs_in_model = [] if replayed is None else finite_checks.find_nonfinite_operation(replayed[0], pass_name)
-        if signs_in_model:
-            return signs_in_model[0]
+        if replayed is not None:
+            replayed_trace, _ = replayed
+            signs_in_model = finite_checks.find_nonfinite_operation(replayed_trace, pass_name)
+            if signs_in_model:
+                return signs_in_model[0]
+
         sentence = (
             f"inputs, weights and the model's output are finite in {pass_name}, but the loss is {self.values[-1]}"
         )
         advice = guard_advice or "look for a batch in which no label counts"
-        return make_fault_sign("operation not finite", sentence, advice, place)
+        return make_fault_sign("operation not finite", sentence, advice, location)
+
+    def _find_divergence(self, pass_name: str, location: str) -> FaultSign | None:
+        """Return a sign if the loss grew far above its minimum just before it became NaN or inf."""
+        earlier_losses = np.abs(self._current_training_losses[:-1])
+        if not earlier_losses.size:
+            return None
+        lowest = earlier_losses.min()
+        recent_peak = earlier_losses[-3:].max()
+
+        # A loss near 0 can grow a hundredfold by chance, so the reference is at least a tenth of the first loss.
+        reference = max(lowest, earlier_losses[0] / 10)
+        if recent_peak > _EXPLOSION_FACTOR * reference:
+            sentence = f"the loss grew from {lowest:.3g} to {recent_peak:.3g}, and is not finite in {pass_name}"
+            advice = "lower the learning rate ten times, and standardize the inputs and the targets"
+            return make_fault_sign("learning rate too high", sentence, advice, location)
+        return None
 
     def check_collected_label_order(self, *, has_ended: bool) -> Iterator[FaultSign]:
         """Yield a sign if the collected labels are sorted or constant.
@@ -275,8 +289,8 @@ class LossHistory:
     def find_stalled_trainings(self) -> Iterator[FaultSign]:
         """Yield a sign for each training whose loss has stopped falling, no lower than that of a constant prediction.
 
-        The signs of earlier trainings in the same loop come first. `chance` estimates the loss of the best constant
-        prediction, with the upper bound `upper_bound`, which is infinite if unknown.
+        The signs of earlier trainings in the same loop come first. `chance` is the estimated loss of the best constant
+        prediction. Its `upper_bound` is infinite if that loss is unknown.
         """
         yield from self._earlier_stalls
         values = self._current_training_losses

@@ -53,9 +53,8 @@ class TrainEvalModeChecks:
     def check_call(self, module: nn.Module, num_steps: int, has_one_optimizer: bool) -> Iterator[FaultSign]:
         """Record the mode of a model's call, and yield a sign if the model is being evaluated in training mode.
 
-        Evaluation is recognized by calls without gradients. `num_steps` is the number of optimizer steps so far.
-        Models without dropout or batch normalization (`history.mode_dependent_layer`) are ignored, since their mode
-        makes no difference.
+        A call without gradients counts as evaluation. `num_steps` is the number of optimizer steps so far. Models
+        without dropout or batch normalization are ignored, since their mode makes no difference.
         """
         if module not in self._histories:
             self._histories[module] = _ModeHistory(_find_mode_dependent_layer(module, must_be_training=False))
@@ -70,27 +69,34 @@ class TrainEvalModeChecks:
                 history.source_line = find_user_line()
             return
 
-        # At the first of a series of passes without gradients, note whether the previous series was only a step ago.
+        # When a series of passes without gradients begins, note whether the previous series was only one step ago.
         if not history.passes_without_gradients:
             history.is_evaluated_each_step = num_steps - history.last_evaluated_step <= 1
             history.last_evaluated_step = num_steps
         history.passes_without_gradients += 1
+        yield from self._find_evaluation_in_training_mode(module, num_steps, has_one_optimizer)
 
-        # The first such pass gives a note, and only several in a row give a finding.
+    def _find_evaluation_in_training_mode(
+        self, module: nn.Module, num_steps: int, has_one_optimizer: bool
+    ) -> Iterator[FaultSign]:
+        """Yield a sign if a model that has been trained now runs without gradients, but is still in training mode.
+
+        The first pass of a series gives an uncertain sign. The sign can become certain after several passes in a row.
+        """
+        history = self._histories[module]
         is_due = history.passes_without_gradients in (1, _MIN_EVALUATION_PASSES)
         if not (module.training and history.was_trained and is_due):
             return
         layer = _find_mode_dependent_layer(module, must_be_training=True)
-        if layer:
-            is_evaluation = history.passes_without_gradients == _MIN_EVALUATION_PASSES and num_steps > 1
+        if not layer:
+            return
 
-            # If such passes occur in every step, they are part of the training method and not an evaluation.
-            is_certain = is_evaluation and has_one_optimizer and not history.is_evaluated_each_step
-            sentence = f"the model runs without gradients but in training mode, so that {layer} acts as in training"
-            advice = "call model.eval() before evaluating, and model.train() after it"
-            yield make_fault_sign(
-                "evaluation in training mode", sentence, advice, find_user_line(), is_certain=is_certain
-            )
+        # If such passes occur in every step, they are part of the training method and not an evaluation.
+        is_evaluation = history.passes_without_gradients == _MIN_EVALUATION_PASSES and num_steps > 1
+        is_certain = is_evaluation and has_one_optimizer and not history.is_evaluated_each_step
+        sentence = f"the model runs without gradients but in training mode, so that {layer} acts as in training"
+        advice = "call model.eval() before evaluating, and model.train() after it"
+        yield make_fault_sign("evaluation in training mode", sentence, advice, find_user_line(), is_certain=is_certain)
 
     def check_step(self) -> Iterator[FaultSign]:
         """At an optimizer step, yield a sign for each model whose last few steps were all made in evaluation mode.

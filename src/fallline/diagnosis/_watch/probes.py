@@ -290,17 +290,20 @@ class ReplayProbes:
         yield make_fault_sign(name, sentence, properties.MODE_GAP_ADVICE, last.model_name, is_certain=is_settled)
 
     def find_ignored_inputs(self, *, has_loss_plateaued: bool) -> Iterator[FaultSign]:
-        """Yield a sign if the model ignores its inputs: mismatching them with the targets hardly changes the loss.
+        """Yield a sign if the model ignores its inputs, so that permuting them hardly changes the loss.
 
-        That must hold on average in the last two probes, which are repetitions of single passes. The sign is certain
-        only late in a training whose loss has stopped falling without learning (`has_loss_plateaued`).
+        A probe repeats one training pass with permuted inputs. The last two probes decide. The sign is certain only
+        late in a training whose loss has plateaued.
         """
         recent = self._probe_results[-2:]
 
-        # `unchanged_places` is None if a probe could not mismatch the inputs.
+        # `unchanged_places` is None if a probe could not permute the inputs.
         usable = [probe for probe in recent if probe.unchanged_places is not None and probe.loss.value > 0]
         relative_changes = [abs(probe.mismatched_loss / probe.loss.value - 1) for probe in usable]
-        if len(relative_changes) < 2 or not sum(relative_changes) / 2 < _INCONCLUSIVE_CHANGE:
+        if len(relative_changes) < 2:
+            return
+        is_mean_change_small = sum(relative_changes) / 2 < _INCONCLUSIVE_CHANGE
+        if not is_mean_change_small:
             return
 
         last = recent[-1]
@@ -308,44 +311,42 @@ class ReplayProbes:
             f"in pass {last.pass_number} the loss is {last.loss.value:.3g}, "
             f"and {last.mismatched_loss:.3g} with mismatched inputs"
         )
-        advice = "check that the inputs reach the output, and that they belong to their targets"
-
-        # `term_source_lines` has the source line of each summand of the loss.
-        term_count = len(last.loss.term_source_lines)
-        if term_count > 1:
+        term_lines = last.loss.term_source_lines  # one for each summand of the loss
+        if len(term_lines) > 1:
             sentence += ": one of its terms may drown the others"
-            advice = f"see whether one of the {term_count} terms drowns the others, as a sum does beside a mean"
+            advice = f"see whether one of the {len(term_lines)} terms drowns the others, as a sum does beside a mean"
+        else:
+            advice = "check that the inputs reach the output, and that they belong to their targets"
 
-        place = "; ".join(dict.fromkeys(filter(None, last.loss.term_source_lines))) or last.model_name
-        is_certain = (
-            has_loss_plateaued
-            and max(relative_changes) < _NEGLIGIBLE_CHANGE
-            and last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
-        )
-        yield make_fault_sign("predictions ignore the inputs", sentence, advice, place, is_certain=is_certain)
+        distinct_lines = dict.fromkeys(line for line in term_lines if line)
+        location = "; ".join(distinct_lines) or last.model_name
+        is_late = last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
+        is_certain = has_loss_plateaued and max(relative_changes) < _NEGLIGIBLE_CHANGE and is_late
+        yield make_fault_sign("predictions ignore the inputs", sentence, advice, location, is_certain=is_certain)
 
     def find_unbounded_term(self, first_loss: float) -> Iterator[FaultSign]:
-        """Yield a sign if a summand of the loss seems unbounded below, which suggests a wrong sign in it.
+        """Yield a sign if a term of the loss seems unbounded below, which suggests a wrong sign in that term.
 
-        In the last probe (a repeated pass), the lowest summand must be below −|`first_loss`|, and below twice the
-        lowest one of the previous probe. `term_source_lines` has the source line of each summand.
+        A probe is a repetition of one training pass. The lowest term of the last probe must be below −|first_loss|, and
+        also below twice the lowest term of the previous probe.
         """
         recent = [probe for probe in self._probe_results[-2:] if len(probe.loss.terms) > 1]
         if len(recent) < 2:
             return
         previous, last = recent
-        runs_away = min(last.loss.terms) < min(2 * min(previous.loss.terms), -abs(first_loss))
-        if not runs_away:
+        threshold = min(2 * min(previous.loss.terms), -abs(first_loss))
+        is_running_away = min(last.loss.terms) < threshold
+        if not is_running_away:
             return
 
-        value, place = min(zip(last.loss.terms, last.loss.term_source_lines, strict=True))
+        lowest_term, source_line = min(zip(last.loss.terms, last.loss.term_source_lines, strict=True))
         sentence = (
-            f"a term of the loss has fallen to {value:.3g} in pass {last.pass_number}, and keeps falling; "
+            f"a term of the loss has fallen to {lowest_term:.3g} in pass {last.pass_number}, and keeps falling; "
             f"the whole loss began at {first_loss:.3g}"
         )
         advice = "check the signs in this term: it has no minimum"
-        is_certain = value < -_RUNAWAY_FACTOR * abs(first_loss)
-        yield make_fault_sign("loss has the wrong sign", sentence, advice, place, is_certain=is_certain)
+        is_certain = lowest_term < -_RUNAWAY_FACTOR * abs(first_loss)
+        yield make_fault_sign("loss has the wrong sign", sentence, advice, source_line, is_certain=is_certain)
 
     def find_input_independent_terms(self) -> Iterator[FaultSign]:
         """Yield a note if some terms of the loss ignore the inputs while others do not. They may be regularizers."""
@@ -362,8 +363,8 @@ class ReplayProbes:
 def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> ModelCall | None:
     """Return the call with the examples of its input tensors permuted, but not those of arguments named as labels.
 
-    With a `num_permuted_inputs`, only the first `num_permuted_inputs` inputs are permuted, and the result is None
-    unless some input remains in its order. It is also None for a batch that is too small.
+    If `num_permuted_inputs` is given, only that many inputs are permuted, and at least one input must remain in order.
+    Return None if no input would remain in order in that case, or if the batch is too small.
     """
     arguments = (call.args, call.kwargs)
     tensors = {path: array for path, array in arrays_by_path(arguments).items() if is_tensor(array) and array.ndim}

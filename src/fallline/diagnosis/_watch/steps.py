@@ -75,7 +75,7 @@ class OptimizerTracker:
         self.num_steps = 0
         self._fault_streaks: collections.Counter[str] = collections.Counter()  # the steps in a row with each fault
 
-        # To save time, only one parameter is read, the witness. It is one that had a gradient at the last step.
+        # To save time, only one parameter is read, the sentinel. It had a gradient at the last step.
         self._sentinel_parameter: weakref.ref[Tensor] | None = None
         self._sentinel_checksum = float("nan")
         self._was_gradient_cleared = True  # whether its gradient has been set to 0 since the last step
@@ -109,28 +109,28 @@ class OptimizerTracker:
         return self._fault_streaks[fault] == length
 
     def before_backward(self, is_for_training: bool) -> None:
-        """Before a backward pass, note whether the gradients were cleared, and whether any went unused.
+        """Note, before a backward pass, whether the earlier gradients were cleared, and whether they went unused.
 
-        Only one parameter, the witness, is read, and only in the early steps. `is_for_training` is False for a pass
-        that differentiates with respect to an input, whose parameter gradients nobody needs.
+        To save time, only one sentinel parameter is read, and only in the early steps. `is_for_training` is False for
+        a pass that differentiates with respect to an input, since its parameter gradients are not meant to be used.
         """
-        witness = None if self._sentinel_parameter is None else self._sentinel_parameter()
-        if self.num_steps > NUM_GRADIENT_CHECK_STEPS or witness is None:
+        sentinel = None if self._sentinel_parameter is None else self._sentinel_parameter()
+        if self.num_steps > NUM_GRADIENT_CHECK_STEPS or sentinel is None:
             return
 
-        if not _has_nonzero_gradient(witness):
+        if not _has_nonzero_gradient(sentinel):
             self._was_gradient_cleared = True
 
-            # A gradient was wasted only if the weights are unchanged. Sharpness-aware methods also clear a gradient
-            # before the step, but have moved the weights with it.
-            if self._has_unused_gradient and checksum(witness) == self._sentinel_checksum:
+            # The cleared gradient was wasted only if the weights are unchanged. Sharpness-aware methods also clear a
+            # gradient before the step, but they first use it to move the weights.
+            if self._has_unused_gradient and checksum(sentinel) == self._sentinel_checksum:
                 self._num_discarded_passes += self._num_accumulated_passes
             self._num_accumulated_passes = 0
 
         if is_for_training:
             self._num_accumulated_passes += 1
         self._has_unused_gradient = is_for_training
-        self._sentinel_checksum = checksum(witness)
+        self._sentinel_checksum = checksum(sentinel)
 
     def after_backward(self) -> None:
         """Count a backward pass, and note whether it gave a gradient to the optimizer's parameters."""
@@ -146,24 +146,25 @@ class OptimizerTracker:
         self._num_accumulated_passes = 0
 
     def check_gradients(self, has_one_optimizer: bool, has_closure: bool) -> Iterator[FaultSign]:
-        """At an early step, check the order of `zero_grad`, `backward` and `step`, and reset the per-step state.
+        """Check the order of `zero_grad`, `backward` and `step` in an early step, and reset the per-step state.
 
-        This also picks the witness, a parameter with a nonzero gradient that stands for all until the next step.
+        This also picks a new sentinel: one parameter with a nonzero gradient, which is read in place of all parameters
+        until the next step.
         """
         if self.num_steps > NUM_GRADIENT_CHECK_STEPS:
             return
         parameters = self.parameters
-        witness = find_parameter_with_gradient(parameters)
-        yield from self._find_misordered_calls(witness is not None, has_one_optimizer, has_closure)
+        sentinel = find_parameter_with_gradient(parameters)
+        has_gradient = sentinel is not None
+        yield from self._find_misordered_calls(has_gradient, has_one_optimizer, has_closure)
 
-        # Until the first nonzero gradient appears, count the steps whose gradients exist. `find_zero_gradients` uses
-        # that.
+        # Until the first nonzero gradient appears, count the steps in which gradients exist.
         if not self._has_seen_gradient:
             self._has_seen_gradient = self._last_pass_gave_gradient or any(map(_has_nonzero_gradient, parameters))
             if self._num_passes_since_step > 0 and any(p.grad is not None for p in parameters):
                 self._zero_gradient_steps += 1
 
-        self._sentinel_parameter = None if witness is None else weakref.ref(witness)
+        self._sentinel_parameter = None if sentinel is None else weakref.ref(sentinel)
         self._was_gradient_cleared = False
         self._has_unused_gradient = False
         self._num_accumulated_passes = 0
@@ -255,45 +256,51 @@ class OptimizerTracker:
             yield make_fault_sign("scheduler before step", sentence, advice, find_user_line())
 
     def _update_scheduler_states(self) -> bool:
-        """Update the states of the optimizer's schedulers, and return whether any of them is still alive."""
+        """Update the recorded states of the optimizer's schedulers, and return whether any scheduler still exists."""
         optimizer = self._optimizer()
-        schedulers = [scheduler for reference in self._schedulers if (scheduler := reference())]
-        if optimizer is not None and schedulers:
-            self._scheduler_states = [SchedulerState.from_scheduler(scheduler, optimizer) for scheduler in schedulers]
-        elif optimizer is not None and not self._schedulers:
-            # A scheduler that was created and dropped has left its peak in the parameter groups.
-            peak = max(map(get_peak_rate, optimizer.param_groups))
-            is_constant = self.learning_rates.first == self.learning_rates.largest == self.learning_rates.last
-            is_stuck = is_constant and peak > 2 * self.learning_rates.last
-            self._scheduler_states = (
-                [SchedulerState(class_name="", num_steps=0, learning_rate=self.learning_rates.last, peak_rate=peak)]
-                if is_stuck
-                else []
-            )
-        return bool(schedulers)
+        live_schedulers = [scheduler for reference in self._schedulers if (scheduler := reference())]
+        if optimizer is None:
+            return bool(live_schedulers)
+
+        if live_schedulers:
+            self._scheduler_states = [
+                SchedulerState.from_scheduler(scheduler, optimizer) for scheduler in live_schedulers
+            ]
+        elif not self._schedulers:
+            # No scheduler was ever found. But one that was created and dropped has left its peak rate in the optimizer.
+            peak_rate = max(map(get_peak_rate, optimizer.param_groups))
+            rates = self.learning_rates
+            is_stuck_below_peak = rates.first == rates.largest == rates.last and peak_rate > 2 * rates.last
+            dropped = SchedulerState(class_name="", num_steps=0, learning_rate=rates.last, peak_rate=peak_rate)
+            self._scheduler_states = [dropped] if is_stuck_below_peak else []
+        return bool(live_schedulers)
 
     def check_schedule(self, epochs: int, *, has_ended: bool, is_loss_flat: bool) -> Iterator[FaultSign]:
-        """Yield the signs of a faulty learning rate schedule, during the loop or when it `has_ended`.
+        """Yield the signs of a faulty learning rate schedule.
 
-        `epochs` counts the iterations over a loader that have begun, and is 0 without one. A scheduler that is never
-        stepped does harm if it holds the rate below its peak, or if the loss has leveled off (`is_loss_flat`) without
-        a decay. Only that fault can be reported before the end.
+        While the loop runs, only a scheduler that is not stepped can be reported. Other faults wait until the end.
+
+        **Arguments:**
+        - `epochs`: the number of epochs that have begun, or 0 if the loop has no loader.
+        - `has_ended`: whether the loop has ended.
+        - `is_loss_flat`: whether the loss has leveled off.
         """
         has_scheduler = self._update_scheduler_states()
-        is_held_low = any(self.learning_rates.last < schedule.peak_rate for schedule in self._scheduler_states)
-        has_harm = is_held_low or (is_loss_flat and self.num_steps >= NUM_GRADIENT_CHECK_STEPS)
 
-        # Decide whether even a scheduler that steps once an epoch must have stepped by now.
+        # An unstepped scheduler does harm if it holds the rate below its peak, or if the loss levels off without decay.
+        is_held_low = any(self.learning_rates.last < schedule.peak_rate for schedule in self._scheduler_states)
+        is_harmful = is_held_low or (is_loss_flat and self.num_steps >= NUM_GRADIENT_CHECK_STEPS)
+
+        # Decide whether even a scheduler that steps once per epoch should have stepped by now.
         is_due_at_end = epochs == 2 or (not epochs and has_scheduler)
         is_overdue = epochs > 2 or (has_ended and is_due_at_end)
 
         for sign in check_scheduler_step_counts(self._scheduler_states, self.num_steps):
-            if sign.finding.name != "scheduler not stepped":
-                if has_ended:
-                    yield sign
-            # A loop may hold its rate for the first epochs, so that only the end shows a scheduler to be forgotten.
-            elif has_ended or (is_overdue and is_held_low):
-                yield sign._replace(is_certain=has_harm and (sign.is_certain or is_overdue))
+            is_unstepped = sign.finding.name == "scheduler not stepped"
+            if is_unstepped and (has_ended or (is_overdue and is_held_low)):
+                yield sign._replace(is_certain=is_harmful and (sign.is_certain or is_overdue))
+            elif has_ended:
+                yield sign
         if has_ended:
             yield from self._find_unfinished_warm_up()
             yield from self._find_vanished_rate()

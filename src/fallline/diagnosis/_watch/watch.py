@@ -220,11 +220,7 @@ class Watch:
 
         # `loop.optimizer_trackers` has a record for each optimizer. Show equal rates only once.
         distinct_rates = list(
-            dict.fromkeys(
-                optimizer_steps.learning_rates
-                for optimizer_steps in loop.optimizer_trackers
-                if optimizer_steps.num_steps
-            )
+            dict.fromkeys(tracker.learning_rates for tracker in loop.optimizer_trackers if tracker.num_steps)
         )
         for first, largest, last in distinct_rates[:_MAX_RATE_ROWS]:
             rows.append(("learning rate", f"{first:.3g} at first, {largest:.3g} at most, {last:.3g} at last"))
