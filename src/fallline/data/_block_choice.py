@@ -104,36 +104,43 @@ def _read_block(
 def _read_as_one_table(
     read_lines: GridReader, grid: CellGrid, blocks: Sequence[Block], options: TableOptions
 ) -> CellGrid:
-    """Return one grid with all rows of blocks that are not clearly separate, and without any list that follows them.
+    """Return one grid with the rows of all `blocks`, without any list of settings or results that follows them.
 
-    `grid` holds the cells of the whole file, and its `preamble` the rows above its first row of data. The file is read
-    again, by `read_lines(options, lines)`, only if the grid misses the start of the blocks or goes on beyond them.
+    `grid` holds the cells of the whole file. The file is read again, by `read_lines(options, line_range)`, only if that
+    grid misses the start of the blocks or goes on beyond them.
     """
     if not blocks:
         return grid
     first_block = blocks[0]
-
-    # This is None unless a list of settings or results follows the last block.
     trailing_list_line = blocks[-1].next_line
 
-    # The preamble may hold a header and its units. More than two rows of several cells within the first block mean that
-    # rows of data were mistaken for the preamble.
-    missed_rows = [row for row in grid.preamble if row.line >= first_block.first_line and sum(map(bool, row.cells)) > 1]
-    misses_start = len(missed_rows) > 2 and first_block.begins_with_value and not _has_manual_start(options)
+    misses_start = _has_data_in_preamble(grid, first_block) and not _has_manual_start(options)
     if misses_start:
         options = dataclasses.replace(options, skip=first_block.first_line - 1)
 
     if trailing_list_line is not None:
         start_line = first_block.top_line if first_block.first_line > grid.layout.first_data_line else 1
-        grid = read_lines(options, range(start_line, trailing_list_line))
-        grid.layout.notes.append(f"from line {trailing_list_line} on there is another list, which is left out")
+        table_grid = read_lines(options, range(start_line, trailing_list_line))
+        table_grid.layout.notes.append(f"from line {trailing_list_line} on there is another list, which is left out")
     elif misses_start:
-        grid = read_lines(options, None)
+        table_grid = read_lines(options, None)
+    else:
+        table_grid = grid
 
     if len(blocks) > 1:
         warning = f"another table may begin in line {blocks[1].first_line}: {len(blocks)} blocks are read as one"
-        grid.layout.notes.append(f"{warning} (--block N reads one, --block all numbers them)")
-    return grid
+        table_grid.layout.notes.append(f"{warning} (--block N reads one, --block all numbers them)")
+    return table_grid
+
+
+def _has_data_in_preamble(grid: CellGrid, first_block: Block) -> bool:
+    """Return whether the first block's rows of data were mistaken for the preamble, the text above the table.
+
+    Two rows with several filled cells may be a header and its units. More such rows must be data.
+    """
+    rows_in_block = [row for row in grid.preamble if row.line >= first_block.first_line]
+    wide_rows = [row for row in rows_in_block if sum(map(bool, row.cells)) > 1]
+    return len(wide_rows) > 2 and first_block.begins_with_value
 
 
 def _stack_blocks(grids: list[CellGrid], blocks: Sequence[Block], options: TableOptions) -> CellGrid:

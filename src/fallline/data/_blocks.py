@@ -99,12 +99,12 @@ def describe_blocks(blocks: Sequence[Block]) -> str:
     descriptions = []
     for number, block in enumerate(blocks[:_MAX_DESCRIBED_BLOCKS], 1):
         description = f"{number}:"
-        # The names of the columns serve as a title only if there is no other.
-        titles = [
-            row for row in block.heading_rows if _drop_empty(row.cells) != block.column_names
-        ] or block.heading_rows
-        if titles:
-            title = " ".join(_drop_empty(titles[-1].cells))
+
+        # The names of the columns serve as a title only if the block has no other heading.
+        other_headings = [row for row in block.heading_rows if _drop_empty(row.cells) != block.column_names]
+        title_rows = other_headings or block.heading_rows
+        if title_rows:
+            title = " ".join(_drop_empty(title_rows[-1].cells))
             description += f" {title[:_MAX_TITLE_LENGTH]!r}"
         description += f" with {format_count(block.row_count, 'row')} in lines {block.first_line}-{block.last_line}"
         descriptions.append(description)
@@ -267,47 +267,61 @@ def _read_names(row: Row) -> list[str]:
 
 
 def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: TableLayout) -> _Boundary:
-    """Decide whether the rows of a `gap` between two runs of data begin a new table, may do so, or only interrupt one.
+    """Decide whether a run of data certainly begins a new table, possibly does, or continues the `previous` table.
 
-    The evidence is what the gap holds (blank lines, comments, a title, column names), and whether the first numeric
-    column, often a time, restarts or continues in `block`. A block's `shape` gives the columns in which the filled
-    cells of its first row start and end, and the kind of the first of them.
+    `gap` has the rows between the two runs, such as blank lines, comments, a title or column names. Further evidence
+    is the trend of the first numeric column, often a time, which may restart or continue in `block`.
     """
     names = block.column_names
-    shape = block.first_row_extent
     has_blank = any(not any(row.cells) for row in gap)
     has_comment = any(_is_comment(row) for row in block.heading_rows)
     has_title = _has_title(block, has_blank, layout)
     has_table_header = layout.header is not None and any(row.line == layout.header.line for row in gap)
+    is_set_off = has_blank or has_comment
     trend = _compare_trends(previous, block, layout)
 
-    # New column names begin a table if anything else sets them off. But in a continuing series, fewer names than there
-    # are columns are only a remark.
-    is_remark = trend.continues and len(names) < shape.end - shape.start
-    has_new_names = bool(names) and names != previous.column_names and not is_remark
-    if has_new_names and (has_blank or has_title or has_comment or has_table_header or trend.restarts):
+    # New column names begin a table if any other evidence supports them.
+    has_new_names = _has_new_column_names(previous, block, trend)
+    if has_new_names and (is_set_off or has_title or has_table_header or trend.restarts):
         return _Boundary.CERTAIN
 
-    # A title begins a table if the data below it start afresh or look different.
+    # A title begins a table if the data below the title start afresh or look different.
     has_header_of_new_series = bool(names) and not trend.continues
     if has_title and (trend.restarts or has_header_of_new_series):
         return _Boundary.CERTAIN
-    if has_title and has_blank:
-        begins_differently = (shape.start, shape.first_kind) != (
-            previous.first_row_extent.start,
-            previous.first_row_extent.first_kind,
-        )
-        is_long_new_series = block.row_count >= _LONG_BLOCK_ROWS and not trend.continues
-        if begins_differently or (is_long_new_series and shape != previous.first_row_extent):
-            return _Boundary.CERTAIN
+    if has_title and has_blank and _has_different_shape(previous, block, trend):
+        return _Boundary.CERTAIN
 
     # Without a title, a restart may be a replicate, or a group that a column of labels already tells apart.
-    is_set_off = has_blank or has_comment
     if trend.restarts and is_set_off and names and not _differ_in_label(previous, block):
         return _Boundary.CERTAIN
     if trend.restarts and (is_set_off or names):
         return _Boundary.POSSIBLE
     return _Boundary.POSSIBLE if has_comment and has_header_of_new_series else _Boundary.NONE
+
+
+def _has_new_column_names(previous: Block, block: Block, trend: _Trend) -> bool:
+    """Return whether a block has column names that differ from those of the previous block.
+
+    Within a continuing series, a row with fewer names than the data have columns is only a remark.
+    """
+    names = block.column_names
+    extent = block.first_row_extent
+    is_remark = trend.continues and len(names) < extent.end - extent.start
+    return bool(names) and names != previous.column_names and not is_remark
+
+
+def _has_different_shape(previous: Block, block: Block, trend: _Trend) -> bool:
+    """Return whether the first rows of two blocks begin in different columns or with different kinds of cells.
+
+    If `block` is long and does not continue the previous series, a different last column counts too.
+    """
+    extent = block.first_row_extent
+    previous_extent = previous.first_row_extent
+    if extent.start != previous_extent.start or extent.first_kind != previous_extent.first_kind:
+        return True
+    is_long_new_series = block.row_count >= _LONG_BLOCK_ROWS and not trend.continues
+    return is_long_new_series and extent != previous_extent
 
 
 def _has_title(block: Block, follows_blank: bool, layout: TableLayout) -> bool:
@@ -321,38 +335,38 @@ def _has_title(block: Block, follows_blank: bool, layout: TableLayout) -> bool:
 
 
 def _compare_trends(previous: Block, block: Block, layout: TableLayout) -> _Trend:
-    """Find whether the first numeric column of a block restarts like that of the previous one, or continues it.
+    """Find whether the first numeric column of a block restarts or continues that column of the previous block.
 
-    It restarts if it repeats the previous block's first two cells, or if that block was ordered and the new one begins
-    within a step of its start. It continues if it goes on in the direction of an ordered block.
+    After the times 0, 1, 2, a block with 0, 1, 2 restarts, and a block with 3, 4, 5 continues.
     """
     shortest_row = min(len(previous.first_cells), len(previous.last_cells), len(block.first_cells))
     column = min(layout.numeric_columns[0], shortest_row - 1)
 
     def read_value(cells: list[str]) -> float:
-        """Return a row's number or time in the compared column, or NaN if it has none."""
+        """Return a row's number or time in the compared column, or NaN if the row has none."""
         return approximate_cell_value(cells[min(column, len(cells) - 1)])
 
-    def get_first_two_cells(of: Block) -> list[str]:
-        return of.first_cells[column : column + 1] + of.second_cells[column : column + 1]
+    def get_first_two_cells(run: Block) -> list[str]:
+        return run.first_cells[column : column + 1] + run.second_cells[column : column + 1]
 
     previous_first = read_value(previous.first_cells)
     previous_last = read_value(previous.last_cells)
-    previous_step = read_value(previous.second_cells) - previous_first
+    first_step = read_value(previous.second_cells) - previous_first
     new_first = read_value(block.first_cells)
 
-    # The previous block is ordered if it moves the way of its first step, on average at a tenth of that pace or more.
-    keeps_direction = previous_step * (previous_last - previous_first) > 0
-    keeps_pace = abs(previous_last - previous_first) >= abs(previous_step) * previous.row_count / 10
+    # The previous block is ordered if its mean step has the sign of its first step, and at least a tenth of the size.
+    total_change = previous_last - previous_first
+    keeps_direction = first_step * total_change > 0
+    keeps_pace = abs(total_change) >= abs(first_step) * previous.row_count / 10
     is_ordered = previous.row_count > 1 and keeps_direction and keeps_pace
 
-    repeats_start = previous_step != 0 and get_first_two_cells(block) == get_first_two_cells(previous)
-    returns_to_start = block.row_count > 1 and abs(new_first - previous_first) <= abs(previous_step) < abs(
-        new_first - previous_last
-    )
+    repeats_start = first_step != 0 and get_first_two_cells(block) == get_first_two_cells(previous)
+    begins_near_start = abs(new_first - previous_first) <= abs(first_step)
+    begins_far_from_end = abs(first_step) < abs(new_first - previous_last)
+    returns_to_start = block.row_count > 1 and begins_near_start and begins_far_from_end
     return _Trend(
         restarts=repeats_start or (is_ordered and returns_to_start),
-        continues=is_ordered and (new_first - previous_last) * previous_step > 0,
+        continues=is_ordered and (new_first - previous_last) * first_step > 0,
     )
 
 

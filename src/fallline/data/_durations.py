@@ -58,16 +58,15 @@ class _Interpretations(NamedTuple):
 def parse_clock_times(column: ChunkedArray, name: str, form: str | None) -> ClockColumn | None:
     """Convert a column of times or durations without dates to seconds. Return None if it holds something else.
 
-    `form` says whether a cell with one colon is "h:mm" or "m:ss". If it is None, the column's `name` or its cells
-    decide, and a note gives the decision. If that is uncertain, the result's `ambiguous_row` points to an example.
+    `form` says whether a cell such as 1:30 is "h:mm" or "m:ss". If `form` is None, it is guessed from the column's
+    `name` and cells.
     """
-    # Most filled cells must have a colon between digits, and one of the first must be a time.
     has_colon = cells_matching(column, r"\d:\d")
     filled_count = len(column) - column.null_count
-    if (
-        2 * has_colon.sum() <= filled_count
-        or not cells_matching(column.drop_null()[:_PEEKED_CELLS], _CLOCK_PATTERN).any()
-    ):
+    if 2 * has_colon.sum() <= filled_count:
+        return None
+    first_cells = column.drop_null()[:_PEEKED_CELLS]
+    if not cells_matching(first_cells, _CLOCK_PATTERN).any():
         return None
 
     # Times with a date, a zone or am/pm are left to the reader of dates.
@@ -78,15 +77,19 @@ def parse_clock_times(column: ChunkedArray, name: str, form: str | None) -> Cloc
     if has_date_zone_or_am_pm:
         return None
 
-    times = _interpret_both_ways(fields, is_time)
-
     # Only cells with one colon are ambiguous.
-    if form is not None or not times.has_one_colon.any():
-        return ClockColumn(times.as_minutes if form == "m:ss" else times.as_hours)
+    times = _interpret_both_ways(fields, is_time)
+    if form is None and times.has_one_colon.any():
+        return _read_in_guessed_form(column, times, name)
+    return ClockColumn(times.as_minutes if form == "m:ss" else times.as_hours)
 
-    form, is_doubtful = _guess_form(times, name)
 
-    # The note's example is the first ambiguous cell that is not 0.
+def _read_in_guessed_form(column: ChunkedArray, times: _Interpretations, column_name: str) -> ClockColumn:
+    """Guess whether cells such as 1:30 are h:mm or m:ss, and return their seconds with a note on the guess.
+
+    The note shows the first ambiguous cell that is not 0. If the guess is in doubt, the result also has that row.
+    """
+    form, is_doubtful = _guess_form(times, column_name)
     example_row = int(np.argmax(times.has_one_colon & (times.as_hours > 0)))
     example = column[example_row].as_py()
     if form == "m:ss":

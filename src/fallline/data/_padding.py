@@ -76,29 +76,30 @@ def _group_into_runs(lines: Sequence[str], delimiter: str | None) -> list[_LineR
 
 
 def count_zero_rows(rows: Sequence[Sequence[str]], time_column: int) -> int:
-    """Count the rows of zeros that pad the end of a table. Return 0 if they may be measurements.
+    """Count the rows of zeros that pad the end of a table. Return 0 if these rows may be measurements.
 
-    They are padding only if `time_column`, the first column of numbers or times, was increasing above them.
+    The zeros are padding only if the times in `time_column` were increasing above them.
     """
-    # Count the zero rows from the bottom up. If all rows are zero, none counts as padding.
-    are_zero = (_is_zero_row(row, time_column) for row in reversed(rows))
-    zero_count = next((count for count, is_zero in enumerate(are_zero) if not is_zero), 0)
+    zero_count = 0
+    while zero_count < len(rows) and _is_zero_row(rows[-1 - zero_count], time_column):
+        zero_count += 1
+    data_rows = rows[: len(rows) - zero_count]
 
-    data_end = len(rows) - zero_count
-    last_times = [approximate_cell_value(row[time_column]) for row in rows[max(data_end - _TREND_ROWS, 0) : data_end]]
+    last_times = [approximate_cell_value(row[time_column]) for row in data_rows[-_TREND_ROWS:]]
     if len(last_times) < 2 or not np.all(np.diff(last_times) > 0):
         return 0
 
-    # A few zero rows may be measurements, if they are filled in like these: a row with a time must have as many cells
-    # as the last row of data, and one with a plain number more than one.
-    filled_cells = sum(map(bool, rows[-1]))
-    if ":" in rows[-1][time_column]:
-        is_filled_in = filled_cells >= sum(map(bool, rows[data_end - 1]))
-        min_count = _MIN_ZERO_TIMES
+    # A few zero rows may be measurements if enough of their cells are filled. A row with a clock time needs as many
+    # filled cells as the last row of data. A row with a plain number needs two.
+    last_row = rows[-1]
+    filled_count = sum(map(bool, last_row))
+    if ":" in last_row[time_column]:
+        looks_measured = filled_count >= sum(map(bool, data_rows[-1]))
+        min_padding_rows = _MIN_ZERO_TIMES
     else:
-        is_filled_in = filled_cells > 1
-        min_count = _MIN_ZERO_ROWS
-    return 0 if is_filled_in and zero_count < min_count else zero_count
+        looks_measured = filled_count > 1
+        min_padding_rows = _MIN_ZERO_ROWS
+    return 0 if looks_measured and zero_count < min_padding_rows else zero_count
 
 
 def _is_zero_row(row: Sequence[str], time_column: int) -> bool:

@@ -59,7 +59,8 @@ def _read_archive(file: IO[bytes], path: Path | str, argument: str, expected: st
     """
     with zipfile.ZipFile(file) as archive:
         members = archive.infolist()
-        limits.check_size(argument, path, sum(member.file_size for member in members), limits.MAX_ARRAY_BYTES, "bytes")
+        total_size = sum(member.file_size for member in members)
+        limits.check_size(argument, path, total_size, limits.MAX_ARRAY_BYTES, "bytes")
 
         arrays: dict[str, np.ndarray] = {}
         for member in members:
@@ -70,9 +71,8 @@ def _read_archive(file: IO[bytes], path: Path | str, argument: str, expected: st
                 stream.seek(0)
                 if is_array:
                     arrays[name] = _read_array(stream, member.file_size, path, argument, expected)
-                else:  # it counts as text, which is refused only where numbers are needed
-                    # A member that is no array is stored as an empty text, which is refused only where numbers are
-                    # needed.
+                else:
+                    # Any other member becomes an empty string, which is refused only where numbers are needed.
                     arrays[name] = np.array("")
         return arrays
 

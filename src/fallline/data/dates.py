@@ -157,9 +157,12 @@ def _read_days(
 ) -> tuple[np.ndarray | None, str]:
     """Convert distinct texts to dates, and write a note if the order of day, month and year had to be guessed.
 
-    `order` is "dmy", "mdy" or "ymd", or None to infer it. `first_year` is the earliest year that two digits can mean.
-    The dates are None unless more than half of the texts have one. If two orders are about as plausible, an
-    `AmbiguousError` points to `example_row`.
+    The dates are None unless more than half of the texts are dates.
+
+    **Arguments:**
+    - `order`: "dmy", "mdy" or "ymd", or None to infer it.
+    - `first_year`: the earliest year that two digits can mean.
+    - `example_row`: the row to which an `AmbiguousError` points if two orders are about equally plausible.
     """
     normalized = [_normalize_day(text) for text in texts]
     if not any(re.fullmatch(_DATE_PARTS, text) for text in normalized[:_PEEKED_DAYS]):
@@ -171,20 +174,13 @@ def _read_days(
     if not is_unresolved.any():
         return certain_dates, ""
 
-    if order:
-        orders = [order]
-    elif all("." in text for text in itertools.compress(texts, is_unresolved)):
-        orders = ["dmy"]  # by convention, 01.02.2024 has the day first
-    else:
-        orders = list(_FORMATS_BY_ORDER)
+    # Parse the remaining texts in each possible order.
+    orders = [order] if order else _list_possible_orders(list(itertools.compress(texts, is_unresolved)))
+    dates_by_order = {
+        name: np.where(is_unresolved, _parse_in_order(normalized, name, first_year), certain_dates) for name in orders
+    }
 
-    # Parse the others in each order, by whichever of its formats reads more of them.
-    dates_by_order = dict[str, np.ndarray]()
-    for candidate in orders:
-        attempts = [_parse_days(normalized, form, first_year) for form in _FORMATS_BY_ORDER[candidate]]
-        dates_by_order[candidate] = np.where(is_unresolved, max(attempts, key=_count_dates), certain_dates)
-
-    # Among the orders that read the most texts, choose the one that spaces the dates most evenly.
+    # Among the orders that read the most texts, choose the order that spaces the dates most evenly.
     max_count = max(map(_count_dates, dates_by_order.values()))
     if 2 * max_count <= len(texts):
         return None, ""
@@ -194,6 +190,17 @@ def _read_days(
     is_guess = order is None and max_count > _count_dates(certain_dates)
     note = f"dates are read as {_ORDER_NAMES[best_order]} (--dates)" if is_guess else ""
     return best_dates_by_order[best_order], note
+
+
+def _list_possible_orders(texts: list[str]) -> list[str]:
+    """List the possible orders of day, month and year. Dates with dots, such as 01.02.2024, have the day first."""
+    return ["dmy"] if all("." in text for text in texts) else list(_FORMATS_BY_ORDER)
+
+
+def _parse_in_order(texts: list[str], order: str, first_year: int | None) -> np.ndarray:
+    """Parse normalized texts as dates in an order such as "dmy", by the format of that order that reads the most."""
+    attempts = [_parse_days(texts, form, first_year) for form in _FORMATS_BY_ORDER[order]]
+    return max(attempts, key=_count_dates)
 
 
 def _parse_unambiguous_days(texts: list[str], first_year: int | None) -> np.ndarray:
@@ -239,28 +246,27 @@ def _normalize_day(text: str) -> str:
 
     `Monday, March 3rd, 2025` becomes `mar 3 2025`. A quarter becomes its first month, and an ISO week its Monday.
     """
-    text = text.lower()
+    lower_case = text.lower()
 
     # A quarter is written as 2025-Q1 or as Q1 2025.
-    quarter_match = re.fullmatch(r"(\d{4})[- ]?q([1-4])|q([1-4])[- /]?(\d{4})", text)
+    quarter_match = re.fullmatch(r"(\d{4})[- ]?q([1-4])|q([1-4])[- /]?(\d{4})", lower_case)
     if quarter_match:
-        year = quarter_match[1] or quarter_match[4]
-        quarter = int(quarter_match[2] or quarter_match[3])
-        return f"{year} {3 * quarter - 2}"
+        leading_year, trailing_quarter, leading_quarter, trailing_year = quarter_match.groups()
+        first_month = 3 * int(trailing_quarter or leading_quarter) - 2
+        return f"{leading_year or trailing_year} {first_month}"
 
-    week_match = re.fullmatch(r"(\d{4})[- ]?w(\d\d?)", text)
+    # The first ISO week of a year contains 4 January. Roll back from that day to a Monday, and count weeks from there.
+    week_match = re.fullmatch(r"(\d{4})[- ]?w(\d\d?)", lower_case)
     if week_match:
         year, week = week_match.groups()
-
-        # The first week of a year is the one with 4 January. Roll back from there to a Monday, and count weeks on.
         monday = np.busday_offset(f"{year}-01-04", int(week) - 1, roll="backward", weekmask="Mon")
         return str(monday).replace("-", " ")
 
-    # Remove a leading weekday, and what follows a number: an ordinal's suffix, the m of 2025m3, or 年, 月 and 日.
+    # Remove a leading weekday, and any suffix of a number: that of an ordinal, the m of 2025m3, or 年, 月 and 日.
     weekday_or_suffix = r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*|(?<=\d)(?:st|nd|rd|th|m(?=\d)|[年月日])"
-    text = re.sub(weekday_or_suffix, " ", text)
-    parts = re.findall(r"\d+|[^\W\d]+", text)
-    return " ".join(part[:3] if re.fullmatch(MONTH_PATTERN, part) else part for part in parts)
+    stripped = re.sub(weekday_or_suffix, " ", lower_case)
+    numbers_and_words = re.findall(r"\d+|[^\W\d]+", stripped)
+    return " ".join(part[:3] if re.fullmatch(MONTH_PATTERN, part) else part for part in numbers_and_words)
 
 
 def _measure_irregularity(dates: np.ndarray) -> float:

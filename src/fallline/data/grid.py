@@ -226,8 +226,8 @@ def _parse_checked(data: bytes, start: int, layout: TableLayout, file_name: str,
 def _parse_cells(data: bytes, start: int, layout: TableLayout, column_count: int) -> CellGrid:
     """Split a text into `column_count` columns from the byte `start` on, and find each row's line and width.
 
-    A row's width is its number of cells in the file, and 0 for a blank line in a table of several columns.
-    `layout.width` is the usual width, and `layout.first_data_line` the line number at `start`.
+    A row's width is its number of cells in the file. `layout.width` is the usual width, and `layout.first_data_line`
+    is the line number at `start`.
     """
     has_quotes = data.find(b'"', start) >= 0
     table, irregular_rows = _read_csv(data, start, layout, column_count, has_quotes)
@@ -250,14 +250,18 @@ def _parse_cells(data: bytes, start: int, layout: TableLayout, column_count: int
     if _may_have_padded_cells(data, start, layout.delimiter):
         columns = [_trim_column(column, has_quotes) for column in columns]
 
-    # Arrow fills a blank line with empty cells. That is right only in a single column, where it is a missing value.
-    # Otherwise find the blank lines, as line breaks in direct succession, and give them the width 0.
+    # Arrow fills a blank line with empty cells. In a table of several columns, a blank line gets the width 0 instead.
     has_empty_first_cell = column_count > 1 and pc.min(pc.binary_length(columns[0])).as_py() == 0
     if has_empty_first_cell and data.find(b"\n\n", start) >= 0:
-        line_breaks = np.flatnonzero(np.frombuffer(data, np.uint8)[start:] == ord("\n"))
-        blank_lines = layout.first_data_line + np.flatnonzero(np.diff(line_breaks, prepend=-1) == 1)
+        blank_lines = layout.first_data_line + _find_blank_lines(data, start)
         widths[np.isin(lines, blank_lines)] = 0
     return CellGrid(columns, lines, widths, layout, format=[])
+
+
+def _find_blank_lines(data: bytes, start: int) -> np.ndarray:
+    """Return the indices of the empty lines of a text, where the line at the byte `start` has the index 0."""
+    line_breaks = np.flatnonzero(np.frombuffer(data, np.uint8)[start:] == ord("\n"))
+    return np.flatnonzero(np.diff(line_breaks, prepend=-1) == 1)
 
 
 def _read_csv(
@@ -312,17 +316,22 @@ def _split_irregular_row(text: str, delimiter: str, column_count: int) -> list[s
 
 
 def _insert_rows(columns: list[ChunkedArray], rows: dict[int, list[str]]) -> list[ChunkedArray]:
-    """Insert rows into columns. The keys of `rows` are ascending, and are the indices that they get in the result."""
+    """Insert rows into a table's columns. The ascending keys of `rows` are the rows' indices in the result."""
+    # First append the new rows at the end of each column.
     old_count = len(columns[0])
     new_columns = _transpose(list(rows.values()), len(columns))
-    columns = [pa.chunked_array([*old.chunks, *new.chunks]) for old, new in zip(columns, new_columns, strict=True)]
+    extended = [pa.chunked_array([*old.chunks, *new.chunks]) for old, new in zip(columns, new_columns, strict=True)]
 
-    indices = np.array(list(rows))
-    if indices[0] >= old_count:  # they all belong at the end
-        return columns
-    old_rows_before = indices - np.arange(len(indices))
-    order = np.insert(np.arange(old_count), old_rows_before, old_count + np.arange(len(indices)))
-    return [column.take(order) for column in columns]
+    final_indices = np.array(list(rows))
+    belong_at_end = final_indices[0] >= old_count
+    if belong_at_end:
+        return extended
+
+    # Then move each new row to its place among the old rows.
+    appended_indices = old_count + np.arange(len(rows))
+    old_rows_before = final_indices - np.arange(len(rows))
+    order = np.insert(np.arange(old_count), old_rows_before, appended_indices)
+    return [column.take(order) for column in extended]
 
 
 def _count_lines(data: bytes, start: int) -> int:

@@ -172,31 +172,38 @@ def _read_tiff(path: Path, argument: str) -> np.ndarray:
 def _normalize_deep_channels(pixels: np.ndarray, argument: str, path: Path, notes: list[str]) -> list[PillowImage]:
     """Scale an image with more than 8 bits to the range from 0 to 1, and split it into one or three channels.
 
-    White is 1.0 for floats and 65535 for integers. If any value is negative or above that, all are scaled to fit.
-    Values that are not finite become black. Both changes are added to `notes`.
+    Values that are not finite become black. A note on that or on an unusual range is added to `notes`.
     """
     from PIL import Image
 
-    pixels = np.atleast_3d(pixels)
-    channel_count = 3 if pixels.shape[-1] >= 3 else 1  # without the alpha channel
-    pixels = pixels[..., :channel_count]
-    is_finite = np.isfinite(pixels)
+    all_channels = np.atleast_3d(pixels)
+    channel_count = 3 if all_channels.shape[-1] >= 3 else 1  # This leaves out an alpha channel.
+    channels = all_channels[..., :channel_count]
+    is_finite = np.isfinite(channels)
     if not is_finite.any():
         raise InputError(argument, got=f"{path} without a finite pixel", expected="an image")
 
-    black_level = min(float(pixels.min(where=is_finite, initial=0)), 0.0)
-    white_level = float(pixels.max(where=is_finite, initial=0))
-    nominal_white = 1.0 if pixels.dtype.kind == "f" else 65535.0
-    if black_level < 0 or white_level > nominal_white:
-        notes.append(f"the values from {black_level:.6g} to {white_level:.6g} are scaled to the range from 0 to 1")
-    else:
-        white_level = nominal_white
+    black_level, white_level = _choose_levels(channels, is_finite, notes)
     if not is_finite.all():
         notes.append(f"{int(np.sum(~is_finite))} values that are not finite are black")
 
-    floats = pixels.astype(np.result_type(pixels, np.float32))
+    floats = channels.astype(np.result_type(channels, np.float32))
     scaled = np.where(is_finite, (floats - black_level) / (white_level - black_level), 0)
     return [Image.fromarray(np.ascontiguousarray(channel, np.float32)) for channel in np.moveaxis(scaled, -1, 0)]
+
+
+def _choose_levels(pixels: np.ndarray, is_finite: np.ndarray, notes: list[str]) -> tuple[float, float]:
+    """Return the values that stand for black and white: usually 0, and 1.0 for floats or 65535 for integers.
+
+    If a finite pixel lies outside that range, the levels are the extremes of the pixels and 0, and `notes` gets a note.
+    """
+    lowest = min(float(pixels.min(where=is_finite, initial=0)), 0.0)
+    highest = float(pixels.max(where=is_finite, initial=0))
+    nominal_white = 1.0 if pixels.dtype.kind == "f" else 65535.0
+    if lowest < 0 or highest > nominal_white:
+        notes.append(f"the values from {lowest:.6g} to {highest:.6g} are scaled to the range from 0 to 1")
+        return lowest, highest
+    return lowest, nominal_white
 
 
 serve_old_names(__name__)

@@ -386,36 +386,36 @@ class _LayoutSample:
         return 2 * sum(map(bool, names)) > len(self.numeric_columns)
 
     def explain_numeric_header(self, index: int) -> str | None:
-        """Give the reason why a row of numbers is a header, or return None if it looks like the data below it."""
+        """Give the reason why a row of numbers is a header, or return None if the row looks like the data below it."""
         cells = self.rows[index].cells
         rows_below = [self.rows[i].cells for i in self.typical_rows if i > index][:_MAX_COMPARED_ROWS]
         if not self.has_full_width(index) or not rows_below or len(cells) < 2:
             return None
 
-        # A header 0, 1, 2, … comes from pandas, unless the rows are numbered too. Otherwise a header has a name in
-        # every cell but the first.
+        # A row 0, 1, 2, … is a header from pandas, unless the rows are numbered too.
         first_column = [row[0] for row in rows_below]
         rows_are_numbered = _are_row_numbers(first_column)
         if cells == consecutive_integer_labels(len(cells)) and len(cells) > 2 and not rows_are_numbered:
             return "the column numbers that pandas writes"
+
+        # Any other header has a name in every cell but the first.
         if "missing" in self.kinds[index][1:]:
             return None
-
         rows_are_labeled = all(first_column) and (rows_are_numbered or 0 not in self.numeric_columns)
         if rows_are_labeled and not cells[0]:
             return "it is empty above the row labels"
-
-        # A header such as `country, 2020, 2021` has names, and then an axis that no row of data has.
-        first_numeric_column = self.numeric_columns[0]
-        begins_with_names = set(self.kinds[index][:first_numeric_column]) == {"text"}
-        has_axis = (
-            begins_with_names
-            and len(cells) - first_numeric_column > 1
-            and _look_like_axis(cells[first_numeric_column:])
-        )
-        if has_axis and not any(_look_like_axis(row[first_numeric_column:]) for row in rows_below):
+        if self._is_header_with_axis(index, rows_below):
             return "it has years, dates or evenly spaced numbers"
         return None
+
+    def _is_header_with_axis(self, index: int, rows_below: list[list[str]]) -> bool:
+        """Return whether a row has names and then an axis, as in `country, 2020, 2021`, while no row below has one."""
+        axis_start = self.numeric_columns[0]
+        begins_with_names = set(self.kinds[index][:axis_start]) == {"text"}
+        axis_cells = self.rows[index].cells[axis_start:]
+        if not (begins_with_names and len(axis_cells) > 1 and _look_like_axis(axis_cells)):
+            return False
+        return not any(_look_like_axis(row[axis_start:]) for row in rows_below)
 
     # ---- the names in a row ------------------------------------------------------------------------------
 
@@ -502,31 +502,31 @@ class _LayoutSample:
     # ---- where the data begin ----------------------------------------------------------------------------
 
     def find_first_data_row(self) -> int:
-        """Return the index of the table's first row of data, which may be a faulty one right below the header.
-
-        Typical rows are those that are certainly data: of the table's width, with values and no text in the numeric
-        columns.
-        """
-        # Group the rows into runs of possible data, and choose the run with which the table begins.
+        """Return the index of the table's first row of data, which may be a faulty row right below the header."""
+        # Group the rows into runs of possible data, and choose the run with which the table begins. A typical row is
+        # certainly data, even if it looks like a comment.
         typical_rows = set(self.typical_rows)
         uncommented = [i for i in self.candidates if i in typical_rows or not self.is_comment(i)]
-        runs = [list(first_run) for is_data, first_run in itertools.groupby(uncommented, self.is_data) if is_data]
+        runs = [list(run) for is_data, run in itertools.groupby(uncommented, self.is_data) if is_data]
         first_run = self.choose_first_run(runs)
-        rows_above = [i for i in uncommented if i < first_run[0]]
+        top_row = first_run[0]
+        rows_above = [i for i in uncommented if i < top_row]
 
-        # A row without values between the header and that run may be data too.
+        # A row without values between the header and the run may be data too.
         if len(rows_above) >= 2 and self.is_header(rows_above[-2]) and self.is_data_without_values(rows_above[-1]):
             return rows_above[-1]
 
         # Below a header, a row with text in numeric columns is faulty data, unless it has more text than values.
         follows_header = bool(rows_above) and self.is_header(rows_above[-1])
-        text_count = self.count_texts(first_run[0])
-        if follows_header and text_count and self.explain_numeric_header(first_run[0]) is None:
-            return first_run[0] if self.count_values(first_run[0]) >= text_count else first_run[1]
+        text_count = self.count_texts(top_row)
+        if follows_header and text_count and self.explain_numeric_header(top_row) is None:
+            is_faulty_data = self.count_values(top_row) >= text_count
+            return top_row if is_faulty_data else first_run[1]
 
-        # A header of numbers looks like data. If one follows a gap within the run, the table starts there.
+        # A header of numbers looks like data. If such a header follows a gap within the run, the table starts there.
         for previous, index in itertools.pairwise(first_run[:_MAX_NUMERIC_HEADER_ROW]):
-            if index > previous + 1 and self.explain_numeric_header(index):
+            follows_gap = index > previous + 1
+            if follows_gap and self.explain_numeric_header(index):
                 return index
 
         # Otherwise the table starts at the run's first row without text in the numeric columns.
@@ -560,33 +560,21 @@ class _LayoutSample:
     def find_layout(self) -> TableLayout:
         """Locate the first row of data, the header and the units, as far as `--skip` and `--header` leave them open.
 
-        `candidates` are the indices of the rows that are neither blank nor skipped, and `typical_rows` those that are
-        certainly data. The result's `first_data_line` is the line number at which the data begin.
+        `candidates` are the indices of the rows that are neither blank nor skipped. `typical_rows` are the indices of
+        the rows that are certainly data.
         """
         options = self.options
         layout = self.start_layout()
         if not self.candidates:
             return layout
-
-        first_data_row = self.candidates[0]
-
-        # Without either option, search for the data. Their first row may turn out to be a header of numbers. With only
-        # `--header`, the data follow that line, after a row of units if there is one.
         if options.skip is None and options.header is None:
-            if self.typical_rows:
-                first_data_row = self.find_first_data_row()
-            numeric_header_reason = self.explain_numeric_header(first_data_row)
-            if numeric_header_reason or not self.typical_rows:  # a table without numbers also begins with its header
-                header = self.rows[first_data_row]
-                layout.header = header
-                layout.first_data_line = header.line + 1
-                if numeric_header_reason:
-                    layout.notes.append(
-                        f"line {header.line} is the header: {numeric_header_reason} (--header 0 if it is data)"
-                    )
-                return layout
-        elif options.skip is None and self.typical_rows:
-            if options.header == 0:  # the table has no header
+            self._guess_header_and_data(layout)
+            return layout
+
+        # With `--skip`, the data begin at the first candidate. With only `--header`, a row of units may come first.
+        first_data_row = self.candidates[0]
+        if options.skip is None and self.typical_rows:
+            if options.header == 0:  # The table has no header.
                 first_data_row = self.find_first_data_row()
             elif self.is_units(first_data_row):
                 layout.units = self.rows[first_data_row]
@@ -600,22 +588,42 @@ class _LayoutSample:
             layout.header = self.read_declared_header(first_data_row)
         return layout
 
-    def start_layout(self) -> TableLayout:
-        """Return a layout with the form of the typical rows, but as yet without a header or any row of data.
+    def _guess_header_and_data(self, layout: TableLayout) -> None:
+        """Set the layout's header and first line of data, when the user has given neither.
 
-        Its `first_data_line` line of data lies beyond the sample. `fit_score` and `mean_text_length` serve to compare
-        delimiters: the sum of the typical rows' positions, and their mean number of characters of text, counting a
-        delimiter for each cell.
+        The header usually stands above the first row that looks like data. That row is itself the header if it is a
+        header of numbers, such as years, or if no row of the table is certainly data.
+        """
+        first_index = self.find_first_data_row() if self.typical_rows else self.candidates[0]
+        first_row = self.rows[first_index]
+        reason = self.explain_numeric_header(first_index)
+        if reason:
+            layout.notes.append(f"line {first_row.line} is the header: {reason} (--header 0 if it is data)")
+
+        if reason or not self.typical_rows:
+            layout.header = first_row
+            layout.first_data_line = first_row.line + 1
+        else:
+            layout.first_data_line = first_row.line
+            self.find_header(layout, first_index)
+
+    def start_layout(self) -> TableLayout:
+        """Return a provisional layout that has the table's columns, but no header and no data yet.
+
+        The layout also gets two scores by which delimiters are compared. `fit_score` sums the positions of the typical
+        rows, which are certainly data. `mean_text_length` is the mean number of characters in the text cells of such a
+        row, counting one delimiter for each cell.
         """
         text_length = 0
         for index in self.typical_rows:
             cells_with_kinds = zip(self.rows[index].cells, self.kinds[index], strict=False)
             text_length += sum(len(cell) + 1 for cell, cell_kind in cells_with_kinds if cell_kind == "text")
+        line_after_sample = self.rows[-1].line + 1
         return TableLayout(
             delimiter=self.delimiter,
             width=self.width,
             numeric_columns=self.numeric_columns,
-            first_data_line=self.rows[-1].line + 1,
+            first_data_line=line_after_sample,
             fit_score=sum(index + 1 for index in self.typical_rows),
             mean_text_length=text_length / max(len(self.typical_rows), 1),
         )
@@ -630,34 +638,50 @@ class _LayoutSample:
         return None
 
     def find_header(self, layout: TableLayout, first_data_row: int) -> None:
-        """Set the layout's header to the nearest names above the data, and its units to a row of units below these.
+        """Set the layout's header to the nearest names above the data, and its units to a row of units below the names.
 
         Comments are searched only if no other line has names.
         """
-        rows_above = [i for i in reversed(range(first_data_row)) if not self.is_blank(i)]  # nearest first
+        rows_above = [i for i in reversed(range(first_data_row)) if not self.is_blank(i)]  # The nearest row is first.
         uncommented = [i for i in rows_above if not self.is_comment(i)]
 
         for searched_rows in (uncommented, rows_above):
-            # If there is a row of units, the names are above it.
-            units_position = self.locate_units(searched_rows)
-            if units_position is not None:
-                units = self.rows[searched_rows[units_position]]
-                layout.units = units._replace(cells=self.read_names(searched_rows[units_position]) or units.cells)
-                searched_rows = searched_rows[units_position + 1 :]
-            if not searched_rows:
-                continue
-
-            # One line such as ">>> Begin data <<<" may stand between the names and the data. The row above such a line
-            # must pass the stricter test `is_header`.
-            nearest_row = searched_rows[0]
-            search_depth = 1 if self.is_comment(nearest_row) else 2
-            for index in searched_rows[:search_depth]:
-                names = self.read_names(index)
-                if names and (index == nearest_row or self.is_header(index)):
-                    self.set_header(layout, index, names, first_data_row)
-                    return
-
+            header = self._find_nearest_names(self._split_off_units(layout, searched_rows))
+            if header is not None:
+                index, names = header
+                self.set_header(layout, index, names, first_data_row)
+                return
         self.note_missing_header(layout, rows_above, first_data_row)
+
+    def _split_off_units(self, layout: TableLayout, indices: list[int]) -> list[int]:
+        """Store a row of units in the layout, and return the rows above it. Without units, return all `indices`.
+
+        `indices` lists the rows above the data from the bottom up.
+        """
+        position = self.locate_units(indices)
+        if position is None:
+            return indices
+        units_row = self.rows[indices[position]]
+        layout.units = units_row._replace(cells=self.read_names(indices[position]) or units_row.cells)
+        return indices[position + 1 :]
+
+    def _find_nearest_names(self, indices: list[int]) -> tuple[int, list[str]] | None:
+        """Return the index and the column names of the header among the first two of these rows, or None.
+
+        `indices` lists the rows above the data from the bottom up.
+        """
+        if not indices:
+            return None
+
+        # One line such as ">>> Begin data <<<" may stand between the names and the data. The row above such a line
+        # must pass the stricter test `is_header`.
+        nearest_row = indices[0]
+        search_depth = 1 if self.is_comment(nearest_row) else 2
+        for index in indices[:search_depth]:
+            names = self.read_names(index)
+            if names and (index == nearest_row or self.is_header(index)):
+                return index, names
+        return None
 
     def locate_units(self, indices: list[int]) -> int | None:
         """Find a row of units that stands directly below a row of names, and return its position in `indices`, or None.
@@ -694,31 +718,37 @@ class _LayoutSample:
             self.note_name_count(layout, index, len(row.cells), "the first column is taken as labels of the rows")
 
     def note_missing_header(self, layout: TableLayout, rows_above: list[int], first_data_row: int) -> None:
-        """Record in a layout without a header which rows the user may have meant as one.
+        """Record in a layout without a header which rows the user may have meant as the header.
 
         `rows_above` are the indices of the rows above the data that are not blank, nearest first.
         """
         if rows_above:
-            index = rows_above[0]
-            row = self.rows[index]
-            is_adjacent = index == first_data_row - 1 and not self.is_comment(index)
-            has_only_names = len(row.cells) > 1 and set(self.kinds[index]) == {"text"}
-
-            # Names right above the data that did not pass as a header are too few. The table reports that as an error,
-            # unless the user names the columns.
-            if is_adjacent and has_only_names and self.delimiter != " ":
-                layout.short_header = row
-            elif "value" not in self.kinds[index]:
-                names = [cell for cell in row.cells if cell.lstrip("".join(self.comment_marks))]
-                is_setting = "=" in row.text
-                if len(names) != self.width and not is_setting:
-                    self.note_name_count(layout, index, len(names), "it is not taken as the header")
+            nearest_index = rows_above[0]
+            self._note_rejected_header(layout, nearest_index, is_adjacent=nearest_index == first_data_row - 1)
 
         # A first row 0, 1, 2, … may be the column numbers that pandas writes.
         first_row = self.rows[first_data_row]
         if first_row.cells == consecutive_integer_labels(self.width):
             line = first_row.line
             layout.notes.append(f"line {line} is taken as data (--header {line} if it numbers the columns)")
+
+    def _note_rejected_header(self, layout: TableLayout, index: int, is_adjacent: bool) -> None:
+        """Record in the layout that a row above the data looks like a header, but has the wrong number of names.
+
+        `is_adjacent` says that the data begin right below the row.
+        """
+        row = self.rows[index]
+        has_only_names = len(row.cells) > 1 and set(self.kinds[index]) == {"text"}
+
+        # The table reports a short header as an error, unless the user names the columns.
+        if is_adjacent and not self.is_comment(index) and has_only_names and self.delimiter != " ":
+            layout.short_header = row
+        elif "value" not in self.kinds[index]:
+            comment_characters = "".join(self.comment_marks)
+            names = [cell for cell in row.cells if cell.lstrip(comment_characters)]
+            is_setting = "=" in row.text
+            if len(names) != self.width and not is_setting:
+                self.note_name_count(layout, index, len(names), "it is not taken as the header")
 
     def note_name_count(self, layout: TableLayout, index: int, count: int, outcome: str) -> None:
         """Add a note that a row has more or fewer names than there are columns."""

@@ -82,36 +82,49 @@ def _describe_entries(entries: KnownEntries) -> str:
 
 
 def extract_matrix(table: Table, path: Path) -> LabeledMatrix:
-    """Extract the matrix of a table that was read from `path`. Its columns of text or dates label the rows.
+    """Extract the matrix of a table that was read from `path`. The table's columns of text or dates label the rows.
 
     Missing cells are the unknown entries. Columns of `table` that share a name are renamed in place.
     """
-    # Selecting a name that several columns share is an error, so append the column's number to such names.
-    table.rename_columns(
-        [f"{name}#{number}" if name in table.duplicate_names else name for number, name in enumerate(table.names, 1)]
-    )
+    # Selecting a name that several columns share is an error, so such a name gets the column's number appended.
+    unique_names = [
+        f"{name}#{number}" if name in table.duplicate_names else name for number, name in enumerate(table.names, 1)
+    ]
+    table.rename_columns(unique_names)
     label_names = _find_label_columns(table)
     value_names = [name for name in table.names if name not in label_names]
 
-    columns, row_indices, reading = table.select(value_names, keeps_missing=True)
-    matrix = np.column_stack(list(columns.values()))
-    labels = [np.array(table.read_texts(name), object)[row_indices] for name in label_names]
-    if labels:  # a row without labels and entries is only a spacer
-        has_label = np.any([column != "" for column in labels], axis=0)
-        is_filled = has_label | ~np.isnan(matrix).all(axis=1)
-        matrix = matrix[is_filled]
-        labels = [column[is_filled] for column in labels]
+    columns, row_indices, table_summary = table.select(value_names, keeps_missing=True)
+    all_rows = np.column_stack(list(columns.values()))
+    all_labels = [np.array(table.read_texts(name), object)[row_indices] for name in label_names]
+    matrix, labels = _drop_spacer_rows(all_rows, all_labels)
 
     entries = _extract_known_entries(path, matrix)
-    reading = dataclasses.replace(reading, content=_describe_entries(entries), rows=len(matrix))
-    reading = reading.with_notes(*_explain_labels(table, label_names))
+    matrix_summary = dataclasses.replace(table_summary, content=_describe_entries(entries), rows=len(matrix))
+    return LabeledMatrix(
+        entries,
+        reading=matrix_summary.with_notes(*_explain_labels(table, label_names)),
+        header=_list_headings(table, [*label_names, *value_names]),
+        labels=tuple(column.tolist() for column in labels),
+    )
 
-    # Order the header as the result is: the label columns first, and then those of the matrix.
+
+def _drop_spacer_rows(matrix: np.ndarray, labels: list[np.ndarray]) -> tuple[np.ndarray, list[np.ndarray]]:
+    """Drop the rows that have neither a label nor an entry. A matrix without columns of labels keeps all rows."""
+    if not labels:
+        return matrix, labels
+    has_label = np.any([column != "" for column in labels], axis=0)
+    is_filled = has_label | ~np.isnan(matrix).all(axis=1)
+    return matrix[is_filled], [column[is_filled] for column in labels]
+
+
+def _list_headings(table: Table, names: list[str]) -> list[str] | None:
+    """Return the headings of these columns as the file or the user wrote them, or None if there is no header."""
     header = table.header if table.options.columns is None else table.names
-    if header is not None:
-        heading_by_name = dict(zip(table.names, header, strict=True))
-        header = [heading_by_name[name] for name in (*label_names, *value_names)]
-    return LabeledMatrix(entries, reading, header, labels=tuple(column.tolist() for column in labels))
+    if header is None:
+        return None
+    heading_by_name = dict(zip(table.names, header, strict=True))
+    return [heading_by_name[name] for name in names]
 
 
 def _find_label_columns(table: Table) -> list[str]:
@@ -151,19 +164,28 @@ def _read_numpy(path: Path) -> KnownEntries:
             )
     rows, columns, values = (arrays[name] for name in _COORDINATE_ARRAYS)
     have_integer_indices = rows.dtype.kind in "iu" and columns.dtype.kind in "iu"
-    if not have_integer_indices or not rows.shape == columns.shape == values.shape:
+    have_equal_shapes = rows.shape == columns.shape == values.shape
+    if not (have_integer_indices and have_equal_shapes):
         got = ", ".join(f"{name}: {describe_array(arrays[name])}" for name in _COORDINATE_ARRAYS)
         raise InputError(_ARGUMENT, got, expected="whole numbers, whole numbers and numbers, all of one shape (m,)")
 
-    # Without a stored shape, the matrix ends at its last known row and column.
+    shape = _read_shape(arrays.get("shape"), rows, columns)
+    return KnownEntries(rows, columns, _to_finite_floats(path, values), shape)
+
+
+def _read_shape(stored_shape: np.ndarray | None, rows: np.ndarray, columns: np.ndarray) -> tuple[int, int]:
+    """Return the shape of a sparse matrix, after checking that it covers the indices `rows` and `columns`.
+
+    Without a stored shape, the matrix ends at its last known row and column.
+    """
     min_shape = tuple(int(indices.max()) + 1 if indices.size else 0 for indices in (rows, columns))
-    shape = tuple(np.ravel(arrays["shape"]).tolist()) if "shape" in arrays else min_shape
+    shape = min_shape if stored_shape is None else tuple(np.ravel(stored_shape).tolist())
     is_integer_pair = len(shape) == 2 and all(isinstance(n, int | float) and float(n).is_integer() for n in shape)
     if not is_integer_pair or shape[0] < min_shape[0] or shape[1] < min_shape[1]:
         raise InputError(
             _ARGUMENT, got=f"shape: {shape[:4]}", expected=f"two numbers, at least {min_shape} as the indices say"
         )
-    return KnownEntries(rows, columns, _to_finite_floats(path, values), shape=(int(shape[0]), int(shape[1])))
+    return int(shape[0]), int(shape[1])
 
 
 def _read_matrix_market(path: Path) -> KnownEntries:

@@ -89,16 +89,18 @@ def read_numbers(
     delimiter: str,
     get_table_decimals: Callable[[], set[str]],
 ) -> NumberColumn:
-    """Convert a column to numbers.
+    """Convert a column to numbers, with NaN for missing and faulty cells.
 
-    `decimal` is the decimal separator if the user has set it, `missing_marks` are the user's marks of missing values,
-    and
-    `delimiter` is that of the file. If the column does not show its decimal separator, `get_table_decimals()` is asked
-    for those that the table's columns use.
+    **Arguments:**
+    - `decimal`: the decimal separator, if the user has set it.
+    - `missing_marks`: the user's marks of missing values.
+    - `delimiter`: the character that separates the cells of the file.
+    - `get_table_decimals`: returns the decimal separators that the table's columns use. It is called only if this
+      column does not show its separator.
 
     **Raises:** `AmbiguousError` where nothing tells 1,303 from 1.303.
     """
-    values, is_bad, note = _convert(column, decimal, missing_marks, delimiter, get_table_decimals)
+    values, is_faulty, note = _convert(column, decimal, missing_marks, delimiter, get_table_decimals)
 
     # A numeric mark is compared by value, so that -999 also covers -999.0.
     for missing_mark in missing_marks:
@@ -108,9 +110,8 @@ def read_numbers(
     # An infinite number counts as a faulty cell.
     is_infinite = np.isinf(values)
     if is_infinite.any():
-        values = np.where(is_infinite, np.nan, values)
-        is_bad = is_bad | is_infinite
-    return NumberColumn(values, is_bad, note)
+        return NumberColumn(np.where(is_infinite, np.nan, values), is_faulty | is_infinite, note)
+    return NumberColumn(values, is_faulty, note)
 
 
 def apply_percent_option(column: ChunkedArray, numbers: NumberColumn, percent: str | None) -> NumberColumn:
@@ -211,38 +212,44 @@ def _convert_by_patterns(
     delimiter: str,
     get_table_decimals: Callable[[], set[str]],
 ) -> NumberColumn:
-    """Convert a column that may have thousands separators or faulty cells. `decimal` is the user's separator, if any.
+    """Convert a column that may have thousands separators or faulty cells to numbers.
 
-    A cell such as 1,303 is ambiguous. The other cells of the column decide how to read it, or else the other columns,
-    whose separators `get_table_decimals()` returns. If nothing decides, raise `AmbiguousError`. The result marks as
-    `is_faulty` the cells that are neither numbers nor in the mask `is_missing`.
+    A cell such as 1,303 is ambiguous. The user's separator `decimal` decides how to read it. Without that separator,
+    the other cells of the column decide, or else the separators of the whole table, from `get_table_decimals()`.
+
+    **Raises:** `AmbiguousError` if nothing decides.
     """
-    decimal_separators = {decimal} if decimal else find_decimal_marks(column)
+    decimal_marks = {decimal} if decimal else find_decimal_marks(column)
     note = ""
 
     is_ambiguous = cells_matching(column, _AMBIGUOUS_PATTERN)
     if is_ambiguous.any():
         row = int(np.argmax(is_ambiguous))
         cell = column[row].as_py()
-        chosen_decimal = _choose_decimal_mark(cell, column, decimal_separators or get_table_decimals(), delimiter)
-        if chosen_decimal is None:
+        chosen_mark = _choose_decimal_mark(cell, column, decimal_marks or get_table_decimals(), delimiter)
+        if chosen_mark is None:
             raise AmbiguousError(row)
-        decimal_separators = {chosen_decimal}
+        decimal_marks = {chosen_mark}
         if not decimal:
-            note = _explain_choice(cell, chosen_decimal, delimiter)
+            note = _explain_choice(cell, chosen_mark, delimiter)
 
-    # Convert the cells that are valid with each separator in use, after removing the thousands separators.
+    values = _parse_with_decimal_marks(column, decimal_marks or {"."})
+    if not note and "," in decimal_marks:
+        note = "decimal comma"
+    return NumberColumn(values, is_faulty=np.isnan(values) & ~is_missing, note=note)
+
+
+def _parse_with_decimal_marks(column: ChunkedArray, decimal_marks: set[str]) -> np.ndarray:
+    """Parse each cell that is a valid number with one of these decimal separators. The other cells become NaN."""
     values = np.full(len(column), np.nan)
-    for mark in decimal_separators or {"."}:
+    for mark in decimal_marks:
         thousands_mark = "," if mark == "." else "."
-        with_decimal_points = pc.replace_substring(pc.replace_substring(column, thousands_mark, ""), ",", ".")
+        without_thousands = pc.replace_substring(column, thousands_mark, "")
+        with_decimal_points = pc.replace_substring(without_thousands, ",", ".")
         fits_mark = cells_matching(column, _PATTERN_BY_DECIMAL_MARK[mark]) | cells_matching(column, "inf")
         is_valid = cells_matching(with_decimal_points, _NUMBER_PATTERN) & fits_mark
         values[is_valid] = pc.cast(with_decimal_points.filter(pa.array(is_valid)), pa.float64()).to_numpy()
-
-    if not note and "," in decimal_separators:
-        note = "decimal comma"
-    return NumberColumn(values, is_faulty=np.isnan(values) & ~is_missing, note=note)
+    return values
 
 
 def _choose_decimal_mark(cell: str, column: ChunkedArray, decimals: set[str], delimiter: str) -> str | None:

@@ -65,51 +65,47 @@ class _RowFilter:
             self.dropped_lines[reason] = self.grid.lines[rows]
 
     def drop_all_but_data(self) -> None:
-        """Drop everything that is not data from a grid of text, one kind of row after the other.
+        """Drop the empty rows, horizontal rules, comments, repeated headers, totals and footer from a grid of text.
 
-        This clears entries of the mask `is_kept`, and records their lines by reason in `dropped_lines`.
+        Dropping a row clears its entry in the mask `is_kept`, and records its line in `dropped_lines`.
         """
         grid = self.grid
         options = self.options
 
-        # Drop the empty rows that are shorter than the table, and all at its end. An empty row of full width within the
-        # table is data with missing values.
+        # An empty row of full width within the table stays, since it is data with missing values.
         is_empty = _find_empty_rows(grid)
         self.drop(np.flatnonzero(is_empty & (grid.widths < self.layout.width)))
         self.drop_rows_after_last(~is_empty)
 
-        # Only a row that does not begin with a digit can be a rule, a comment, a header or a labeled total.
-        leading_column = _find_leading_column(grid)
-        first_characters = pc.utf8_slice_codeunits(leading_column, 0, 1)
-        begins_with_digit = pc.ascii_is_decimal(first_characters).to_numpy(zero_copy_only=False)
-        suspect_rows = np.flatnonzero(self.is_kept & ~begins_with_digit)
-        leading_cells = _take_rows(leading_column, suspect_rows)
-
-        # Drop horizontal rules, comments, and repetitions of the header.
-        self.drop(
-            [
-                row
-                for row in suspect_rows[cells_matching(leading_cells, HORIZONTAL_RULE_PATTERN)]
-                if _is_horizontal_rule(grid, row)
-            ]
-        )
+        suspect_rows, leading_cells = self._find_rows_without_leading_digit()
+        possible_rules = suspect_rows[cells_matching(leading_cells, HORIZONTAL_RULE_PATTERN)]
+        self.drop([row for row in possible_rules if _is_horizontal_rule(grid, row)])
         if options.comment_marks:
             self.drop_comments(suspect_rows)
         if self.layout.header is not None and self.layout.numeric_columns:
             self.drop_repeated_headers(self.layout.header, suspect_rows, leading_cells)
 
-        # Drop the footer, of the length that the user gave or else as detected, and the rows of totals.
         if options.footer is not None:
-            self.drop(np.flatnonzero(self.is_kept)[::-1][: options.footer], "by --footer")
+            rows_from_bottom = np.flatnonzero(self.is_kept)[::-1]
+            self.drop(rows_from_bottom[: options.footer], "by --footer")
             self.drop(self.find_subtotals(is_empty), _TOTALS_REASON)
         elif self.layout.numeric_columns:
             # In a numeric first column, a label such as `Total` cannot be a category.
-            labeled_totals = (
-                suspect_rows[cells_matching(leading_cells, SUMMARY_LABEL_PATTERN)].tolist()
-                if 0 in self.layout.numeric_columns
-                else []
-            )
+            labeled_totals: list[int] = []
+            if 0 in self.layout.numeric_columns:
+                labeled_totals = suspect_rows[cells_matching(leading_cells, SUMMARY_LABEL_PATTERN)].tolist()
             self.drop_totals_and_footer(labeled_totals, is_empty)
+
+    def _find_rows_without_leading_digit(self) -> tuple[np.ndarray, ChunkedArray]:
+        """Return the indices and the leading cells of the kept rows that do not begin with a digit.
+
+        Only such a row can be a horizontal rule, a comment, a header or a labeled total.
+        """
+        leading_column = _find_leading_column(self.grid)
+        first_characters = pc.utf8_slice_codeunits(leading_column, 0, 1)
+        begins_with_digit = pc.ascii_is_decimal(first_characters).to_numpy(zero_copy_only=False)
+        rows = np.flatnonzero(self.is_kept & ~begins_with_digit)
+        return rows, _take_rows(leading_column, rows)
 
     def drop_rows_after_last(self, mask: np.ndarray) -> None:
         """Drop the rows below the last one in the mask. If the mask is empty, none is dropped."""
@@ -216,24 +212,28 @@ def _take_rows(column: ChunkedArray, rows: np.ndarray) -> ChunkedArray:
 
 
 def _find_padding(grid: CellGrid, rows: np.ndarray) -> np.ndarray:
-    """Return those of the row indices `rows` whose rows pad the end of the data with zeros.
+    """Find the rows of zeros that pad the end of the data, and return their indices, which are a part of `rows`.
 
     Rows with notes may follow the padding. The first numeric column is taken as the time.
     """
     # As a cheap test, the last time that begins with a digit must be zero.
     time_column = grid.layout.numeric_columns[0]
     last_times = _take_rows(grid.columns[time_column], rows[-_MAX_FOOTER_ROWS:])
-    with_digit = np.flatnonzero(cells_matching(last_times, r"^\d"))
-    ends_with_zero = len(with_digit) and re.fullmatch("[0:.,]+", last_times[int(with_digit[-1])].as_py())
-    if not ends_with_zero:
-        return rows[:0]
+    digit_positions = np.flatnonzero(cells_matching(last_times, r"^\d"))
+    no_rows = rows[:0]
+    if not len(digit_positions):
+        return no_rows
+    last_position = int(digit_positions[-1])
+    if not re.fullmatch("[0:.,]+", last_times[last_position].as_py()):
+        return no_rows
 
-    # Leave out the rows of notes below it, and count the zero rows from there upward.
-    note_count = len(last_times) - 1 - with_digit[-1]
-    rows = rows[: len(rows) - note_count][-_MAX_PADDING_ROWS:]
-    columns = [_take_rows(column, rows).to_pylist() for column in grid.columns[:MAX_INSPECTED_COLUMNS]]
-    padding_count = count_zero_rows(list(zip(*columns, strict=True)), time_column)
-    return rows[len(rows) - padding_count :]
+    # Leave out the notes below that time, and count the rows of zeros from there upward.
+    note_count = len(last_times) - 1 - last_position
+    inspected_rows = rows[: len(rows) - note_count][-_MAX_PADDING_ROWS:]
+    columns = [_take_rows(column, inspected_rows).to_pylist() for column in grid.columns[:MAX_INSPECTED_COLUMNS]]
+    cells_by_row = list(zip(*columns, strict=True))
+    padding_count = count_zero_rows(cells_by_row, time_column)
+    return inspected_rows[len(inspected_rows) - padding_count :]
 
 
 def _complete_short_rows(grid: CellGrid, rows: np.ndarray) -> None:
@@ -273,27 +273,25 @@ def _find_data_among_comments(grid: CellGrid, rows: np.ndarray) -> np.ndarray:
 
 
 def _find_totals_and_footer(grid: CellGrid, rows: np.ndarray, is_empty: np.ndarray) -> tuple[list[int], list[int]]:
-    """Walk up the last `rows` of a table until one is plainly data. Return the totals and the footer passed on the way.
+    """Find the totals and the footer among the last `rows` of a table, by walking up to the last row of data.
 
-    The footer reaches from the highest row that looks like a note to the end. Both results are lists of row indices.
-    `is_empty` marks the rows of the grid that have no content.
+    The footer reaches from the highest row that looks like a note to the end. `is_empty` marks the rows of the grid
+    that have no content.
+
+    Return the row indices of the totals, and those of the footer.
     """
     layout = grid.layout
     totals: list[int] = []
     footer: list[int] = []
     for row in reversed(rows[1:].tolist()):
         cells = _get_cells(grid, row)
-
-        # A total has a label such as `Sum` that is not a category of its column, or is a last row with the sums.
         first_filled_column = next((column for column, cell in enumerate(cells) if cell), 0)
-        has_total_label = re.match(
-            SUMMARY_LABEL_PATTERN, cells[first_filled_column], re.IGNORECASE
-        ) and not _is_category(grid, first_filled_column, row)
+        has_total_label = _is_total_label(grid, row, first_filled_column, cells[first_filled_column])
         if has_total_label or (row == rows[-1] and _is_sum_of_rows_above(grid, row)):
             totals.append(row)
             continue
 
-        # A row with values and no text in the numeric columns is data, unless it is a short one that begins with text.
+        # A row with values and no text in the numeric columns is data, unless it is a short row that begins with text.
         numeric_kinds = [classify_cell(cells[column]) for column in layout.numeric_columns]
         has_full_width = grid.widths[row] == layout.width
         begins_with_text = classify_cell(cells[first_filled_column]) == "text"
@@ -303,12 +301,22 @@ def _find_totals_and_footer(grid: CellGrid, rows: np.ndarray, is_empty: np.ndarr
 
         # Text begins a footer if a blank line or another width sets it off, or if it is a lone remark.
         is_set_off = is_empty[row - 1] or not has_full_width
-        has_mostly_values = classify_cell(cells[0]) == "value" and 2 * numeric_kinds.count("value") > len(numeric_kinds)
         if begins_with_text and (is_set_off or _is_lone_remark(cells, first_filled_column, layout)):
             footer = rows[rows >= row].tolist()
-        elif has_full_width and has_mostly_values:
-            break  # a row of data with a faulty cell, such as an overflow
+            continue
+
+        # A full row that has mostly values is data with a faulty cell, such as an overflow.
+        has_mostly_values = classify_cell(cells[0]) == "value" and 2 * numeric_kinds.count("value") > len(numeric_kinds)
+        if has_full_width and has_mostly_values:
+            break
     return totals, footer
+
+
+def _is_total_label(grid: CellGrid, row: int, column: int, cell: str) -> bool:
+    """Return whether the cell at this row and column is a label such as `Sum`, and not a category of its column."""
+    if not re.match(SUMMARY_LABEL_PATTERN, cell, re.IGNORECASE):
+        return False
+    return not _is_category(grid, column, row)
 
 
 def _is_lone_remark(cells: list[str], column: int, layout: TableLayout) -> bool:
@@ -329,25 +337,25 @@ def _is_category(grid: CellGrid, column: int, row: int) -> bool:
 
 
 def _is_sum_of_rows_above(grid: CellGrid, row: int) -> bool:
-    """Return whether a row has no number in its first cell, and in each other numeric column the sum of those above.
+    """Return whether a row holds the sums of the numeric columns above it.
 
-    Empty cells of the row are not tested. The answer is no if there are few rows above it, or if its first cell is
-    empty in a table of more than two columns.
+    The row must follow several other rows, and begin with a label instead of a number. In a table of two columns, the
+    label may be empty. Empty cells in the numeric columns are not tested.
     """
     cells = _get_cells(grid, row)
     lacks_label = not cells[0] and len(cells) > 2
     if row < _MIN_SUMMED_ROWS or classify_cell(cells[0]) == "value" or lacks_label:
         return False
 
-    summed_columns = [grid.columns[column] for column in grid.layout.numeric_columns if column > 0 and cells[column]]
+    text_columns = [grid.columns[column] for column in grid.layout.numeric_columns if column > 0 and cells[column]]
     try:
-        columns = [pc.cast(column[: row + 1], pa.float64()).to_numpy() for column in summed_columns]
+        number_columns = [pc.cast(column[: row + 1], pa.float64()).to_numpy() for column in text_columns]
     except pa.ArrowInvalid:
         return False
 
-    # Where every row begins with a label, a single matching column may be chance.
+    # If every row begins with a label, a single matching column may be chance.
     min_columns = 1 if 0 in grid.layout.numeric_columns else 2
-    return len(columns) >= min_columns and all(map(_ends_with_its_sum, columns))
+    return len(number_columns) >= min_columns and all(map(_ends_with_its_sum, number_columns))
 
 
 def _ends_with_its_sum(values: np.ndarray) -> bool:

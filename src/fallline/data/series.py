@@ -50,53 +50,66 @@ class _TimeScale(NamedTuple):
 
 
 def read_series(table: Table, column: str | None = None, time: str | bool | None = None) -> TimeSeries:
-    """Read the time series in a column, by default the last one with numbers.
+    """Read the time series in a column, by default the last column with numbers.
 
-    `time` names the column that orders the rows, or is False for the order of the file. By default it is the first with
-    dates, or one with a name such as `year` or `time`.
+    `time` names the column that orders the rows, or is False for the order of the file. By default it is the first
+    column with dates, or a column with a name such as `year` or `time`.
 
     **Raises:** `InputError` for an unknown column, a time that stands in two rows, and as `Table.select` does.
     """
     _check_for_decimal_comma(table)
-    value_name = None if column is None else table.resolve_column_name(column, "column")
+    value_name, time_names = _choose_series_columns(table, column, time)
 
+    # Only a later part of a time, such as the month after the year, may be text.
+    date_names = [name for name in time_names if table.column_kind(name) == "dates"]
+    text_names = [name for name in time_names[1:] if table.column_kind(name) == "text"]
+    number_names = [name for name in time_names if name not in (*text_names, *date_names)]
+    columns, row_indices, reading = table.select([value_name, *number_names], date_names, text_names)
+    values = columns[value_name]
+
+    times = _combine_times([columns[name] for name in time_names], time_names) if time_names else None
+    if times is None:
+        return _keep_file_order(value_name, values, row_indices, reading)
     is_time_guessed = time in (None, True)
-    if is_time_guessed:
+    if is_time_guessed and not _can_order_rows(times):
+        note = f"{time_names[0]} does not order the rows (--option time=NAME)"
+        return _keep_file_order(value_name, values, row_indices, reading.with_notes(note))
+
+    time_label = " and ".join(time_names)
+    order = np.argsort(times, kind="stable")
+    sorted_times = times[order]
+    _check_distinct(sorted_times, time_label, table.lines[row_indices[order]], table)
+
+    span_note = _describe_span(sorted_times, time_label, order)
+    next_times, gap_notes = _extrapolate_times(sorted_times)
+    summary = reading.with_notes(span_note, *gap_notes)
+    return TimeSeries(value_name, values[order], time_label, sorted_times, next_times, summary)
+
+
+def _choose_series_columns(table: Table, column: str | None, time: str | bool | None) -> tuple[str, list[str]]:
+    """Return the name of the column of values, and the names of the columns that give the time.
+
+    `column` and `time` are the user's choices, or None for a guess. `time` may also be True for a guess, or False for
+    no column.
+    """
+    value_name = None if column is None else table.resolve_column_name(column, "column")
+    if time in (None, True):
         time_names = _guess_time_columns(table, value_name)
     elif time is False:
         time_names = []
     else:
         time_names = [table.resolve_column_name(str(time), "time")]
     if value_name is None:
-        value_name = _guess_value_column(table, time_names)
+        return _guess_value_column(table, time_names), time_names
+    return value_name, time_names
 
-    # Only a later part of a time, such as the month after the year, may be text.
-    date_names = [time_name for time_name in time_names if table.column_kind(time_name) == "dates"]
-    text_names = [time_name for time_name in time_names[1:] if table.column_kind(time_name) == "text"]
-    number_names = [time_name for time_name in time_names if time_name not in (*text_names, *date_names)]
-    columns, row_indices, reading = table.select([value_name, *number_names], date_names, text_names)
 
-    # A guessed time that cannot order the rows is dropped in favor of the order of the file.
-    times = _combine_times([columns[time_name] for time_name in time_names], time_names) if time_names else None
-    if times is not None and is_time_guessed and not _can_order_rows(times):
-        reading = reading.with_notes(f"{time_names[0]} does not order the rows (--option time=NAME)")
-        times = None
-    if times is None:
-        return _keep_file_order(value_name, columns[value_name], row_indices, reading)
-
-    # Sort the rows by time, and tell the user the span, any reordering and any gaps.
-    time_label = " and ".join(time_names)
-    order = np.argsort(times, kind="stable")
-    times = times[order]
-    _check_distinct(times, time_label, table.lines[row_indices[order]], table)
-
-    span_note = f"{time_label} runs from {' to '.join(format_dates(times[[0, -1]]))}"
+def _describe_span(sorted_times: np.ndarray, time_label: str, order: np.ndarray) -> str:
+    """Write a note on the first and last time, which also says if the permutation `order` has moved any rows."""
+    note = f"{time_label} runs from {' to '.join(format_dates(sorted_times[[0, -1]]))}"
     if np.any(np.diff(order) < 0):
-        span_note += "; the rows were put in this order (--option time=false keeps that of the file)"
-    next_times, gap_notes = _extrapolate_times(times)
-    return TimeSeries(
-        value_name, columns[value_name][order], time_label, times, next_times, reading.with_notes(span_note, *gap_notes)
-    )
+        note += "; the rows were put in this order (--option time=false keeps that of the file)"
+    return note
 
 
 def _keep_file_order(name: str, values: np.ndarray, rows: np.ndarray, reading: ReadSummary) -> TimeSeries:
@@ -159,34 +172,45 @@ def _guess_time_columns(table: Table, value_name: str | None) -> list[str]:
     if len(table.names) == 1:
         return []
     names = [name for name in table.names[:MAX_INSPECTED_COLUMNS] if name != value_name]
+    time_names = _find_date_and_clock(table, names) or _find_date_parts(names)
+    if time_names:
+        return time_names
 
-    # First choice: a date, a time of day, or one of each.
+    # The last choice is a column of numbers that is named like a time, or a first column with years.
+    numeric_names = [name for name in names if table.column_kind(name) == "numbers"]
+    if len(numeric_names) < 2 and value_name is None:  # The only numbers are the values.
+        return []
+    for name in numeric_names:
+        if _TIME_NAME.fullmatch(name):
+            return [name]
+    first_name = table.names[0]
+    begins_with_years = first_name in numeric_names and _look_like_years(table.read_numbers(first_name))
+    return [first_name] if begins_with_years else []
+
+
+def _find_date_and_clock(table: Table, names: list[str]) -> list[str]:
+    """Return the first of these columns that has dates, and the first that has times of day, as far as they exist."""
     date_names = list[str]()
     clock_names = list[str]()
     for name in names:
-        # A column of times of day without dates has `clock` set.
         dates = table.read_dates(name) if table.column_kind(name) == "dates" else None
-        if dates is not None:
-            (clock_names if dates.clock else date_names).append(name)
-    if date_names or clock_names:
-        return date_names[:1] + clock_names[:1]
+        if dates is None:
+            continue
+        if dates.clock:
+            clock_names.append(name)
+        else:
+            date_names.append(name)
+    return date_names[:1] + clock_names[:1]
 
-    # Second choice: the parts of a date in separate columns.
+
+def _find_date_parts(names: list[str]) -> list[str]:
+    """Return the columns named year, month or quarter, and perhaps day. The list is empty without the first two."""
     by_lower_case = {name.lower(): name for name in names}
     part_of_year = by_lower_case.get("month") or by_lower_case.get("quarter")
     if "year" in by_lower_case and part_of_year:
         day = [by_lower_case["day"]] if "day" in by_lower_case else []
         return [by_lower_case["year"], part_of_year, *day]
-
-    # Third choice: numbers with the name of a time, or years in the first column.
-    numeric_names = [name for name in names if table.column_kind(name) == "numbers"]
-    if len(numeric_names) < 2 and value_name is None:  # the only numbers are the values
-        return []
-    time_names = [name for name in numeric_names if _TIME_NAME.fullmatch(name)]
-    if time_names:
-        return time_names[:1]
-    first_name = table.names[0]
-    return [first_name] if first_name in numeric_names and _look_like_years(table.read_numbers(first_name)) else []
+    return []
 
 
 def _look_like_years(numbers: np.ndarray) -> bool:
@@ -251,9 +275,9 @@ def _can_order_rows(times: np.ndarray) -> bool:
 def _extrapolate_times(times: np.ndarray) -> tuple[Callable[[int], np.ndarray], list[str]]:
     """Return a function that continues sorted times at their median step, and notes on uneven steps or gaps.
 
-    The function takes a count, and returns so many times after the last one.
+    The function takes a count, and returns that many times after the last time.
     """
-    # The ticks count the times in their natural unit, such as months. Taking the lower median keeps a step that occurs.
+    # The ticks count the times in their natural unit, such as months. The lower median is a step that really occurs.
     scale = _choose_time_scale(times)
     steps = np.diff(scale.ticks)
     median_step = np.sort(steps)[(len(steps) - 1) // 2] if len(steps) else 1
@@ -261,24 +285,28 @@ def _extrapolate_times(times: np.ndarray) -> tuple[Callable[[int], np.ndarray], 
     def following(count: int) -> np.ndarray:
         return scale.to_times(scale.ticks[-1] + median_step * np.arange(1, count + 1))
 
-    # In evenly spaced times each step is about a whole multiple of the median one. A multiple above 1 is a gap.
+    # In evenly spaced times, each step is about a whole multiple of the median step. A multiple above 1 is a gap.
     step_multiples = steps / median_step
-    is_uneven = (np.abs(step_multiples - np.round(step_multiples)) > _STEP_TOLERANCE) | (
-        step_multiples < 1 - _STEP_TOLERANCE
-    )
-    if is_uneven.any():
+    is_fractional = np.abs(step_multiples - np.round(step_multiples)) > _STEP_TOLERANCE
+    is_too_short = step_multiples < 1 - _STEP_TOLERANCE
+    if np.any(is_fractional | is_too_short):
         return following, ["the times are not evenly spaced; the rows are taken as if they were"]
 
     gaps = np.flatnonzero(step_multiples > 1.5)
     if not len(gaps):
         return following, []
     absent_count = int(np.sum(np.round(step_multiples) - 1))
-    absent = format_count(absent_count, _name_step(median_step, scale.unit))
+    return following, [_describe_gaps(times[gaps], absent_count, _name_step(median_step, scale.unit))]
+
+
+def _describe_gaps(times_before_gaps: np.ndarray, absent_count: int, step_name: str) -> str:
+    """Write a note that says how many steps, such as months, are absent from a series, and after which times."""
+    absent = format_count(absent_count, step_name)
     verb = "is" if absent_count == 1 else "are"
-    before_gaps = format_name_list(format_dates(times[gaps[:_MAX_LISTED_GAPS]]))
-    if len(gaps) > _MAX_LISTED_GAPS:
-        before_gaps += ", …"
-    return following, [f"{absent} {verb} absent, after {before_gaps}; the rows are taken as consecutive"]
+    listed_times = format_name_list(format_dates(times_before_gaps[:_MAX_LISTED_GAPS]))
+    if len(times_before_gaps) > _MAX_LISTED_GAPS:
+        listed_times += ", …"
+    return f"{absent} {verb} absent, after {listed_times}; the rows are taken as consecutive"
 
 
 def _name_step(length: float, unit: str) -> str:

@@ -47,24 +47,25 @@ def assign_century(dates: np.ndarray, first_year: int | None) -> np.ndarray:
 def _guess_first_year(years: np.ndarray) -> int:
     """Guess the earliest year of a column of which only the last two digits of each year are known.
 
-    On the circle of the years 00 to 99, the data begin after the longest gap. A gap at least half as long is preferred
-    if starting there leaves the rows in ascending or descending order.
+    Think of the years 00 to 99 as a circle. The data usually begin after the longest gap: 98, 99, 01 begin at 98. A gap
+    at least half as long is preferred if beginning there puts the rows in ascending or descending order.
     """
-    # For each two-digit year that occurs, find its distance from the previous one on the circle.
+    # For each two-digit year that occurs, find its distance from the previous year on the circle.
     short_years = np.unique(years % 100)
     gaps = np.diff(short_years, prepend=short_years[-1] - 100)
     gap_before = dict(zip(short_years.tolist(), gaps.tolist(), strict=True))
 
-    # The first row is a candidate if the rows ascend from it, and so is the last if they descend to it.
+    # The first row is a candidate if the rows ascend from it. The last row is a candidate if the rows descend to it.
     ordered_starts = []
     for sequence in (years, years[::-1]):
-        start = int(sequence[0] % 100)
-        is_ascending = np.all(np.diff((sequence - start) % 100) >= 0)
-        if is_ascending and 2 * gap_before[start] >= gaps.max():
-            ordered_starts.append(start)
-    start = max(ordered_starts or gap_before, key=lambda year: gap_before[year])
+        candidate = int(sequence[0] % 100)
+        is_ascending = np.all(np.diff((sequence - candidate) % 100) >= 0)
+        if is_ascending and 2 * gap_before[candidate] >= gaps.max():
+            ordered_starts.append(candidate)
+    candidates = ordered_starts or list(gap_before)
+    start = max(candidates, key=lambda year: gap_before[year])
 
-    # Take the latest century in which the data end by `_LAST_YEAR`. They span the circle less the gap.
+    # Take the latest century in which the data end by `_LAST_YEAR`.
     end = start + 100 - gap_before[start]
     century = (_LAST_YEAR - end) // 100 * 100
     return century + start
@@ -101,16 +102,17 @@ def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarra
 
 
 def _infer_days(microseconds: np.ndarray) -> np.ndarray | None:
-    """Number the day of each time of day, given that a jump of more than 12 hours crosses midnight.
+    """Assign a day number to each time of day, given that a jump of more than 12 hours crosses midnight.
 
-    The first time has the day 0. Return None if there is no such jump, or if the times look shuffled even after the
-    correction.
+    The first time has the day 0. Return None if there is no such jump, or if the times look shuffled even with their
+    day numbers.
     """
     day_length = _MICROSECONDS_PER_DAY
     steps = np.diff(microseconds)
-    crossings = np.where(
-        2 * np.abs(steps) > day_length, -np.sign(steps), 0
-    )  # +1 into the next day, -1 into the previous
+
+    # A crossing is +1 for a step into the next day, −1 for a step into the previous day, and otherwise 0.
+    is_jump = 2 * np.abs(steps) > day_length
+    crossings = np.where(is_jump, -np.sign(steps), 0)
     if not crossings.any():
         return None
     day_numbers = np.append(0, np.cumsum(crossings))
@@ -118,11 +120,10 @@ def _infer_days(microseconds: np.ndarray) -> np.ndarray | None:
     step_lengths = np.abs(corrected_steps)
 
     # A step across midnight is plausible up to six hours, or if it is not much longer than the other steps.
-    max_crossing_length = max(day_length / 4, 1.5 * step_lengths[crossings == 0].max(initial=0))
-    has_plausible_crossings = np.all(step_lengths[crossings != 0] <= max_crossing_length)
+    max_crossing_length = max(day_length / 4, 1.5 * step_lengths[~is_jump].max(initial=0))
+    has_plausible_crossings = np.all(step_lengths[is_jump] <= max_crossing_length)
 
-    # The corrected times are ordered if nearly all their steps go in one direction. If they span at most 12 hours, they
-    # may be in any order.
+    # The corrected times must go mostly in one direction, unless they span at most 12 hours.
     is_ordered = abs(corrected_steps.sum()) >= _MIN_NET_PROGRESS * step_lengths.sum()
     is_within_one_night = 2 * np.ptp(microseconds + day_length * day_numbers) <= day_length
     if (is_ordered and has_plausible_crossings) or is_within_one_night:

@@ -193,10 +193,9 @@ class Table:
         return ["x", "y", *names[2 + skipped :]][: len(names) - skipped]
 
     def rename_columns(self, names: Sequence[str]) -> None:
-        """Give the columns these names.
+        """Give the columns these names, and number the repetitions of a name.
 
-        Columns that share a name are told apart as `name#1`, `name#2`, … The attribute `names` lists the first of them
-        as plain `name`, `aliases` has its `name#1`, and `duplicate_names` has all names that occur more than once.
+        The names `a, b, a` become `a, b, a#2`. The first `a` also gets the alias `a#1`.
         """
         self.duplicate_names = {name for name, count in Counter(names).items() if count > 1}
         occurrences = Counter[str]()
@@ -206,8 +205,9 @@ class Table:
             self.names.append(name if occurrences[name] == 1 else f"{name}#{occurrences[name]}")
 
         self.aliases = [f"{name}#1" for name in self.names if name in self.duplicate_names]
-        self._position_by_name = {name: position for position, name in enumerate(self.names)}
-        self._position_by_name |= {alias: self._position_by_name[alias.removesuffix("#1")] for alias in self.aliases}
+        position_by_name = {name: position for position, name in enumerate(self.names)}
+        position_by_alias = {alias: position_by_name[alias.removesuffix("#1")] for alias in self.aliases}
+        self._position_by_name = position_by_name | position_by_alias
 
     def duplicate_column_names(self, name: str) -> list[str]:
         """Return a distinct name for each of the columns that have this name in the file."""
@@ -294,17 +294,24 @@ class Table:
         return "text" if self.read_dates(name) is None else "dates"
 
     def _is_evidently_not_numeric(self, position: int) -> bool:
-        """Return whether a sample of a long column of text is mostly not numbers, with either decimal separator."""
+        """Return whether a sample of a long column of text has mostly cells that are not numbers.
+
+        This is a cheap test before a full conversion. The result is False for a short, numeric or converted column.
+        """
         column = self._columns[position]
-        if not is_text_column(column) or position in self._numbers or len(column) <= _LONG_COLUMN_ROWS:
+        is_converted = position in self._numbers
+        if not is_text_column(column) or is_converted or len(column) <= _LONG_COLUMN_ROWS:
             return False
+
         rows = range(0, len(column), len(column) // _SAMPLED_ROWS)
         sample = pa.chunked_array([pa.array([column[row].as_py() for row in rows])])
-        attempts = (
-            read_numbers(sample, decimal, self.options.missing_marks, delimiter="", get_table_decimals=set)
-            for decimal in ".,"
-        )
-        return all(numbers.is_faulty.mean() > 0.5 for numbers in attempts)
+
+        def is_mostly_faulty(decimal_mark: str) -> bool:
+            missing_marks = self.options.missing_marks
+            numbers = read_numbers(sample, decimal_mark, missing_marks, delimiter="", get_table_decimals=set)
+            return bool(numbers.is_faulty.mean() > 0.5)
+
+        return is_mostly_faulty(".") and is_mostly_faulty(",")
 
     def can_label_rows(self, name: str) -> bool:
         """Return whether a column can label rows: it holds dates, or text with hardly any numbers."""
@@ -438,14 +445,15 @@ class Table:
         keeps_missing: bool = False,
         series_labels: np.ndarray | None = None,
     ) -> ColumnSelection:
-        """Convert the named columns to numbers, dates and texts, and keep the rows in which none of them is missing.
+        """Convert the named columns to numbers, dates and texts, and keep the rows in which no value is missing.
 
-        With `keeps_missing`, rows with missing values stay, and missing numbers are NaN. `series_labels` has a label
-        for each row; times of day run on past midnight only among rows with the same label.
+        **Arguments:**
+        - `keeps_missing`: whether rows with missing values stay. Missing numbers are then NaN.
+        - `series_labels`: a label for each row. Times of day run on past midnight only among rows with the same label.
 
         **Raises:** `InputError` for a faulty row, unless the options say to skip it, and if no row is left.
         """
-        # A name that several columns share is accepted only if these are equal.
+        # A name that several columns share is accepted only if these columns are equal.
         positions = {name: self.column_position(name) for name in (*numbers, *dates, *texts)}
         for name in sorted(self.duplicate_names.intersection(positions)):
             self._check_copies_agree(name)
@@ -453,38 +461,42 @@ class Table:
         selection = _RowSelection(self.lines, self._left_out)
         selection.drop(self._find_ragged_rows(max(positions.values())), "with another number of cells")
 
-        # Convert each column, and drop the rows in which it is faulty or missing. Equal notes are collected, so that
-        # each is shown once with all its columns.
         columns: dict[str, np.ndarray] = {}
         names_by_note: dict[str, list[str]] = {}
         for name in positions:
-            column = self._convert_column(name, as_text=name in texts, as_dates=name in dates)
-
             # Times of day can pass midnight only if no selected column gives the date.
+            column = self._convert_column(name, as_text=name in texts, as_dates=name in dates)
             if name in dates and all(map(self._has_only_times, dates)):
                 column = self._continue_past_midnight(column, series_labels, is_only_time_column=len(dates) == 1)
             columns[name] = column.values
 
+            # Drop the rows in which this column is faulty or missing.
             self._check_cells(name, column.is_faulty & selection.is_kept, as_dates=name in dates)
             selection.drop(column.is_faulty, f"with text in place of {name}")
             if not keeps_missing:
                 selection.drop(column.is_missing, f"without a value of {name}")
 
+            # Each distinct note is shown once, with the names of all its columns.
             note = "durations are read as seconds" if self.is_duration(name) else column.note
             names_by_note.setdefault(note, []).append(name)
+        return self._take_kept_rows(columns, selection, names_by_note)
 
+    def _take_kept_rows(
+        self, columns: dict[str, np.ndarray], selection: _RowSelection, names_by_note: dict[str, list[str]]
+    ) -> ColumnSelection:
+        """Reduce converted columns to the rows that `selection` has kept, and add a summary with the columns' notes.
+
+        **Raises:** `InputError` if no row is left.
+        """
+        names = list(columns)
         if not selection.is_kept.any():
-            raise InputError(
-                self.argument,
-                got=f"{self.file} without a complete row",
-                expected=f"values of {format_name_list(list(columns))}",
-            )
+            expected = f"values of {format_name_list(names)}"
+            raise InputError(self.argument, got=f"{self.file} without a complete row", expected=expected)
+
         rows = np.flatnonzero(selection.is_kept)
-        if not selection.is_kept.all():
-            columns = {name: values[rows] for name, values in columns.items()}
-        return ColumnSelection(
-            columns, rows, self._summarize(list(columns), len(rows), selection.dropped_lines, names_by_note)
-        )
+        kept_columns = columns if selection.is_kept.all() else {name: values[rows] for name, values in columns.items()}
+        summary = self._summarize(names, len(rows), selection.dropped_lines, names_by_note)
+        return ColumnSelection(kept_columns, rows, summary)
 
     def _check_copies_agree(self, name: str) -> None:
         """Refuse a name that several columns share, unless they all have the same cells."""

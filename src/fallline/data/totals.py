@@ -84,8 +84,9 @@ def _confirm_totals(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Decide which rows with a label such as `Total` in a text column are totals, since the label may be a category.
 
-    `has_label` masks these rows and `is_kept` all rows of the table. Return two masks with an entry for each labeled
-    row: whether it is confirmed, and whether its label speaks of a mean.
+    `has_label` masks the labeled rows, and `is_kept` masks all rows of the table.
+
+    Return two masks with an entry for each labeled row: whether the row is a total, and whether its label names a mean.
     """
     rows = np.flatnonzero(has_label)
     labels = grid.columns[column].filter(pa.array(has_label))
@@ -97,19 +98,25 @@ def _confirm_totals(
     if is_confirmed.all():
         return is_confirmed, is_mean
 
-    # If most labeled rows do add up, so presumably do the others that are simply called "Total".
+    # If most labeled rows hold the sums of other rows, every row that is simply called "Total" is trusted too.
     is_bare_total = cells_matching(labels, rf"^(?:{_TOTAL}):?$")
     adds_up = _check_sums(grid, is_kept & ~has_label, rows, is_mean, options)
     if 2 * adds_up.sum() > len(rows):
         return is_confirmed | adds_up | is_bare_total, is_mean
 
-    # Otherwise judge these by their pattern. Unlike the rows of a class called "total", real totals are not adjacent
-    # (apart from a last one) and make up at most a third of the rows.
-    last_row = np.flatnonzero(is_kept)[-1]
-    inner_rows = rows[is_bare_total & (rows < last_row)]
-    if np.all(np.diff(inner_rows) > 1) and 3 * len(inner_rows) <= is_kept.sum():
-        is_confirmed |= is_bare_total
+    if _are_spaced_like_totals(rows[is_bare_total], is_kept):
+        return is_confirmed | is_bare_total, is_mean
     return is_confirmed, is_mean
+
+
+def _are_spaced_like_totals(rows: np.ndarray, is_kept: np.ndarray) -> bool:
+    """Return whether these rows are never adjacent, and make up at most a third of the rows in the mask `is_kept`.
+
+    The last row of the table is ignored, since a grand total may follow a subtotal there.
+    """
+    last_row = np.flatnonzero(is_kept)[-1]
+    inner_rows = rows[rows < last_row]
+    return bool(np.all(np.diff(inner_rows) > 1) and 3 * len(inner_rows) <= is_kept.sum())
 
 
 def _match_adjacent_groups(labels: ChunkedArray, rows: np.ndarray, is_mean: np.ndarray) -> np.ndarray:

@@ -54,23 +54,22 @@ def proof_time_limit(prove: bool | float, task: Task) -> float | None:
 def prove_global_minimum(fit: Fit, task: Task, seconds: float, progress: bool | str) -> Fit:
     """Continue a local fit by branch and bound between the task's bounds, for at most `seconds`.
 
-    Return a new `Fit` at the lowest minimum that was found, with the proof in its solution, and with a warning if the
-    proof is incomplete. Call it with float64 enabled.
+    Return a new `Fit` at the lowest minimum that was found, with the proof in its solution. The fit has a warning if
+    the proof is incomplete. The caller must enable float64.
     """
     start_time = time.perf_counter()
     residuals = fit.curves[0].residuals
     build_problem = functools.partial(_traced_problem, task, residuals, fit.values)
     solver = DefaultSolver(build_problem(), task.steps)
 
-    # A gap that is tiny beside the data's sum of squares counts as closed. `magnitude` is the norm of the data.
-    options = GlobalOptions(seconds, absolute_gap=_EXACT_FIT_FRACTION * residuals.magnitude**2, progress=progress)
+    # The optimality gap counts as closed when it is a tiny fraction of the data's sum of squares.
+    data_squares = residuals.magnitude**2
+    options = GlobalOptions(seconds, absolute_gap=_EXACT_FIT_FRACTION * data_squares, progress=progress)
     with suppress_divergence_warnings():
-        solved, minima, proof = solve_globally(
-            solver.problem, options, start_time, known_point=solver.solve(fit.values)
-        )
+        local_minimum = solver.solve(fit.values)
+        solved, minima, proof = solve_globally(solver.problem, options, start_time, known_point=local_minimum)
 
-    # The summary of the search for starts no longer applies if the proof has led to a lower minimum.
-    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different.
+    # The summary of the search for initial values no longer applies if the proof has led to a lower minimum.
     is_same_minimum = solved.run.value >= fit.value * (1 - MIN_RELATIVE_DECREASE)
     search = fit.search if is_same_minimum else Search()
     result = Fit(solver, solved, search, curves=fit.curves, reader=task.reader, build_problem=build_problem, task=task)

@@ -131,30 +131,41 @@ def compute_periodogram(values: np.ndarray, x: np.ndarray | None, oversampling: 
     """Compute the periodogram of each row of `values` along the input `x`, up to the mean Nyquist frequency.
 
     `x` is sorted, or None for equally spaced points. Zero padding makes the grid of frequencies at least `oversampling`
-    times finer. Return the squared magnitudes of the Fourier transform, and the step of that grid: entry k belongs to
-    the angular frequency k · step.
+    times finer.
+
+    Return the squared magnitudes of the Fourier transform, and the step of the frequencies. Entry k belongs to the
+    angular frequency k · step.
     """
     count = values.shape[-1]
     extent = count - 1.0 if x is None else (float(x[-1] - x[0]) or 1.0)
 
-    # The FFT needs equally spaced points. If the spacing varies by more than 5%, move each point to the nearest one of
-    # a grid that is eight times finer, which shifts no phase by more than 0.2.
-    refinement = 1
+    # The FFT needs equally spaced points. If the spacing varies by more than 5%, the points are moved to a grid that is
+    # eight times finer, which shifts no phase by more than 0.2.
     if x is not None and np.ptp(np.diff(x)) > 0.05 * extent / count:
         refinement = 8
-        grid_indices = np.round((x - x[0]) / extent * (count - 1) * refinement).astype(int)
-
-        # Values that fall in the same cell are added up.
-        first_in_cell = np.flatnonzero(np.diff(grid_indices, prepend=-1))
-        gridded = np.zeros((*values.shape[:-1], count * refinement))
-        gridded[..., grid_indices[first_in_cell]] = np.add.reduceat(values, first_in_cell, axis=-1)
-        values = gridded
+        equally_spaced = _bin_on_grid(values, (x - x[0]) / extent, refinement)
+    else:
+        refinement = 1
+        equally_spaced = values
 
     # Pad to a power of 2, and drop the higher frequencies that only the finer grid has added.
     padded_length = 2 ** int(np.ceil(np.log2(count * oversampling)))
-    transform = np.fft.rfft(values, padded_length * refinement)[..., : padded_length // 2 + 1]
+    transform = np.fft.rfft(equally_spaced, padded_length * refinement)[..., : padded_length // 2 + 1]
     frequency_step = 2 * np.pi * (count - 1) / (padded_length * extent)
     return transform.real**2 + transform.imag**2, frequency_step
+
+
+def _bin_on_grid(values: np.ndarray, positions: np.ndarray, refinement: int) -> np.ndarray:
+    """Add each value to the nearest cell of an equally spaced grid that has `refinement` cells for each point.
+
+    The points lie along the last axis of `values`. Their `positions` ascend from 0 to 1.
+    """
+    count = values.shape[-1]
+    cell_indices = np.round(positions * (count - 1) * refinement).astype(int)
+    first_in_cell = np.flatnonzero(np.diff(cell_indices, prepend=-1))
+    binned = np.zeros((*values.shape[:-1], count * refinement))
+    binned[..., cell_indices[first_in_cell]] = np.add.reduceat(values, first_in_cell, axis=-1)
+    return binned
 
 
 def _fail_durbin_watson(values: np.ndarray, counts: np.ndarray) -> np.ndarray:
@@ -234,42 +245,68 @@ class _PatternTests:
     def __init__(self, series: ResidualSeries, min_variance: float, is_rough_fit: np.ndarray):
         """Test each row of residuals for correlation, a run of one sign (a bump), an oscillation, and a single spike.
 
-        Each test has a lower threshold, beyond which a fit `is_suspect` and worth a new search, and all but the last
-        have a higher one, beyond which it `is_poor`. All results are arrays with an entry for each row. `min_variance`
-        is a lower bound on the noise. `is_rough_fit` marks the fits that leave so much of the data unexplained that
-        even a short row of smooth residuals is a fault.
+        Weak evidence of a pattern sets `is_suspect`, which starts a new search. Strong evidence also sets `is_poor`,
+        which gives a warning. Each result has an entry for each row.
+
+        **Arguments:**
+        - `min_variance`: a lower bound on the variance of the noise.
+        - `is_rough_fit`: marks the fits that leave much of the data unexplained.
         """
         self.series = series
         counts = np.maximum(series.lengths, 2)
         values = _standardize(series, min_variance)
 
-        # Correlation. The residuals are standardized by the variance of differences, σ² (1 − ρ), so the mean product of
-        # neighbors estimates ρ / (1 − ρ) (von Neumann's ratio). Short rows are judged by the Durbin–Watson test too.
-        neighbor_products = np.maximum(np.einsum("ij,ij->i", values[:, 1:], values[:, :-1]) / counts, 0)
-        self.correlation = neighbor_products / (1 + neighbor_products)
-        is_smooth = is_rough_fit & _fail_durbin_watson(values, counts)
-        suspect_correlation = np.clip(_SUSPECT_CORRELATION / np.sqrt(counts), _MIN_CORRELATION, 0.5)
-        poor_correlation = np.clip(_POOR_CORRELATION / np.sqrt(counts), _MIN_CORRELATION, 0.8)
-        self.is_correlated = is_smooth | (self.correlation > poor_correlation)
-
-        # Bump. The largest of n normal variables is near √(2 log n). The score is discounted for few points, which give
-        # only a rough estimate of the noise.
-        bump, self.bump_index = _find_largest_bump(values)
-        bump_excess = bump / (1 + 8 / counts) - np.sqrt(2 * np.log(counts))
-        self.has_bump = bump_excess > _POOR_BUMP
-
-        # Oscillation. For white noise, the periodogram over the sum of squares has exponentially distributed entries,
-        # and the largest of n is near log n.
-        power, self.frequency_step = compute_periodogram(values, self._get_common_x(), oversampling=2)
-        self.wave_index = np.argmax(power, axis=1)
-        wave_excess = power.max(axis=1) / np.maximum(np.einsum("ij,ij->i", values, values), counts) - np.log(counts)
-        self.has_wave = wave_excess > _POOR_WAVE
-
+        may_be_correlated = self._test_correlation(values, counts, is_rough_fit)
+        may_have_bump = self._test_bump(values, counts)
+        may_have_wave = self._test_oscillation(values, counts)
         has_spike = np.abs(values).max(axis=1) > _SUSPECT_SPIKE
-        may_be_correlated = is_smooth | (self.correlation > suspect_correlation)
-        may_have_pattern = may_be_correlated | (bump_excess > _SUSPECT_BUMP) | (wave_excess > _SUSPECT_WAVE) | has_spike
+
+        may_have_pattern = may_be_correlated | may_have_bump | may_have_wave | has_spike
         self.is_suspect = may_have_pattern & (counts >= _MIN_POINTS)
         self.is_poor = self.is_suspect & (self.is_correlated | self.has_bump | self.has_wave)
+
+    def _test_correlation(self, values: np.ndarray, counts: np.ndarray, is_rough_fit: np.ndarray) -> np.ndarray:
+        """Test each row of standardized residuals for a correlation ρ of neighbors, by von Neumann's ratio.
+
+        Set `is_correlated` where the evidence is strong, and return where there is at least weak evidence.
+        """
+        # The residuals were standardized by the variance σ² (1 − ρ), so the mean product estimates ρ / (1 − ρ).
+        mean_products = np.maximum(np.einsum("ij,ij->i", values[:, 1:], values[:, :-1]) / counts, 0)
+        self.correlation = mean_products / (1 + mean_products)
+
+        # Short rows of a rough fit are judged by the Durbin–Watson test too.
+        is_smooth = is_rough_fit & _fail_durbin_watson(values, counts)
+        weak_threshold = np.clip(_SUSPECT_CORRELATION / np.sqrt(counts), _MIN_CORRELATION, 0.5)
+        strong_threshold = np.clip(_POOR_CORRELATION / np.sqrt(counts), _MIN_CORRELATION, 0.8)
+        self.is_correlated = is_smooth | (self.correlation > strong_threshold)
+        return is_smooth | (self.correlation > weak_threshold)
+
+    def _test_bump(self, values: np.ndarray, counts: np.ndarray) -> np.ndarray:
+        """Test each row of standardized residuals for a bump, which is a run of residuals of one sign.
+
+        Set `has_bump` where the evidence is strong, and return where there is at least weak evidence.
+        """
+        score, self.bump_index = _find_largest_bump(values)
+
+        # The largest of n normal variables is near √(2 log n). The score is discounted for few points, which give only
+        # a rough estimate of the noise.
+        excess = score / (1 + 8 / counts) - np.sqrt(2 * np.log(counts))
+        self.has_bump = excess > _POOR_BUMP
+        return excess > _SUSPECT_BUMP
+
+    def _test_oscillation(self, values: np.ndarray, counts: np.ndarray) -> np.ndarray:
+        """Test each row of standardized residuals for an oscillation, by the largest peak of its periodogram.
+
+        Set `has_wave` where the evidence is strong, and return where there is at least weak evidence.
+        """
+        power, self.frequency_step = compute_periodogram(values, self._get_common_x(), oversampling=2)
+        self.wave_index = np.argmax(power, axis=1)
+
+        # For white noise, power / Σ values² is exponentially distributed, and the largest of n entries is near log n.
+        sums_of_squares = np.einsum("ij,ij->i", values, values)
+        excess = power.max(axis=1) / np.maximum(sums_of_squares, counts) - np.log(counts)
+        self.has_wave = excess > _POOR_WAVE
+        return excess > _SUSPECT_WAVE
 
     def _get_common_x(self) -> np.ndarray | None:
         """Return the input if all rows have the same one."""
@@ -297,17 +334,22 @@ class _PatternTests:
 
 
 def _is_within_data_rounding(data: np.ndarray, mean_square: float) -> bool:
-    """Return whether residuals are no larger than the rounding of the data, which without noise leaves a sawtooth."""
+    """Return whether the rounding of the data explains residuals that have this mean square.
+
+    Data that were rounded to multiples of a step q have rounding errors of the variance q² / 12.
+    """
     levels = np.unique(data)
     if np.iscomplexobj(data) or len(levels) < _MIN_ROUNDING_LEVELS:
         return False
 
-    # Without repeated values the smallest gap says little about the resolution, and only a decimal one is tried.
+    # If values repeat, the step is the smallest gap between them. Otherwise it is the power of ten below that gap.
     gaps = np.diff(levels)
     has_repeats = len(levels) < len(data)
     step = gaps.min() if has_repeats else 10 ** np.floor(np.log10(gaps.min()) + 1e-3)
-    is_on_grid = np.all(np.abs(gaps / step - np.round(gaps / step)) < 1e-2)
-    return bool(is_on_grid and mean_square < 1.5 * step**2 / 12)  # step²/12 is the variance of rounding
+
+    multiples = gaps / step
+    is_on_grid = np.all(np.abs(multiples - np.round(multiples)) < 1e-2)
+    return bool(is_on_grid and mean_square < 1.5 * step**2 / 12)
 
 
 @dataclasses.dataclass
@@ -332,32 +374,48 @@ class ResidualChecks:
         """
         self._degrees_of_freedom = np.maximum(self.point_counts - self.num_parameters, 1)
 
-        # Compare with the best constant. Residuals that are mere rounding errors are no evidence of anything.
+        # Residuals that are mere rounding errors are no evidence against a fit.
         is_inexact = self._exceed_rounding_errors()
         self._is_worse_than_constant = is_inexact & (self.model_squares > self.constant_squares * (1 + 1e-6))
-        is_suspect = self._gain_little_over_constant()
+        gains_little = self._gain_little_over_constant()
+        has_unlikely_chi2 = self._test_chi2()
+        may_have_pattern = self._test_patterns(is_inexact)
 
-        # With absolute errors, χ² must be plausible for its degrees of freedom. `chdtrc` is its upper tail probability.
-        self._exceeds_errors = np.zeros(len(self._degrees_of_freedom), bool)
-        if self.chi2 is not None:
-            probability = special.chdtrc(self._degrees_of_freedom, self.chi2)
-            is_large = self.chi2 > _MAX_REDUCED_CHI2 * self._degrees_of_freedom
-            self._exceeds_errors = is_large & (probability < _POOR_CHI2_PROBABILITY)
-            is_suspect |= probability < _SUSPECT_CHI2_PROBABILITY
+        self.is_poor = self._is_worse_than_constant | self._exceeds_errors | self._has_pattern
+        is_doubtful = gains_little | has_unlikely_chi2 | may_have_pattern
+        self.is_suspect = self.is_poor | (is_doubtful & is_inexact)
 
-        # Look for patterns in the residuals, sorted along each input in turn.
+    def _test_chi2(self) -> np.ndarray:
+        """Test whether χ² is too large for its degrees of freedom. Fits without absolute errors always pass.
+
+        Set `_exceeds_errors` where the evidence is strong, and return where there is at least weak evidence.
+        """
+        if self.chi2 is None:
+            self._exceeds_errors = np.zeros(len(self._degrees_of_freedom), bool)
+            return np.zeros_like(self._exceeds_errors)
+
+        tail_probability = special.chdtrc(self._degrees_of_freedom, self.chi2)
+        is_large = self.chi2 > _MAX_REDUCED_CHI2 * self._degrees_of_freedom
+        self._exceeds_errors = is_large & (tail_probability < _POOR_CHI2_PROBABILITY)
+        return tail_probability < _SUSPECT_CHI2_PROBABILITY
+
+    def _test_patterns(self, is_inexact: np.ndarray) -> np.ndarray:
+        """Look for patterns in the residuals of each fit, sorted along each input in turn.
+
+        Set `_has_pattern` where the evidence is strong, and return where there is at least weak evidence. `is_inexact`
+        marks the fits whose residuals exceed floating-point errors.
+        """
         is_rough_fit = self.model_squares > _MAX_UNEXPLAINED_FRACTION * self.constant_squares
         testable = [series for series in self.series if series.values.shape[1] > 2]
         self._patterns = [_PatternTests(series, self.min_variance, is_rough_fit) for series in testable]
-        is_suspect |= np.any([pattern.is_suspect for pattern in self._patterns], axis=0)
         self._has_pattern = is_inexact & np.any([pattern.is_poor for pattern in self._patterns], axis=0)
-        if self.data is not None:  # rounded data leave a pattern that is no fault of the model
+
+        # Rounded data leave a pattern that is no fault of the model.
+        if self.data is not None:
             for row in np.flatnonzero(self._has_pattern):
                 mean_square = self.model_squares[row] / self.point_counts[row]
                 self._has_pattern[row] = not _is_within_data_rounding(self.data[row], mean_square)
-
-        self.is_poor = self._is_worse_than_constant | self._exceeds_errors | self._has_pattern
-        self.is_suspect = self.is_poor | (is_suspect & is_inexact)
+        return np.asarray(np.any([pattern.is_suspect for pattern in self._patterns], axis=0))
 
     def _exceed_rounding_errors(self) -> np.ndarray:
         """Mark the fits whose residuals are more than rounding errors."""
@@ -401,60 +459,74 @@ def judge_fit_residuals(
 ) -> Judgment:
     """Judge by its residuals whether one fit is worth a search for a better minimum, and whether it needs warnings.
 
-    `num_parameters` is the number of free parameters. The fit is given by the model's `predicted` values or by the
-    solver's weighted `residuals`. A fit of counts needs the former, and one with errors in x needs both. A fit that is
-    not finite is suspect, without a warning.
+    A fit that is not finite is suspect, without a warning.
+
+    **Arguments:**
+    - `num_parameters`: the number of free parameters.
+    - `predicted`: the model's values. They may be None if `residuals` are given, except for counts and errors in x.
+    - `residuals`: the solver's weighted residuals. A fit with errors in x needs them.
     """
     is_counts = problem.loss == "poisson"
     with np.errstate(all="ignore"):
-        # All three are divided by the errors: the data, the constant 1, and the model minus the data.
+        # The data, the constant 1 and the misfit (model minus data) are all divided by the errors.
         data, ones, misfit = _weighted_data_and_residuals(problem, predicted, residuals)
         if not np.isfinite(misfit).all():
-            return Judgment(True, ())
-        chi2 = np.sum(np.abs(misfit if residuals is None else residuals) ** 2)
+            return Judgment(is_suspect=True, warnings=())
+        chi2 = _sum_squares(misfit if residuals is None else residuals)
 
-        # The best constant is the weighted mean. Under a robust loss it is the median, and outliers are shrunk so that
-        # they count as they do in the fit.
-        constant_misfit = data - ones * np.vdot(ones, data) / np.vdot(ones, ones)
-        if problem.is_robust:
-            constant_misfit = _apply_robust_loss(problem, data - ones * np.median(np.real(data / ones)))
-            misfit = _apply_robust_loss(problem, misfit)
+        # Under a robust loss, outliers are shrunk so that they count as they do in the fit.
+        constant_misfit = _subtract_best_constant(problem, data, ones)
+        tested_misfit = _apply_robust_loss(problem, misfit) if problem.is_robust else misfit
 
-        # Compute the sums of squares of the model, of the best constant, and of the model 0. Counts are compared by
-        # their deviance instead, since Pearson's χ² has long tails at low counts.
+        # Counts are compared by their deviance, since Pearson's χ² has long tails at low counts.
         if is_counts:
-            chi2 = _compute_deviance(problem, predicted)
-            model_squares = chi2
+            chi2 = model_squares = _compute_deviance(problem, predicted)
             constant_squares = _compute_deviance(problem, np.mean(data / ones))
             data_squares = np.sum(np.asarray(problem.targets))
         else:
-            model_squares, constant_squares, data_squares = (
-                np.sum(np.abs(r) ** 2) for r in (misfit, constant_misfit, data)
-            )
-        if problem.sigma_x is not None:  # a fit of distances need not beat a constant in y alone
+            model_squares = _sum_squares(tested_misfit)
+            constant_squares = _sum_squares(constant_misfit)
+            data_squares = _sum_squares(data)
+        if problem.sigma_x is not None:  # A fit with errors in x need not beat a constant in y alone.
             constant_squares = max(constant_squares, model_squares)
 
-        # Residuals that a covariance matrix has mixed no longer belong to single inputs.
-        inputs = (
-            extract_abscissas(problem.inputs, np.size(problem.targets), problem.kept)
-            if problem.whitener is None
-            else []
-        )
-        has_absolute_errors = is_counts or (problem.absolute_sigma and not problem.is_robust)
-
         # `ResidualChecks` tests a batch of fits, so each quantity gets a leading axis of length 1.
+        has_absolute_errors = is_counts or (problem.absolute_sigma and not problem.is_robust)
+        point_count = 2 * tested_misfit.size if np.iscomplexobj(tested_misfit) else tested_misfit.size
         checks = ResidualChecks(
-            series=sort_residuals(misfit, inputs),
+            series=sort_residuals(tested_misfit, _list_inputs_to_sort_by(problem)),
             model_squares=np.array([model_squares], float),
             constant_squares=np.array([constant_squares], float),
             data_squares=np.array([data_squares], float),
-            point_counts=np.array([2 * misfit.size if np.iscomplexobj(misfit) else misfit.size], float),
+            point_counts=np.array([point_count], float),
             num_parameters=num_parameters,
             chi2=np.array([chi2]) if has_absolute_errors else None,
-            min_variance=1.0 if is_counts else 0.0,  # that of Pearson's residuals
+            min_variance=1.0 if is_counts else 0.0,  # Pearson's residuals have the variance 1.
             data=data[None],
         )
-        return checks.judgment(0)
+        return checks.judgment(row=0)
+
+
+def _sum_squares(values: np.ndarray) -> float:
+    """Return the sum of the squared magnitudes of real or complex values."""
+    return np.sum(np.abs(values) ** 2)
+
+
+def _subtract_best_constant(problem: Residuals, data: np.ndarray, ones: np.ndarray) -> np.ndarray:
+    """Return the residuals of the best constant, given the data and the constant 1, both divided by the errors.
+
+    The best constant is the weighted mean. Under a robust loss it is the median, and outliers are shrunk.
+    """
+    if problem.is_robust:
+        return _apply_robust_loss(problem, data - ones * np.median(np.real(data / ones)))
+    return data - ones * np.vdot(ones, data) / np.vdot(ones, ones)
+
+
+def _list_inputs_to_sort_by(problem: Residuals) -> list[np.ndarray]:
+    """List the inputs along which residuals can be sorted. There are none if a covariance matrix mixes the points."""
+    if problem.whitener is not None:
+        return []
+    return extract_abscissas(problem.inputs, np.size(problem.targets), problem.kept)
 
 
 def _weighted_data_and_residuals(

@@ -150,9 +150,10 @@ def _encode_model(curve: Curve, values: np.ndarray) -> dict[str, object]:
 
 
 def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
-    """Convert one data set of a fit to plain values. Masked entries become NaN, which the loaded data set omits.
+    """Convert one data set of a fit to plain values that a file can hold.
 
-    `values` are all parameters of the fit, and `curve.places` the indices of this data set's own among them.
+    `values` are the fitted parameters of the whole fit. The model's predictions are stored too, so that `load` can
+    verify a function that the user supplies.
     """
 
     def unmask(array: np.ndarray) -> np.ndarray:
@@ -164,14 +165,15 @@ def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
             label = label.item()
         return label if type(label) in (bool, int, float, str) else str(label)
 
+    # Masked entries become NaN, so the loaded data set must omit NaN.
     data = curve.data
-    arrays = jax.tree.map(unmask, (data.x, data.y, data.sigma, data.sigma_x))
+    x, y, sigma, sigma_x = jax.tree.map(unmask, (data.x, data.y, data.sigma, data.sigma_x))
     options = {**data.options, "nan_policy": "omit", "loss_scale": float(curve.residuals.loss_scale)}
     return {
-        "data": (*arrays, options),
+        "data": (x, y, sigma, sigma_x, options),
         "places": curve.places,
         "label": jax.tree.map(to_plain_label, curve.label),
-        "fitted": curve.evaluate_at(values, data.x),  # lets `load` verify a function that the user passes to it
+        "fitted": curve.evaluate_at(values, data.x),
     }
 
 
@@ -183,18 +185,27 @@ def _convert_leaves(tree: Any, leaf_type: type, convert: Callable[..., object]) 
 
 
 def _decode_model(fields: dict[str, Any]) -> Model:
-    """Rebuild a model from its stored formula. Without one, the model raises an error that asks for its function."""
+    """Rebuild a model from the formula in its stored `fields`.
+
+    A model that was saved without a formula gets a placeholder function, which raises an error when it is called.
+    """
     names = fields["names"]
     text = fields["text"]
     if fields["tree"] is None:
-        return Model(functools.partial(_missing, text), names, text, axis=fields["axis"])
+        placeholder = functools.partial(_missing, text)
+        return Model(placeholder, names, text, axis=fields["axis"])
 
+    # The file holds the complex numbers of the expression tree as arrays.
     tree = _convert_leaves(fields["tree"], np.ndarray, complex)
     terms = _convert_leaves(tuple(fields["terms"]), np.ndarray, complex)
-    operators = operators_in(tree).union(*(operators_in(term) for _, term in terms))
-    require_content(operators <= _OPERATORS, "the functions of a formula")  # `evaluate` looks them up by name
+
+    # Functions are looked up by name during evaluation, so the file may name only known functions.
+    used_operators = operators_in(tree).union(*(operators_in(term) for _, term in terms))
+    require_content(used_operators <= _OPERATORS, "the functions of a formula")
+
     formula = Formula(text, tree, names_in(tree), terms)
-    return Model(functools.partial(_evaluated, formula, names), names, text, formula, axis=fields["axis"])
+    function = functools.partial(_evaluated, formula, names)
+    return Model(function, names, text, formula, axis=fields["axis"])
 
 
 # A loaded fit that is pickled refers to the next three functions by their names.
@@ -268,22 +279,30 @@ def _make_problem_builder(fields: dict[str, Any], task: Task, curves: list[Curve
 
 
 def _attach_function(fields: dict[str, Any], loaded: Fit, function: Callable[..., ArrayLike]) -> Fit:
-    """Rebuild a fit that was `loaded` from the stored `fields`, now with the user's model `function`.
+    """Rebuild a loaded fit from its stored `fields`, with the user's `function` as the model.
 
     **Raises:** `InputError` unless the function reproduces the fitted values that were saved for the first data set.
     """
-    stored = loaded.curves[0].model
+    stored_model = loaded.curves[0].model
     try:
-        # First look for the stored names of the parameters in the function's signature. If they have other names now,
-        # match them by position, for which a list of dummy starts gives their number.
-        model = dataclasses.replace(model_from_function(function, dict.fromkeys(stored.names)), axis=stored.axis)
-        if model.names != stored.names:
-            model = dataclasses.replace(model_from_function(function, [1.0] * len(stored.names)), names=stored.names)
-        fit = _decode_fit(fields, model)
+        fit = _decode_fit(fields, _match_stored_model(function, stored_model))
         predicted = fit.predict(group=fit.curves[0].label)
-        if np.allclose(predicted, fields["curves"][0]["fitted"], rtol=1e-6, atol=0, equal_nan=True):
+        saved_prediction = fields["curves"][0]["fitted"]
+        if np.allclose(predicted, saved_prediction, rtol=1e-6, atol=0, equal_nan=True):
             return fit
-    except (TypeError, ValueError):  # it takes other arguments, or returns another shape
+    except (TypeError, ValueError):  # The function takes other arguments, or returns another shape.
         pass
-    expected = f"{stored.text} of the parameters {', '.join(stored.names)}, with the values that it had"
+    expected = f"{stored_model.text} of the parameters {', '.join(stored_model.names)}, with the values that it had"
     raise InputError("model", got="another function than the one that was fitted", expected=expected)
+
+
+def _match_stored_model(function: Callable[..., ArrayLike], stored_model: Model) -> Model:
+    """Make a model of `function` that has the parameters of the stored model, matched by name or else by position."""
+    names = stored_model.names
+    by_name = model_from_function(function, p0=dict.fromkeys(names))
+    if by_name.names == names:
+        return dataclasses.replace(by_name, axis=stored_model.axis)
+
+    # A list of dummy initial values tells how many arguments are parameters.
+    by_position = model_from_function(function, p0=[1.0] * len(names))
+    return dataclasses.replace(by_position, names=names)

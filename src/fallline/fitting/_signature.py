@@ -50,43 +50,44 @@ def find_parameters(
 ) -> SignatureParameters:
     """Decide which arguments of a model `function(x, ...)` are parameters of the fit.
 
-    The evidence is its signature, the initial values `p0`, and trial calls at the `inputs`. The `declared_names` names
-    are parameters in any case. An argument with an integer default is held as a setting, with a warning, if the model
-    needs an integer there; without `inputs` to test that, it always is.
+    The evidence is the signature, the initial values `p0`, and trial calls at the `inputs`. The `declared_names` are
+    parameters in any case. An argument that must stay an integer is held at its default, with a warning.
     """
     arguments = _list_arguments(function)
     start_names = _list_start_names(p0)
 
-    # Initial values in a plain list determine the parameters by their number; otherwise the signature does. `named` are
-    # arguments of the signature, and `extra_names` parameters that go to `*args` or `**kwargs`.
+    # `named` are the parameters that the signature lists, and `extra_names` go to `*args` or `**kwargs`.
     if start_names is None and isinstance(p0, Sized) and np.iterable(p0):
-        named, extra_names = _match_list_of_starts(function, arguments, len(p0))
+        named, extra_names = _match_list_of_starts(function, arguments, num_starts=len(p0))
         integer_settings = []
     else:
-        named, integer_settings = _select_named_parameters(
-            function, arguments, inputs, {*declared_names, *(start_names or ())}
-        )
+        certain_names = {*declared_names, *(start_names or ())}
+        named, integer_settings = _select_named_parameters(function, arguments, inputs, certain_names)
         extra_names = _name_variadic(function, arguments, inputs, named, start_names or [])
 
-    # The parameters can be passed by position if they are the first arguments, and any others go to `*args`.
     names = [argument.name for argument in named]
-    leading_names = [
-        argument.name for argument in arguments[: len(named)] if argument.kind is not Parameter.KEYWORD_ONLY
-    ]
-    is_positional = leading_names == names and (_get_star_name(arguments) is not None or not extra_names)
-
-    advice = "annotate it as int, or bind it by functools.partial"
+    defaults = {
+        argument.name: float(argument.default) for argument in named if isinstance(argument.default, numbers.Real)
+    }
     return SignatureParameters(
         names=(*names, *extra_names),
-        defaults={
-            argument.name: float(argument.default) for argument in named if isinstance(argument.default, numbers.Real)
-        },
-        is_positional=is_positional,
-        warnings=tuple(
-            f"{setting.name} is held at {setting.default}, since the model needs an integer: {advice}"
-            for setting in integer_settings
-        ),
+        defaults=defaults,
+        is_positional=_can_pass_by_position(arguments, names, has_extra=bool(extra_names)),
+        warnings=tuple(_describe_held_integer(setting) for setting in integer_settings),
     )
+
+
+def _can_pass_by_position(arguments: list[Parameter], names: list[str], has_extra: bool) -> bool:
+    """Return whether the parameters `names` are the first positional arguments, and `*args` takes any extra ones."""
+    leading_arguments = arguments[: len(names)]
+    positional_names = [argument.name for argument in leading_arguments if argument.kind is not Parameter.KEYWORD_ONLY]
+    return positional_names == names and (_get_star_name(arguments) is not None or not has_extra)
+
+
+def _describe_held_integer(setting: Parameter) -> str:
+    """Write the warning that an argument is held at its integer default instead of being fitted."""
+    advice = "annotate it as int, or bind it by functools.partial"
+    return f"{setting.name} is held at {setting.default}, since the model needs an integer: {advice}"
 
 
 def _list_arguments(function: Function) -> list[Parameter]:
@@ -122,22 +123,23 @@ def _match_list_of_starts(
 ) -> tuple[list[Parameter], list[str]]:
     """Choose a model's parameters when the initial values are a plain list of `num_starts` numbers.
 
-    The list fills the named `arguments` in their order, and what is left over goes to `*args`. Return the named
-    arguments that are parameters, and names such as `p[0]` for those in `*args`. An argument without a default is a
-    parameter even if the list is too short for it.
+    The list fills the named `arguments` in their order, and the remaining numbers go to `*args`. An argument without a
+    default is a parameter even if the list is too short for it.
+
+    Return the named arguments that are parameters, and names such as `p[0]` for the parameters in `*args`.
     """
     star_name = _get_star_name(arguments)
     named = [argument for argument in arguments if argument.kind not in _VARIADIC]
 
-    # Arguments that `functools.partial` has bound are fitted only if the list is too long for the others.
+    # Arguments that `functools.partial` has bound are fitted only if the list has no other place to go.
     unbound = [argument for argument in named if argument.name not in _get_bound_names(function)]
-    if num_starts <= len(unbound) or star_name:
-        named = unbound
+    candidates = unbound if num_starts <= len(unbound) or star_name else named
 
-    required = [argument for argument in named[num_starts:] if argument.default is Parameter.empty]
-    named = named[:num_starts] + required
-    extra_names = [f"{star_name}[{i}]" for i in range(num_starts - len(named))] if star_name else []
-    return named, extra_names
+    with_start = candidates[:num_starts]
+    required_without_start = [argument for argument in candidates[num_starts:] if argument.default is Parameter.empty]
+    parameters = with_start + required_without_start
+    extra_names = [f"{star_name}[{i}]" for i in range(num_starts - len(parameters))] if star_name else []
+    return parameters, extra_names
 
 
 def _select_named_parameters(
@@ -145,9 +147,11 @@ def _select_named_parameters(
 ) -> tuple[list[Parameter], list[Parameter]]:
     """Choose the parameters of a fit among the named `arguments` of a model function.
 
-    A candidate is `declared_names` by the user, or is not bound by `functools.partial` and has a numeric default or
-    none. Return the parameters, and the candidates that are held instead, because trial calls at the `inputs` show that
-    the model needs their integer default to stay an integer.
+    An argument in `declared_names` is always a parameter. Any other argument is a candidate if `functools.partial` has
+    not bound it, and if it has a numeric default or no default. Trial calls at the `inputs` show whether a candidate
+    must stay an integer.
+
+    Return the parameters, and the candidates that are held at their integer defaults.
     """
     bound_names = _get_bound_names(function)
     candidates = []

@@ -14,9 +14,8 @@ def solve_positive_definite(matrices: np.ndarray, right_sides: np.ndarray) -> np
 
     Gauss–Jordan elimination runs over all systems at once, which for a few unknowns is much quicker than LAPACK.
     """
-    augmented = (
-        np.concatenate([matrices, right_sides], axis=2).transpose(1, 2, 0).copy()
-    )  # the systems on the last axis
+    # The augmented matrices [A | B] are stored with the shape (rows, columns, systems).
+    augmented = np.concatenate([matrices, right_sides], axis=2).transpose(1, 2, 0).copy()
     size = len(augmented)
     for i in range(size):
         pivots = np.where(augmented[i, i] > 0, augmented[i, i], np.nan)

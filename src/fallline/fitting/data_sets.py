@@ -134,36 +134,35 @@ class Reader:
         return arrays[0] if len(arrays) == 1 else tuple(arrays)
 
     def _read_array(self, name: str, value: Any) -> np.ndarray:
-        """Convert the input called `name` to an array of float64, or of integers if it has those.
+        """Convert the input called `name` to an array of float64. Dates and durations become days.
 
-        Dates and durations become days. The reader remembers the date that counts as day 0 in `origins`, so that later
-        inputs count from the same date, and the names of durations in `durations`.
+        Integers and booleans keep their type, since the model may use them as indices.
         """
         try:
-            # The result is None for anything but dates and durations, and its origin is None for durations.
             days_and_origin = as_days(value, self.origins.get(name))
             if days_and_origin:
-                array = days_and_origin[0]
+                array, origin = days_and_origin
+                self._remember_time_input(name, origin)
             elif np.ma.isMaskedArray(value):
                 array = value
             else:
                 array = as_numpy(value)
         except (TypeError, ValueError):
             # NumPy cannot convert durations in months or years to days.
-            is_duration = getattr(getattr(value, "dtype", None), "kind", "") == "m"
+            dtype = getattr(value, "dtype", None)
+            is_duration = getattr(dtype, "kind", "") == "m"
             if is_duration:
                 expected = "durations of a fixed length; .astype(int) gives the number of months or years"
-                raise InputError(name, got=str(value.dtype), expected=expected) from None
+                raise InputError(name, got=str(dtype), expected=expected) from None
             raise InputError(name, got=type(value).__name__, expected="an array of numbers or dates") from None
-
-        if days_and_origin:
-            origin = days_and_origin[1]
-            if origin is not None:
-                self.origins[name] = origin
-            elif name not in self.durations:
-                self.durations = (*self.durations, name)
-        # Integers stay, since the model may use them as indices.
         return array if array.dtype.kind in "iub" else _to_float64(name, array)
+
+    def _remember_time_input(self, name: str, origin: np.datetime64 | None) -> None:
+        """Record the date that counts as day 0 of an input. An `origin` of None means that the input is durations."""
+        if origin is not None:
+            self.origins[name] = origin
+        elif name not in self.durations:
+            self.durations = (*self.durations, name)
 
 
 def _to_float64(argument_name: str, value: Any) -> Any:
@@ -301,18 +300,23 @@ def _read_formula(
     reserved_columns: Collection[str],
     declared_names: Collection[str],
 ) -> tuple[Model, Reader]:
-    """Make the model of a formula, and the reader of the columns it uses. `reserved_columns` have another role."""
+    """Make the model of a formula, and the reader of the table's columns that the formula uses.
+
+    `reserved_columns` hold errors or labels of groups. `declared_names` are names that are known to be parameters.
+    """
     columns = list(_index_columns(table))
 
-    # For complex data, j or else i is the imaginary unit, unless it is a column or a declared parameter.
+    # For complex data, j or else i is the imaginary unit, unless that name is a column or a declared parameter.
     if np.iscomplexobj(_look_up_column("y", y, table)):
-        units = [name for name in "ji" if name in formula.names and name not in (*columns, *declared_names)]
-        if units:
-            formula = formula.substitute(units[0], 1j)
+        taken_names = (*columns, *declared_names)
+        imaginary_names = [name for name in ("j", "i") if name in formula.names and name not in taken_names]
+        if imaginary_names:
+            formula = formula.substitute(imaginary_names[0], 1j)
 
-    inputs = [name for name in formula.names if name in columns] or _choose_dummy_input(table, y, reserved_columns)
-    order = list(p0) if isinstance(p0, Mapping) else ()
-    return model_from_formula(formula, columns, order), Reader(tuple(inputs), by_name=True)
+    used_columns = [name for name in formula.names if name in columns]
+    input_columns = used_columns or _choose_dummy_input(table, y, reserved_columns)
+    parameter_order = list(p0) if isinstance(p0, Mapping) else ()
+    return model_from_formula(formula, columns, parameter_order), Reader(tuple(input_columns), by_name=True)
 
 
 def _choose_dummy_input(table: Any, y: object, reserved_columns: Collection[str]) -> list[str]:
@@ -352,9 +356,9 @@ def _takes_columns_by_name(
 
 
 def _read_data(reader: Reader, x: PyTree, y: object, sigma: object, sigma_x: object, table: Columns | None) -> DataSet:
-    """Convert the data of a fit to a `DataSet` of arrays. A text in the place of an array names a column of `table`.
+    """Convert the data of a fit to a `DataSet` of arrays. A string in the place of an array names a column of `table`.
 
-    This also updates `reader` for later output: with the labels of x and y, and with whether y held dates or durations.
+    This also records in `reader` the labels of x and y, and whether y held dates or durations.
     """
     x_label = reader.columns[0] if reader.columns else getattr(x, "name", None)
     y_label = y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
@@ -366,25 +370,27 @@ def _read_data(reader: Reader, x: PyTree, y: object, sigma: object, sigma_x: obj
     y_column = _look_up_column("y", y, table)
     targets = _to_float64("y", y_column)
 
-    # The result is None for plain numbers, and its origin is None for durations.
+    # Dates have an origin, which counts as day 0. Durations have no origin.
     days_and_origin = as_days(y_column)
     if days_and_origin:
-        origin = days_and_origin[1]
+        _, origin = days_and_origin
         if origin is None:
             reader.durations = (*reader.durations, y_label)
         else:
             reader.y_origin = str(origin)
 
-    # Copy the arrays, since the result reads them later, when the caller may have refilled its own.
-    data = DataSet(*jax.tree.map(lambda array: array.copy(), (inputs, targets, y_errors, x_errors)))
+    # The arrays are copied, since the caller may overwrite the originals while the result still needs them.
+    copies = jax.tree.map(lambda array: array.copy(), (inputs, targets, y_errors, x_errors))
+    return _flatten_single_column(DataSet(*copies))
 
-    # A y of shape (n, 1) over n inputs is a table with one column, and becomes a vector.
+
+def _flatten_single_column(data: DataSet) -> DataSet:
+    """Turn a y of shape (n, 1) over n inputs into a vector, along with errors of that shape. Leave other data alone."""
     input_shape = _get_input_shape(data)
-    is_one_column_table = len(input_shape) == 1 and targets.shape == (*input_shape, 1)
-    if is_one_column_table:
-        flat_errors = data.sigma[:, 0] if data.sigma is not None and data.sigma.shape == targets.shape else data.sigma
-        data = dataclasses.replace(data, y=data.y[:, 0], sigma=flat_errors)
-    return data
+    if len(input_shape) != 1 or data.y.shape != (*input_shape, 1):
+        return data
+    sigma = data.sigma[:, 0] if data.sigma is not None and data.sigma.shape == data.y.shape else data.sigma
+    return dataclasses.replace(data, y=data.y[:, 0], sigma=sigma)
 
 
 def _get_input_shape(data: DataSet) -> tuple[int, ...]:
@@ -406,32 +412,35 @@ def _check_real_formula(model: Model, data: DataSet) -> None:
 
 
 def _match_shapes(model: Model, data: DataSet, reader: Reader) -> Model:
-    """Return the model with the axis of its inputs on which the points lie, and refuse a y of the wrong length.
+    """Check the length of y against the inputs, and return the model with the axis along which its points lie.
 
-    The axis is the first, unless its length differs from that of y's last axis; then it is the last.
+    The points lie along the first axis of the inputs if that axis is as long as the last axis of y. Otherwise they lie
+    along the last axis.
     """
     input_shape = _get_input_shape(data)
     if not input_shape:
         return model
     if input_shape[:1] != data.y.shape[-1:]:
         model = dataclasses.replace(model, axis=-1)
-    if data.y.ndim != 1 or input_shape == data.y.shape:
-        return model
 
-    # The shapes of the input and of y differ. That is an error for a formula (`by_name`), which has a value for each
-    # input. A function may return another shape, as for the edges of bins, so a trial call decides; if that call fails,
-    # nothing is concluded.
-    if reader.by_name:
-        is_mismatch = True
-    elif len(input_shape) == 1:
-        is_mismatch = probe_output_shape(model, np.ones(len(model.names)), data.x) not in (None, data.y.shape)
-    else:
-        is_mismatch = False
-    if is_mismatch:
-        raise InputError(
-            "y", got=f"{len(data.y)} numbers", expected=f"as many as {reader.labels[0]} has, {input_shape[0]}"
-        )
+    if _has_wrong_length(model, data, input_shape, is_formula=reader.by_name):
+        x_label, _ = reader.labels
+        raise InputError("y", got=f"{len(data.y)} numbers", expected=f"as many as {x_label} has, {input_shape[0]}")
     return model
+
+
+def _has_wrong_length(model: Model, data: DataSet, input_shape: tuple[int, ...], is_formula: bool) -> bool:
+    """Return whether y is a vector that certainly does not match the model's values at inputs of this shape."""
+    if data.y.ndim != 1 or input_shape == data.y.shape:
+        return False
+    if is_formula:  # A formula has exactly one value for each input.
+        return True
+    if len(input_shape) != 1:
+        return False
+
+    # A function may return another length, as for the edges of bins, so a trial call decides. A failed call gives None.
+    output_shape = probe_output_shape(model, np.ones(len(model.names)), data.x)
+    return output_shape is not None and output_shape != data.y.shape
 
 
 def probe_output_shape(model: Model, parameters: np.ndarray, x: PyTree) -> tuple[int, ...] | None:
@@ -443,23 +452,26 @@ def probe_output_shape(model: Model, parameters: np.ndarray, x: PyTree) -> tuple
 def group_by_labels(by: Any, data: Columns | None, num_points: int) -> tuple[list[Hashable], list[np.ndarray]]:
     """Group the points by their labels. Return the labels in order of appearance, and the indices of each group.
 
-    `by` has a label for each point, or names one or several columns of `data` that do.
+    `by` has a label for each point, or names one or several columns of `data` that hold the labels.
     """
     import pandas as pd
 
-    # A list with an entry for each point holds labels; any other list holds the columns to group by.
+    def to_array(column: ArrayLike) -> np.ndarray:
+        """Convert labels to an array. A list keeps its objects, so that NumPy does not turn mixed labels into text."""
+        return np.asarray(column, object if isinstance(column, list | tuple) else None)
+
+    # A list with an entry for each point holds labels. Any other list holds the columns to group by.
     has_several_columns = isinstance(by, list | tuple) and data is not None and len(by) != num_points
-    columns = [_look_up_column("by", column, data) for column in (by if has_several_columns else [by])]
-    # A list keeps its objects, so that NumPy does not turn mixed labels into text.
-    columns = [np.asarray(column, object if isinstance(column, list | tuple) else None) for column in columns]
+    keys = by if has_several_columns else [by]
+    raw_columns = [_look_up_column("by", key, data) for key in keys]
+    columns = [to_array(column) for column in raw_columns]
     if any(column.shape != (num_points,) for column in columns):
         raise InputError("by", got=f"shape {columns[0].shape}", expected=f"a label for each of the {num_points} points")
 
+    # Number the distinct labels. Missing labels form a group too.
     index = pd.MultiIndex.from_arrays(columns) if has_several_columns else pd.Index(columns[0])
-
-    # Number the labels, among which a missing one counts too. Then sort the points by group, and cut at the groups'
-    # ends.
     group_of_point, labels = index.factorize(use_na_sentinel=False)
+
     points_by_group = np.argsort(group_of_point, kind="stable")
     group_ends = np.cumsum(np.bincount(group_of_point))
     return list(labels), np.split(points_by_group, group_ends[:-1])

@@ -23,10 +23,14 @@ def parse_equation(
 ) -> tuple[Formula, Formula]:
     """Parse an equation such as `signal = a*exp(-k*time)`, and return its two sides as formulas: (target, model).
 
-    The target is the expression of `columns` that is fitted. Without a left side, or with one such as `f(x)`, it is the
-    column `y`, or else the first that the model does not use and that is not `reserved_columns` (the standard errors,
-    an index). Every name in the model that is no column is a parameter. `parameters` are the names that the user has
-    declared as such, for example by an initial value; they are never taken for a constant or a misspelled column.
+    The target is the expression of `columns` that is fitted. If the left side is absent or like `f(x)`, the target is
+    the column `y`, or else the first column that is neither used by the model nor reserved. Every name in the model
+    that is not a column is a parameter.
+
+    **Arguments:**
+    - `parameters`: the names that the user has declared as parameters, for example by an initial value. They are never
+      taken for a constant or a misspelled column.
+    - `reserved_columns`: columns with another role, such as the standard errors or an index.
 
     **Raises:** `InputError` for text that is no formula, for a model without a parameter or, unless it is one constant,
     without a column, and for a name such as `X` or `bx` beside a column `x`.
@@ -36,15 +40,11 @@ def parse_equation(
     model = parse_formula(right_text, columns, parameters)
     target = _parse_left_side(left_text, columns) or _choose_default_target(model, columns, reserved_columns)
 
-    # Collect the spellings of the columns that may be inputs, to catch typos. The target's columns are left out, except
-    # for a default target of a model without any column: that one is the likeliest to be misspelled.
+    # The target's columns are not inputs. But if the model uses no column, a default target may be a misspelled input.
     uses_column = any(name in columns for name in model.names)
-    fitted_columns = target.names if target and (left_text or uses_column) else ()
-    input_by_spelling = {
-        spelling: name
-        for spelling, name in columns_by_spelling(columns).items()
-        if name not in (*fitted_columns, *reserved_columns)
-    }
+    target_columns = target.names if target and (left_text or uses_column) else ()
+    input_by_spelling = _map_spellings_to_inputs(columns, excluded=(*target_columns, *reserved_columns))
+
     model_parameters = [name for name in model.names if name not in columns]
     for name in model_parameters:
         if name not in parameters:
@@ -53,15 +53,17 @@ def parse_equation(
     if not uses_column:
         _check_constant_model(text, model, columns, input_by_spelling, has_left_side=bool(left_text))
     if not model_parameters:
-        raise InputError(
-            FORMULA_ARGUMENT,
-            got=f"{text!r} without a parameter",
-            expected=f"a name that is no column ({_format_column_list(columns)})",
-        )
+        expected = f"a name that is no column ({_format_column_list(columns)})"
+        raise InputError(FORMULA_ARGUMENT, got=f"{text!r} without a parameter", expected=expected)
     if target is None:
         got = f"{text!r}, which uses all columns ({_format_column_list(columns)})"
         raise InputError(FORMULA_ARGUMENT, got, expected="one that is left to be fitted, or its name left of '='")
     return target, model
+
+
+def _map_spellings_to_inputs(columns: Sequence[str], excluded: Collection[str]) -> dict[str, str]:
+    """Map each accepted spelling of a column to the column's name, except for the `excluded` columns."""
+    return {spelling: name for spelling, name in columns_by_spelling(columns).items() if name not in excluded}
 
 
 def _format_column_list(columns: Sequence[str]) -> str:
@@ -80,28 +82,37 @@ def _split_at_equals(text: str, columns: Sequence[str]) -> tuple[str, str]:
 def _parse_left_side(text: str, columns: Sequence[str]) -> Formula | None:
     """Parse the left side of an equation into the formula of `columns` that is to be fitted.
 
-    Return None if the text is empty or, like `f(x)`, names no column, so that a default is chosen.
+    Return None if the text is empty, or if it names no column, as `f(x)` does.
     """
     column_by_spelling = columns_by_spelling(columns)
-
-    # In function notation such as `signal(t)` or `f(x)`, only the name before the bracket counts. That does not hold
-    # for a real function such as `log(y)`, or for a column that is called `time(s)`.
-    call = re.fullmatch(r"(\w+)\s*\([\w\s,;]*\)", text)
-    if call and text not in column_by_spelling and call[1].lower() not in FUNCTIONS:
-        text = call[1] if call[1] in column_by_spelling else ""
-    if not text:
+    expression = _strip_function_notation(text, column_by_spelling)
+    if not expression:
         return None
-    if text in column_by_spelling:
-        column = column_by_spelling[text]
-        return Formula(text, tree=column, names=(column,))
+    if expression in column_by_spelling:
+        column = column_by_spelling[expression]
+        return Formula(expression, tree=column, names=(column,))
 
-    target = parse_formula(text, columns)
+    target = parse_formula(expression, columns)
     for name in target.names:
         check_choice(f"{FORMULA_ARGUMENT}, left of '='", name, columns)
     if not target.names:
         expected = f"one of {', '.join(columns[:_MAX_LISTED_COLUMNS])}"
-        raise InputError(FORMULA_ARGUMENT, got=f"{text!r} without a column left of '='", expected=expected)
+        raise InputError(FORMULA_ARGUMENT, got=f"{expression!r} without a column left of '='", expected=expected)
     return target
+
+
+def _strip_function_notation(text: str, column_spellings: Collection[str]) -> str:
+    """Reduce a left side such as `signal(t)` to `signal` if that is a column, and otherwise to an empty string.
+
+    Any other text stays unchanged, including a real function such as `log(y)` and a column that is called `time(s)`.
+    """
+    call = re.fullmatch(r"(\w+)\s*\([\w\s,;]*\)", text)
+    if call is None or text in column_spellings:
+        return text
+    name = call[1]
+    if name.lower() in FUNCTIONS:
+        return text
+    return name if name in column_spellings else ""
 
 
 def _choose_default_target(model: Formula, columns: Sequence[str], reserved_columns: Collection[str]) -> Formula | None:
@@ -153,18 +164,23 @@ def _guess_intended(name: str, column: str) -> str | None:
 
 
 def _is_scale_or_origin(tree: Tree, name: str, column: str) -> bool:
-    """Return whether a name divides a column or is subtracted from it, as in `t/T` and `x - mx`: no typo looks so."""
+    """Return whether a formula uses `name` as the scale or the origin of a column, as in `t/T` or `x - mx`.
+
+    A name in such a role is unlikely to be a misspelling of the column.
+    """
     if not isinstance(tree, tuple):
         return False
-    if tree[0] == "-" and set(tree[1:]) == {name, column}:
+    operator, *operands = tree
+    if operator == "-" and set(operands) == {name, column}:
         return True
 
-    # The name and the column must stand on opposite sides of a fraction.
+    # A scale stands on the opposite side of a fraction from the column. The numerator is side 1, the denominator −1.
     factors = list(_list_factors(tree, side=1))
     sides_of_name = {side for factor, side in factors if factor == name}
-    if any(-side in sides_of_name and column in names_in(factor) for factor, side in factors):
-        return True
-    return any(_is_scale_or_origin(operand, name, column) for operand in tree[1:])
+    for factor, side in factors:
+        if -side in sides_of_name and column in names_in(factor):
+            return True
+    return any(_is_scale_or_origin(operand, name, column) for operand in operands)
 
 
 def _list_factors(tree: Tree, side: int) -> Iterator[tuple[Tree, int]]:

@@ -185,12 +185,7 @@ def fit(
     if mesh is not None and not isinstance(mesh, jax.sharding.Mesh):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise InputError("mesh", got=type(mesh).__name__, expected="a jax.sharding.Mesh, or None")
     constraint_list = [constraint for _, constraint in list_named_constraints(constraints)]
-
-    # A name with an initial value, a bound or a role is certainly a parameter, and not a column or a constant.
-    declared_names = {*fixed, *shared}
-    for values in (p0, lower, upper):
-        if isinstance(values, Mapping):
-            declared_names.update(values)
+    declared_names = _collect_declared_names([*fixed, *shared], (p0, lower, upper))
 
     with jax.enable_x64(True), full_precision():
         function, all_data, reader = read_fit_arguments(model, x, y, p0, data, (sigma, sigma_x), by, declared_names)
@@ -202,8 +197,10 @@ def fit(
         for name in shared:
             check_choice("shared", name, function.names)
 
+        # Split the data into several data sets. A single data set is fitted at once.
         if by is not None:
-            data_sets = Grouped(all_data, *group_by_labels(by, data, len(all_data.y)))
+            labels, rows_by_group = group_by_labels(by, data, len(all_data.y))
+            data_sets = Grouped(all_data, labels, rows_by_group)
         elif _is_stack_of_data_sets(task, all_data):
             data_sets = Stack(all_data)
         elif shared:
@@ -212,14 +209,10 @@ def fit(
             deadline = math.inf if seconds is None else start_time + seconds
             return _fit_and_prove(task, all_data, proof_seconds, deadline, progress)
 
+        # Several data sets are fitted jointly if they share parameters, and otherwise independently.
         if proof_seconds is not None:
             raise InputError("prove", got=prove, expected="False for several data sets: prove the fit of each alone")
-        if task.start.ndim > 1 and task.start[..., 0].size != len(data_sets):
-            raise InputError(
-                "p0",
-                got=f"starts of shape {task.start.shape[:-1]}",
-                expected=f"one number, or {len(data_sets)} of them",
-            )
+        _check_number_of_starts(task.start, len(data_sets))
         if shared:
             return _mark_if_stopped(fit_shared(task, data_sets, shared, progress))
         return fit_many(task, data_sets, mesh, progress)
@@ -256,17 +249,34 @@ def _read_names(argument_name: str, value: object) -> Mapping[str, float] | list
     return value if isinstance(value, Mapping) else list(value)
 
 
+def _collect_declared_names(names: Sequence[str], arguments: Sequence[_Start | ParameterValues]) -> set[str]:
+    """Return these names, and the keys of each argument that is a mapping. All of them are certainly parameters."""
+    declared_names = set(names)
+    for argument in arguments:
+        if isinstance(argument, Mapping):
+            declared_names.update(argument)
+    return declared_names
+
+
+def _check_number_of_starts(start: np.ndarray, num_data_sets: int) -> None:
+    """Raise `InputError` unless the initial values are one vector, or one vector for each data set."""
+    if start.ndim > 1 and start[..., 0].size != num_data_sets:
+        raise InputError(
+            "p0", got=f"starts of shape {start.shape[:-1]}", expected=f"one number, or {num_data_sets} of them"
+        )
+
+
 def _read_start_and_bounds(
     model: Model, p0: _Start, lower: ParameterValues, upper: ParameterValues, fixed: Collection[str]
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Convert the arguments of `fit` to vectors of initial values, lower bounds and upper bounds.
 
-    An initial value is NaN if neither `p0` nor the model's signature has one. A fixed parameter gets equal bounds.
+    An initial value is NaN if neither `p0` nor the model's signature has one. The initial values may have leading axes,
+    with a row for each of several data sets. A fixed parameter gets equal bounds.
     """
-    # `model.to_parameter_vector` orders values by parameter along the last axis. Only the start may have further axes,
-    # with a row for each of several data sets.
-    start = model.to_parameter_vector("p0", p0)
-    start = np.where(np.isnan(start), model.to_parameter_vector("model", model.defaults), start)
+    given_start = model.to_parameter_vector("p0", p0)
+    default_start = model.to_parameter_vector("model", model.defaults)
+    start = np.where(np.isnan(given_start), default_start, given_start)
     lower_bounds = model.to_parameter_vector("lower", lower, fill_value=-np.inf)
     upper_bounds = model.to_parameter_vector("upper", upper, fill_value=np.inf)
     if np.isinf(start).any():
@@ -279,22 +289,27 @@ def _read_start_and_bounds(
     for i, name in enumerate(model.names):
         if name in nonnegative_names:
             lower_bounds[i] = max(lower_bounds[i], 0)
-        if not lower_bounds[i] <= upper_bounds[i]:  # NaN too
+        if not lower_bounds[i] <= upper_bounds[i]:  # This also refuses NaN.
             raise InputError(
                 "upper", got=f"{name}={upper_bounds[i]:g}", expected=f"at least its lower bound, {lower_bounds[i]:g}"
             )
 
-    # `fixed` maps names to values, or lists the names that keep their initial value.
     for name in fixed:
         check_choice("fixed", name, model.names)
         i = model.names.index(name)
-        values = model.to_parameter_vector("fixed", fixed)[..., i] if isinstance(fixed, Mapping) else start[..., i]
-
-        # The value must be the same for all data sets. A missing one is NaN, which fails this test too.
-        if np.ptp(values) != 0:
-            raise InputError("fixed", got=repr(name), expected=f"one value for it, such as fixed={{'{name}': 1.0}}")
-        lower_bounds[i] = upper_bounds[i] = start[..., i] = np.max(values)
+        lower_bounds[i] = upper_bounds[i] = start[..., i] = _read_fixed_value(model, name, fixed, start)
     return np.clip(start, lower_bounds, upper_bounds), lower_bounds, upper_bounds
+
+
+def _read_fixed_value(model: Model, name: str, fixed: Collection[str], start: np.ndarray) -> float:
+    """Return the value at which a parameter is fixed: its entry if `fixed` is a mapping, or else its initial value."""
+    vectors = model.to_parameter_vector("fixed", fixed) if isinstance(fixed, Mapping) else start
+    values = vectors[..., model.names.index(name)]
+
+    # The value must be the same for all data sets. A missing value is NaN, which fails this test too.
+    if np.ptp(values) != 0:
+        raise InputError("fixed", got=repr(name), expected=f"one value for it, such as fixed={{'{name}': 1.0}}")
+    return float(np.max(values))
 
 
 def _is_stack_of_data_sets(task: Task, data: DataSet) -> bool:

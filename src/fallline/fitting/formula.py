@@ -52,28 +52,32 @@ class Formula:
         return linear
 
     def derive_units(self, known_names: Sequence[str]) -> dict[str, np.ndarray]:
-        """Find the units of the formula's parameters by dimensional analysis, given the `known_names` that have units.
+        """Find the units of the formula's parameters by dimensional analysis.
 
-        The result maps each other name to its powers of the units of the `known_names` names and, last, of the
+        Each unit is expressed as powers of the units of the `known_names`, followed by a power of the unit of the
         formula's value. In `a*exp(-b*x)` with the known name x, b has the powers (-1, 0) and a has (0, 1).
+
+        Return the powers for each name that is not known.
         """
-        unknown = [name for name in self.names if name not in known_names]
+        unknown_names = [name for name in self.names if name not in known_names]
 
-        # A unit is a vector of powers of all symbols: the unknown names, the known ones, and "" for the value.
-        indices = {name: index for index, name in enumerate([*unknown, *known_names, ""])}
-        unit_vectors = {name: np.eye(len(indices))[index] for name, index in indices.items()}
+        # During the analysis, each symbol has a base unit of its own. The empty name stands for the formula's value.
+        value_symbol = ""
+        index_by_symbol = {name: index for index, name in enumerate([*unknown_names, *known_names, value_symbol])}
+        base_units = {name: np.eye(len(index_by_symbol))[index] for name, index in index_by_symbol.items()}
 
-        # Each rule is a unit that must cancel, such as that of an exponent. `_derive_unit` appends those of the
-        # formula, and the last one says that the formula has the unit of its value.
+        # Each rule is a product of units that must be dimensionless, such as the unit of an exponent.
         rules: list[np.ndarray] = []
-        value_unit = _derive_unit(self.tree, unit_vectors, rules)
-        rules.append(value_unit - unit_vectors[""])
+        formula_unit = _derive_unit(self.tree, base_units, rules)
+        rules.append(formula_unit - base_units[value_symbol])
 
-        # The rules are linear equations A · powers + B = 0, with A the columns of the unknown names and B the others.
-        # They may be contradictory or too few, so they are solved by least squares.
+        # The rules are linear equations, which may be contradictory or too few. So they are solved by least squares:
+        #     unknown_columns · powers + known_columns = 0
         matrix = np.array(rules)
-        powers = -np.linalg.lstsq(matrix[:, : len(unknown)], matrix[:, len(unknown) :], rcond=1e-9)[0]
-        return dict(zip(unknown, np.round(powers, 2), strict=True))
+        unknown_columns = matrix[:, : len(unknown_names)]
+        known_columns = matrix[:, len(unknown_names) :]
+        solution, *_ = np.linalg.lstsq(unknown_columns, known_columns, rcond=1e-9)
+        return dict(zip(unknown_names, np.round(-solution, 2), strict=True))
 
 
 def parse_formula(text: str, columns: Sequence[str] = (), parameters: Collection[str] = ()) -> Formula:

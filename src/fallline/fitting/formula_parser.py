@@ -181,7 +181,7 @@ class _Parser:
         return self.parse_power()
 
     def parse_power(self) -> Tree:
-        """Parse an atom, with its exponent if it has one: after `^`, or in superscript digits."""
+        """Parse a base with an optional exponent, such as `x`, `x^2` or `x²`."""
         base = self.parse_atom()
         if self.next_token.kind == "exponent":
             return self.make_power(base, self.parse_number())
@@ -189,14 +189,15 @@ class _Parser:
             return base
         exponent = self.parse_signed()
 
-        # Note where an exponent ends without a clear delimiter, so that an ambiguous `a^2x` can be refused; −1 means
-        # nowhere. A closing bracket is a clear end, and so is a space after a number, as in `x^2 sin(x)`, except in a
+        # A closing bracket ends an exponent clearly. So does a space after a number, as in `x^2 sin(x)`, except in a
         # power of e.
-        ends_with_bracket = self.previous_token.kind == "sign"
-        ends_with_space = (
-            self.previous_token.kind == "number" and self.next_token.start > self.previous_token.end and base != "e"
-        )
-        self.bare_exponent_end = -1 if ends_with_bracket or ends_with_space else self.position
+        last_token = self.previous_token
+        ends_with_bracket = last_token.kind == "sign"
+        ends_with_space = last_token.kind == "number" and self.next_token.start > last_token.end and base != "e"
+
+        # The position of an unclear end is recorded, so that an ambiguous `a^2x` can be refused later.
+        no_position = -1
+        self.bare_exponent_end = no_position if ends_with_bracket or ends_with_space else self.position
         return self.make_power(base, exponent)
 
     def make_power(self, base: Tree, exponent: Tree) -> Tree:
@@ -273,16 +274,22 @@ class _Parser:
     def is_factor_before_bracket(self) -> bool:
         """Return whether the next name is a factor, as in `a(x - b)`, rather than an unknown function, as in `f(x)`.
 
-        It is if it is π, or if it is a column or a short symbol and the bracket holds a sum.
+        π is always a factor. A column or a short symbol is a factor if the bracket holds a sum.
         """
         word = self.next_token.text
         if word in _PI_SPELLINGS:
             return True
+        if not self._bracket_holds_sum(opening_position=self.position + 1):
+            return False
+        return word in self.column_by_spelling or bool(_SHORT_SYMBOL.fullmatch(word))
 
-        # Look ahead from the opening bracket to the one that closes it, for a + or - at the top level. A sign right
-        # after the opening bracket, as in `f(-x)`, makes no sum.
+    def _bracket_holds_sum(self, opening_position: int) -> bool:
+        """Return whether the bracket that opens at this token has a + or - outside of any inner brackets.
+
+        A sign right after the opening bracket, as in `(-x)`, makes no sum.
+        """
         depth = 0
-        for offset, token in enumerate(self.tokens[self.position + 1 :]):
+        for offset, token in enumerate(self.tokens[opening_position:]):
             if _is_sign(token, _BRACKETS):
                 depth += 1
             elif _is_sign(token, _BRACKETS.values()):
@@ -291,7 +298,7 @@ class _Parser:
                 break
             is_leading_sign = offset == 1
             if depth == 1 and _is_sign(token, ("+", "-")) and not is_leading_sign:
-                return word in self.column_by_spelling or bool(_SHORT_SYMBOL.fullmatch(word))
+                return True
         return False
 
     def parse_name(self) -> Tree:

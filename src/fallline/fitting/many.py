@@ -245,43 +245,49 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
     """Fit the task's model to each of many independent data sets, and return all results.
 
     If there are enough data sets and JAX can trace the model, they are fitted in compiled batches, on the devices of
-    `mesh` if it is given. Those that a batch does not solve are fitted one by one. As for a single fit, a search
-    follows where the residuals suggest a better minimum. A time limit or Ctrl-C keeps the finished fits.
+    `mesh` if it is given. The data sets that a batch does not solve are fitted one by one. A search follows where the
+    residuals suggest a better minimum. A time limit or Ctrl-C keeps the finished fits.
     """
     fits = Fits(task, data_sets)
     is_batch_worthwhile = len(data_sets) >= _MIN_BATCH_SIZE or mesh is not None
     candidate_starts = _find_candidate_starts(task, data_sets) if is_batch_worthwhile else None
     batch = None if candidate_starts is None else _trace_batch(task, data_sets, candidate_starts[0], mesh)
 
-    # The data sets go in blocks of bounded memory. `_fit_in_batch` stores its results in `fits`, marks doubtful ones in
-    # `is_suspect`, and returns the indices that it has not solved. `loop.report_and_check_stop` tells whether to stop.
-    block_size = max(1, _MAX_POINTS_PER_BLOCK // int(data_sets.lengths.max()))
     is_suspect = np.zeros(len(data_sets), bool)
     finished_count = 0
-    with HostLoop(
-        "fits", len(data_sets), lambda: ProgressView(finished_count), display_options={"progress": progress}
-    ) as loop:
-        for start in range(0, len(data_sets), block_size):
-            indices = np.arange(start, min(start + block_size, len(data_sets)))
-            remaining = indices
-            if batch is not None and candidate_starts is not None and not loop.report_and_check_stop():
-                with np.errstate(all="ignore"):
-                    remaining = _fit_in_batch(fits, batch, data_sets, indices, candidate_starts, is_suspect)
-                finished_count += len(indices) - len(remaining)
 
-            for index in remaining.tolist():
-                if loop.report_and_check_stop():  # a time limit or Ctrl-C
+    def show_progress() -> ProgressView:
+        return ProgressView(finished_count)
+
+    with HostLoop("fits", len(data_sets), show_progress, display_options={"progress": progress}) as loop:
+        must_stop = loop.report_and_check_stop
+        for indices in _split_into_blocks(data_sets):
+            unsolved = indices
+            if batch is not None and candidate_starts is not None and not must_stop():
+                with np.errstate(all="ignore"):
+                    unsolved = _fit_in_batch(fits, batch, data_sets, indices, candidate_starts, is_suspect)
+                finished_count += len(indices) - len(unsolved)
+
+            for index in unsolved.tolist():
+                if must_stop():
                     fits.status[index] = (loop.stop_reason or Ending.INTERRUPTED).name.lower()
                 else:
                     _fit_one_data_set(fits, task.for_data_set(index), data_sets, index)
                     finished_count += 1
-        _search_suspects(fits, task, data_sets, np.flatnonzero(is_suspect), must_stop=loop.report_and_check_stop)
+        _search_suspects(fits, task, data_sets, np.flatnonzero(is_suspect), must_stop)
 
-    # If every data set has failed, the call itself is wrong: repeat the first fit to raise its error.
+    # If every data set has failed, the call itself is wrong. The first fit is then repeated to raise its error.
     if np.all(fits.status == "bad input"):
         fit_one(task.for_data_set(0), data_sets[0])
     _reshape_results(fits, data_sets.shape)
     return fits
+
+
+def _split_into_blocks(data_sets: Grouped | Stack) -> list[np.ndarray]:
+    """Split the indices of the data sets into consecutive blocks, each of which needs only bounded memory."""
+    count = len(data_sets)
+    block_size = max(1, _MAX_POINTS_PER_BLOCK // int(data_sets.lengths.max()))
+    return [np.arange(start, min(start + block_size, count)) for start in range(0, count, block_size)]
 
 
 def _reshape_results(fits: Fits, shape: tuple[int, ...]) -> None:
@@ -294,19 +300,22 @@ def _reshape_results(fits: Fits, shape: tuple[int, ...]) -> None:
 def _search_suspects(
     fits: Fits, task: Task, data_sets: Grouped | Stack, suspects: np.ndarray, must_stop: Callable[[], bool]
 ) -> None:
-    """Search alone for a better minimum of each suspect fit, the worst first, for as long as that brings gains.
+    """Search for a better minimum of each fit whose index is in `suspects`, and update `fits` in place.
 
-    The fits with a warning have a patience of their own, so that data sets of mere noise do not use it up.
+    The fits with a warning form the first queue, and the other fits form the second. Each queue starts at the lowest
+    R², and ends after several searches in a row without a gain. So data sets of mere noise in one queue cannot end the
+    other queue.
     """
-    suspects = suspects[np.argsort(fits.r2[suspects], kind="stable")]
-    has_warning = np.array([data_sets.labels[index] in fits.reasons for index in suspects], bool)
-    for indices in (suspects[has_warning], suspects[~has_warning]):
+    worst_first = suspects[np.argsort(fits.r2[suspects], kind="stable")]
+    has_warning = np.array([data_sets.labels[index] in fits.reasons for index in worst_first], bool)
+    for queue in (worst_first[has_warning], worst_first[~has_warning]):
         searches_without_gain = 0
-        for index in indices.tolist():
+        for index in queue.tolist():
             if searches_without_gain == _MAX_SEARCHES_WITHOUT_GAIN or must_stop():
                 break
             old_chi2 = fits.chi2[index]
-            _fit_one_data_set(fits, dataclasses.replace(task, start=fits.values[index].copy()), data_sets, index)
+            restarted_task = dataclasses.replace(task, start=fits.values[index].copy())
+            _fit_one_data_set(fits, restarted_task, data_sets, index)
             has_gained = fits.chi2[index] < _MAX_IMPROVED_CHI2_RATIO * old_chi2
             searches_without_gain = 0 if has_gained else searches_without_gain + 1
 
@@ -408,59 +417,80 @@ def _fit_in_batch(
     candidate_starts: np.ndarray,
     is_suspect: np.ndarray,
 ) -> np.ndarray:
-    """Fit the consecutive data sets `indices` together in compiled code, and return the indices of those not solved.
+    """Fit the consecutive data sets `indices` together in compiled code, and return the indices of the unsolved ones.
 
-    The fits that reach a certified minimum are stored in `fits`, with warnings for poor ones. Those among them that may
-    have a better minimum are marked in `is_suspect`, in place. `candidate_starts` are rows of parameters from which
-    missing initial values are filled in.
+    **Arguments:**
+    - `fits`: receives the fits that reach a certified minimum, with warnings for the poor fits.
+    - `candidate_starts`: rows of parameters from which missing initial values are filled in.
+    - `is_suspect`: a mask of all data sets. It is set in place for the fits that may have a better minimum.
     """
-    task = batch.task
+    data, is_not_padding = data_sets.take_as_rows(indices)
+    block, has_usable_data = _make_block(data, is_not_padding)
+    results = _solve_block(batch, block, indices, candidate_starts)
 
-    # Arrange the data sets as rows of one length. `is_usable` is false for those with bad data.
-    data, is_real_point = data_sets.take_as_rows(indices)
-    block, is_usable = _make_block(data, is_real_point)
-
-    # The user's initial values are one row for all data sets, or one for each. `ends` has the results: the parameters,
-    # χ², the inverse of the curvature, and whether each is a certified minimum.
-    rows_of_starts = indices if task.start.ndim > 1 else np.zeros(len(indices), int)
-    initial_values = task.start.reshape(-1, len(task.lower))[rows_of_starts]
-    ends = batch.solve(block, _choose_starts(batch, block, initial_values, candidate_starts))
-    ends = _restore_signs(task, block, ends, initial_values)
-
-    # `block.weights` masks the points that are present. The inverse is NaN for a parameter that is fixed or at a bound.
-    point_counts = np.broadcast_to(
-        block.y.shape[1] if block.weights is None else block.weights.sum(axis=1), len(indices)
-    )
-    free_counts = np.isfinite(np.einsum("kii->ki", ends.inverse_curvature)).sum(axis=1)
-    freedom = point_counts - free_counts
-    is_done = ends.is_minimum & is_usable & (freedom > 0)
-    reduced_chi2 = ends.chi2 / freedom
+    point_counts, freedom = _count_points_and_freedom(block, results)
+    is_solved = results.is_minimum & has_usable_data & (freedom > 0)
+    reduced_chi2 = results.chi2 / freedom
     total_squares = _compute_total_squares(block)
+    r2 = 1 - _compute_model_squares(batch, block, results) / total_squares
 
-    # Store the results. Unless the errors are absolute, the covariance is scaled by the reduced χ².
-    done = indices[is_done]
+    # Unless the errors are absolute, the covariance is scaled by the reduced χ².
     has_absolute_errors = data.options["absolute_sigma"] or data.options["loss"] == "poisson"
-    fits.values[done] = ends.parameters[is_done]
-    fits.covariance[done] = ends.inverse_curvature[is_done] * (
-        1.0 if has_absolute_errors else reduced_chi2[is_done, None, None]
-    )
-    fits.chi2[done] = ends.chi2[is_done]
-    fits.r2[done] = (1 - _compute_model_squares(batch, block, ends) / total_squares)[is_done]
-    fits.points[done] = point_counts[is_done]
-    fits.omitted[done] = (data_sets.lengths[indices] - point_counts)[is_done]
-    fits.status[done] = "converged"
-    fits.verdict[done] = Verdict.LOCAL_MINIMUM
+    noise_variance = 1.0 if has_absolute_errors else reduced_chi2[is_solved, None, None]
+    solved = indices[is_solved]
+    fits.values[solved] = results.parameters[is_solved]
+    fits.covariance[solved] = results.inverse_curvature[is_solved] * noise_variance
+    fits.chi2[solved] = results.chi2[is_solved]
+    fits.r2[solved] = r2[is_solved]
+    fits.points[solved] = point_counts[is_solved]
+    fits.omitted[solved] = (data_sets.lengths[indices] - point_counts)[is_solved]
+    fits.status[solved] = "converged"
+    fits.verdict[solved] = Verdict.LOCAL_MINIMUM
 
     # A fit is suspect if its reduced χ² is far above the median, or if its residuals fail a test.
-    if is_done.any() and not task.is_local:
-        is_suspect[indices] = is_done & (reduced_chi2 > _SUSPECT_CHI2_RATIO * np.median(reduced_chi2[is_done]))
-    for rows, checks in _check_residuals(batch, block, ends, np.flatnonzero(is_done), point_counts, total_squares):
-        if not task.is_local:
+    may_search = not batch.task.is_local
+    if is_solved.any() and may_search:
+        is_suspect[indices] = is_solved & (reduced_chi2 > _SUSPECT_CHI2_RATIO * np.median(reduced_chi2[is_solved]))
+    for rows, checks in _check_residuals(batch, block, results, np.flatnonzero(is_solved), point_counts, total_squares):
+        if may_search:
             is_suspect[indices[rows]] |= checks.is_suspect
-        for position in np.flatnonzero(checks.is_poor).tolist():
-            label = data_sets.labels[int(indices[rows[position]])]
-            fits.reasons[label] = "; ".join(checks.judgment(position).warnings)
-    return indices[~is_done]
+        _store_warnings(fits, data_sets, indices[rows], checks)
+    return indices[~is_solved]
+
+
+def _solve_block(
+    batch: BatchFitter, block: DataBlock, indices: np.ndarray, candidate_starts: np.ndarray
+) -> BatchResults:
+    """Fit the rows of a block, which are the data sets `indices`, and restore the signs of their initial values.
+
+    Initial values that the user has not given are filled in from the rows of `candidate_starts`.
+    """
+    # The user's initial values are one row for all data sets, or one row for each data set.
+    task = batch.task
+    start_rows = indices if task.start.ndim > 1 else np.zeros(len(indices), int)
+    initial_values = task.start.reshape(-1, len(task.lower))[start_rows]
+
+    starts = _choose_starts(batch, block, initial_values, candidate_starts)
+    return _restore_signs(task, block, batch.solve(block, starts), initial_values)
+
+
+def _count_points_and_freedom(block: DataBlock, results: BatchResults) -> tuple[np.ndarray, np.ndarray]:
+    """Return the number of data points and the degrees of freedom of each fit in a block."""
+    # The weights are a mask of the points that are present, or None if all points are.
+    present_counts = block.y.shape[1] if block.weights is None else block.weights.sum(axis=1)
+    point_counts = np.broadcast_to(present_counts, len(block.y))
+
+    # The inverse curvature is NaN for a parameter that is fixed or at a bound.
+    diagonals = np.einsum("kii->ki", results.inverse_curvature)
+    free_counts = np.isfinite(diagonals).sum(axis=1)
+    return point_counts, point_counts - free_counts
+
+
+def _store_warnings(fits: Fits, data_sets: Grouped | Stack, indices: np.ndarray, checks: ResidualChecks) -> None:
+    """Store in `fits` the warnings for the poor fits among the data sets `indices`, which `checks` has tested."""
+    for position in np.flatnonzero(checks.is_poor).tolist():
+        label = data_sets.labels[int(indices[position])]
+        fits.reasons[label] = "; ".join(checks.judgment(position).warnings)
 
 
 def _choose_starts(
@@ -478,43 +508,56 @@ def _choose_starts(
 def _restore_signs(
     task: Task, block: DataBlock, batch_results: BatchResults, initial_values: np.ndarray
 ) -> BatchResults:
-    """Flip the signs of fitted parameters back to those of their initial values, where the model's symmetry allows it.
+    """Flip fitted parameters back to the signs of their initial values, where the model's symmetry allows it.
 
-    `batch_results` has the results of a batch, with a row for each data set of `block`; a parameter without an initial
-    value (NaN) is to be positive. The symmetry is tested once for each pattern of wrong signs, and applied to all fits
-    with that pattern. Return the results with the parameters and the inverse curvature flipped.
+    `batch_results` and `initial_values` have a row for each data set of `block`.
+
+    Return the results with the parameters and the inverse curvature flipped.
     """
-    has_wrong_sign = (batch_results.parameters * np.nan_to_num(initial_values, nan=1.0) < 0) & batch_results.is_minimum[
-        :, None
-    ]
+    parameters = batch_results.parameters
+    signs = _find_sign_flips(task, block, batch_results, initial_values)
+    flipped = parameters * signs
+    flipped_inverse = batch_results.inverse_curvature * signs[:, None] * signs[..., None]
+
+    # A flipped point need not be a minimum if either point touches or passes a bound. Such a fit loses its certificate.
+    are_above_lower = task.lower < np.minimum(flipped, parameters)
+    are_below_upper = np.maximum(flipped, parameters) < task.upper
+    is_harmless = (are_above_lower & are_below_upper) | (signs == 1)
+    is_minimum = batch_results.is_minimum & np.all(is_harmless, axis=1)
+    return BatchResults(flipped, batch_results.chi2, flipped_inverse, is_minimum)
+
+
+def _find_sign_flips(task: Task, block: DataBlock, results: BatchResults, initial_values: np.ndarray) -> np.ndarray:
+    """Return −1 for each fitted parameter that should and may change its sign, and 1 for every other parameter.
+
+    A parameter should have the sign of its initial value, or be positive if that value is NaN. The model's symmetry is
+    tested only once for all fits that have the same pattern of wrong signs.
+    """
+
+    def test_symmetry(row: int) -> np.ndarray:
+        """Return the sign flips that leave the fitted curve of one data set unchanged."""
+        # An input with two axes has a row for each data set. Any other input is common to all data sets.
+        x = jax.tree.map(lambda array: array[row] if array.ndim == 2 else array, block.x)
+
+        def predict(p: np.ndarray) -> np.ndarray:
+            return np.asarray(task.model(p, x))
+
+        point = results.parameters[row]
+        mirrored = normalize_signs(predict, point, initial_values[row], task.lower, task.upper)
+        return np.where(mirrored == point, 1, -1)
+
+    opposes_start = results.parameters * np.nan_to_num(initial_values, nan=1.0) < 0
+    has_wrong_sign = opposes_start & results.is_minimum[:, None]
     rows = np.flatnonzero(has_wrong_sign.any(axis=1))
     _, first_of_pattern, pattern_of_row = np.unique(
         has_wrong_sign[rows], axis=0, return_index=True, return_inverse=True
     )
 
-    def find_signs(row: int) -> np.ndarray:
-        """Test the symmetry on one data set, and return −1 for each parameter that is to flip, and 1 for the others."""
-        # An input with two axes has a row for each data set; any other is common to all.
-        x = jax.tree.map(lambda array: array[row] if array.ndim == 2 else array, block.x)
-        point = batch_results.parameters[row]
-        mirrored = normalize_signs(
-            lambda p: np.asarray(task.model(p, x)), point, initial_values[row], task.lower, task.upper
-        )
-        return np.where(mirrored == point, 1, -1)
-
-    signs = np.ones(batch_results.parameters.shape)
-    for pattern, row in enumerate(rows[first_of_pattern].tolist()):
-        signs[rows[pattern_of_row.ravel() == pattern]] = find_signs(row)
-    values = batch_results.parameters * signs
-    inverse = batch_results.inverse_curvature * signs[:, None] * signs[..., None]
-
-    # A mirror image need not be a minimum if it or the original is at or beyond a bound. Such a fit loses its
-    # certificate, and so is run again alone.
-    is_inside = (task.lower < np.minimum(values, batch_results.parameters)) & (
-        np.maximum(values, batch_results.parameters) < task.upper
-    )
-    is_minimum = batch_results.is_minimum & np.all(is_inside | (signs == 1), axis=1)
-    return BatchResults(values, batch_results.chi2, inverse, is_minimum)
+    signs = np.ones(results.parameters.shape)
+    for pattern, example_row in enumerate(rows[first_of_pattern].tolist()):
+        rows_with_pattern = rows[pattern_of_row.ravel() == pattern]
+        signs[rows_with_pattern] = test_symmetry(example_row)
+    return signs
 
 
 def _check_residuals(
@@ -585,43 +628,46 @@ def _compute_null_deviance(block: DataBlock, rows: np.ndarray, point_counts: np.
 def _make_block(data: DataSet, is_not_padding: np.ndarray | None) -> tuple[DataBlock, np.ndarray]:
     """Turn data sets that are stored as rows into a `DataBlock` of finite floats, for a compiled batch of fits.
 
-    `is_not_padding` masks the points that are not padding, or is None without padding. The block's `is_present` are
-    that mask without the missing points. Also return a mask of the usable rows; the others have bad data, and are
-    fitted alone to get their error message.
+    `is_not_padding` masks the real points, or is None if there is no padding.
+
+    Return the block, whose weights mask the points that are present, and a mask of the usable rows. The other rows have
+    bad data.
     """
 
     def to_floats(array: np.ndarray) -> np.ndarray:
-        """Convert an array to floats with NaN for its masked entries."""
-        return np.ma.filled(array, np.nan) if array.dtype.kind == "f" else fill_masked(array)  # without a needless copy
-
-    def replace_gaps(array: np.ndarray) -> np.ndarray:
-        """Fill the entries that are not finite with the median, a value at which the model should be defined."""
-        if np.isfinite(np.sum(array)):
-            return array
-        return np.where(np.isfinite(array), array, np.nanmedian(array) or 1.0)
+        """Convert an array to floats with NaN for its masked entries, without a needless copy."""
+        return np.ma.filled(array, np.nan) if array.dtype.kind == "f" else fill_masked(array)
 
     originals = (data.x, data.y, data.sigma)
     x, y, sigma = jax.tree.map(to_floats, originals)
 
-    # A point is missing if any of its numbers is not finite. A finite sum shows cheaply that an array has no such
-    # entry.
+    # A point is missing if any of its numbers is not finite. Unless NaN is omitted, only masked points may be missing.
     is_present = is_not_padding
     is_usable = np.ones(len(y), bool)
     for array, original in zip(jax.tree.leaves((x, y, sigma)), jax.tree.leaves(originals), strict=True):
-        if np.isfinite(np.sum(array)):
+        is_complete = np.isfinite(np.sum(array))
+        if is_complete:
             continue
         is_finite = np.broadcast_to(np.isfinite(array), y.shape)
         is_present = is_finite if is_present is None else is_present & is_finite
-        if data.options["nan_policy"] != "omit":  # then only masked points may be left out
+        if data.options["nan_policy"] != "omit":
             is_usable &= (is_finite | np.ma.getmaskarray(original)).all(axis=1)
     if is_present is not None:
-        x, y, sigma = jax.tree.map(replace_gaps, (x, y, sigma))
+        x, y, sigma = jax.tree.map(_fill_gaps_with_median, (x, y, sigma))
 
+    # Errors must be positive, and counts must not be negative.
     if sigma is not None:
         is_usable &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
     if data.options["loss"] == "poisson":
         is_usable &= np.all(y >= 0, axis=1)
-    return DataBlock(x, y, sigma, is_present), is_usable
+    return DataBlock(x, y, sigma, weights=is_present), is_usable
+
+
+def _fill_gaps_with_median(array: np.ndarray) -> np.ndarray:
+    """Replace the entries that are not finite by the median, a value at which the model should be defined."""
+    if np.isfinite(np.sum(array)):
+        return array
+    return np.where(np.isfinite(array), array, np.nanmedian(array) or 1.0)
 
 
 def _compute_model_squares(batch: BatchFitter, block: DataBlock, batch_results: BatchResults) -> np.ndarray:

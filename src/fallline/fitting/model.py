@@ -99,9 +99,12 @@ class Model:
 def model_from_function(
     function: object, p0: object, inputs: PyTree = None, declared_names: Collection[str] = ()
 ) -> Model:
-    """Make a model of `function(x, a, b)`; `_signature.py` says which of its arguments are parameters.
+    """Make a `Model` from a Python function such as `function(x, a, b)`.
 
-    `inputs` are those of the fit, for trial calls. The `declared_names` names have a start, a bound or a fixed value.
+    **Arguments:**
+    - `p0`: the user's initial values, which help to tell which arguments are parameters.
+    - `inputs`: the inputs x of the fit, for trial calls.
+    - `declared_names`: the names to which the user has given an initial value, a bound or a fixed value.
     """
     if not callable(function):
         raise InputError("model", got=type(function).__name__, expected="a function model(x, a, b), or a formula")

@@ -90,33 +90,43 @@ def _draw_over_input(
     fit: _PlottableFit, curve: Curve, reader: Reader, axes: Axes, residual_axes: Axes | None, color: str
 ) -> None:
     """Draw a data set over its one input, with the curve, the terms of a sum, the confidence band and the residuals."""
-    (x,), input_structure = jax.tree.flatten(curve.data.x)
-    x = fill_masked(x)
+    (masked_x,), input_structure = jax.tree.flatten(curve.data.x)
+    x = fill_masked(masked_x)
     y = np.ma.filled(curve.data.y, np.nan)
     residuals = y - np.ravel(fit.predict(group=curve.label))
 
-    # The curve is evaluated on a fine grid, which is logarithmic if the inputs span decades and crowd at the low end.
-    low = np.nanmin(x)
-    high = np.nanmax(x)
-    is_logarithmic = low > 0 and high > 300 * low and np.nanmedian(x) < 0.1 * high
-    grid = np.geomspace(low, high, _LINE_POINTS) if is_logarithmic else np.linspace(low, high, _LINE_POINTS)
-
-    # The model takes the grid in the form of its inputs, and the axis takes it as dates if the input was dates.
+    # The model takes the grid in the form of its inputs. The axis takes the grid as dates if the input was dates.
+    grid, is_logarithmic = _choose_grid(x)
     grid_inputs = input_structure.unflatten([grid])
     grid_on_axis = _restore_dates(grid, reader)
 
-    # A covariance matrix gives no error bars, and too many would hide each other.
+    # A covariance matrix gives no error bars, and too many error bars would hide each other.
     sigma = curve.data.sigma
     has_error_bars = np.shape(sigma) in ((), y.shape) and len(y) <= _MAX_ERROR_BARS
-    _draw_points(_restore_dates(x, reader), y, sigma if has_error_bars else None, residuals, axes, residual_axes, color)
+    error_bars = sigma if has_error_bars else None
+    _draw_points(_restore_dates(x, reader), y, error_bars, residuals, axes, residual_axes, color)
+
     axes.plot(grid_on_axis, curve.evaluate_at(fit.values, grid_inputs), color=color, gid="curve")
     if len(fit.curves) == 1:
-        draw_terms(axes, grid_on_axis, fit.predict(grid_inputs, components=True), (np.nanmin(y), np.nanmax(y)))
+        terms = fit.predict(grid_inputs, components=True)
+        draw_terms(axes, grid_on_axis, terms, data_range=(np.nanmin(y), np.nanmax(y)))
     if fit.uncertainty is not None:
         band = fit.predict(grid_inputs, band="confidence", group=curve.label)
         axes.fill_between(grid_on_axis, band.lower, band.upper, color=color, alpha=0.2, linewidth=0)
     if is_logarithmic:
         axes.set_xscale("log")
+
+
+def _choose_grid(x: np.ndarray) -> tuple[np.ndarray, bool]:
+    """Return a fine grid over the range of `x`, and whether the grid is logarithmic.
+
+    The grid is logarithmic if the inputs span several decades and crowd at the low end.
+    """
+    low = np.nanmin(x)
+    high = np.nanmax(x)
+    if low > 0 and high > 300 * low and np.nanmedian(x) < 0.1 * high:
+        return np.geomspace(low, high, _LINE_POINTS), True
+    return np.linspace(low, high, _LINE_POINTS), False
 
 
 def _draw_over_fitted_values(

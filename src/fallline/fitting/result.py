@@ -151,31 +151,35 @@ class Fit(Result):
 
     def _record_statistics(self, solved: Solved) -> None:
         """Set χ², the counts of points and degrees of freedom, and the judgment of each data set's residuals."""
-        # The solver's residuals are the weighted model minus the data; the public ones have the opposite sign.
-        problem = self._problem
-        residual_function = problem.objective.function
-        residuals = residual_function.values(self._x)
+        # The solver's residuals are the weighted model minus the data. The public residuals have the opposite sign.
+        residuals = self._problem.objective.function.values(self._x)
         self.weighted_residuals = -residuals
         self.chi2 = float(residuals @ residuals)
         self.points = len(residuals)
         self.omitted = sum(curve.residuals.omitted for curve in self.curves)
 
-        first_problem = self.curves[0].residuals  # all data sets have the same loss
+        first_problem = self.curves[0].residuals  # All data sets have the same loss.
         self.loss_scale = float(first_problem.loss_scale) if first_problem.is_robust else None
         self._is_absolute = first_problem.absolute_sigma or first_problem.loss == "poisson"
 
-        # Each active constraint takes away one free parameter. `solved.model` is the solver's quadratic model at the
-        # end.
+        # The uncertainty's count is preferred, since it also allows for parameters that the data do not determine.
+        free_count = self._count_free_parameters(solved)
+        freedom_from_uncertainty = self.uncertainty.freedom if self.uncertainty else None
+        self.freedom = freedom_from_uncertainty or self.points - free_count
+        self._judge_data_sets(residuals, free_count)
+
+    def _count_free_parameters(self, solved: Solved) -> int:
+        """Count the parameters that are not fixed, less one for each constraint that is active at the solution."""
+        problem = self._problem
         free_count = int(np.count_nonzero(problem.lower < problem.upper))
         if problem.constraints is not None and solved.model:
             free_count -= solved.model.num_active
+        return free_count
 
-        # Prefer the count of the uncertainty, if there is one, which also allows for parameters that the data do not
-        # determine.
-        self.freedom = (self.uncertainty and self.uncertainty.freedom) or self.points - free_count
-
-        # In a global fit, judge each data set by its own residuals, with an equal share of the free parameters.
+    def _judge_data_sets(self, residuals: np.ndarray, free_count: int) -> None:
+        """Set `judgments` by testing each data set's residuals, with an equal share of the free parameters for each."""
         if len(self.curves) > 1:
+            residual_function = self._problem.objective.function
             residuals_by_curve = [part.values(x) for part, x in residual_function.parts_at(self._x)]
         else:
             residuals_by_curve = [residuals]
@@ -318,33 +322,34 @@ class Fit(Result):
 
     @functools.cached_property
     def _unbounded_uncertainty(self) -> Uncertainty:
-        """The uncertainty behind bands and derived quantities, in which a parameter at a bound counts as free.
+        """The uncertainty of the parameters, computed as if no bound were active, in the solver's variables.
 
-        The ordinary uncertainty holds such a parameter, and gives it the standard error NaN. But the data leave it as
-        uncertain on the allowed side as any other, so holding it would make a band too narrow. Like the ordinary one,
-        the result is in the solver's variables.
+        The ordinary uncertainty treats a parameter at a bound as fixed. That would make confidence bands too narrow,
+        since the parameter is still uncertain on the allowed side.
         """
         uncertainty = self._require_uncertainty()
         problem = self._problem
         has_error = ~np.isnan(uncertainty.standard_errors)
-        if np.array_equal(has_error, problem.lower < problem.upper):  # no parameter is at a bound
+        are_all_off_bounds = np.array_equal(has_error, problem.lower < problem.upper)
+        if are_all_off_bounds:
             return uncertainty
 
-        # Invert the Gauss–Newton matrix JᵀJ (`is_linear`) again, now with no bound counted as active (`holds=False`).
+        # Invert the Gauss–Newton matrix JᵀJ again, now with no bound counted as active.
         with jax.enable_x64(True), np.errstate(all="ignore"):
             multipliers = self._multipliers
             if problem.constraints is not None and multipliers is None:
                 multipliers = np.zeros(len(problem.constraints.least))
             active_set = ActiveSetModel(problem, self._x, multipliers, may_be_held=False)
             inverse = invert_curvature(active_set, uses_gauss_newton=True) if active_set.is_finite else None
-        if inverse is None:  # the model has no derivative at the bound
+        if inverse is None:  # The model has no derivative at the bound.
             return uncertainty
 
-        # Embed the result among all parameters, with NaN for the fixed ones. `flat_directions` has as rows the
-        # directions that the data do not determine.
+        # Embed the inverse among all parameters, with NaN for the fixed parameters.
         count = len(self._x)
         covariance = np.full((count, count), np.nan)
         covariance[np.ix_(active_set.is_free, active_set.is_free)] = dense(inverse.matrix) * self._noise_variance
+
+        # The flat directions are the directions in parameter space that the data do not determine.
         flat_directions = None
         if len(inverse.flat_directions):
             flat_directions = np.zeros((len(inverse.flat_directions), count))
@@ -365,29 +370,22 @@ class Fit(Result):
     def _propagate_errors(self, function: Callable[[np.ndarray], ArrayLike], indices: np.ndarray) -> Estimate:
         """Evaluate a function of all parameters, and return its value with its standard error to first order.
 
-        The variance is gᵀ C g, where g is the gradient with respect to the parameters with these `indices`, and C their
-        covariance. A complex value gets a complex error, whose parts are the errors of its real and imaginary parts.
+        With the gradient g and the covariance C of the parameters that have these `indices`,
+
+            variance = gᵀ C g.
+
+        A complex value gets a complex error, whose parts are the errors of the real and the imaginary part.
         """
         uncertainty = self._unbounded_uncertainty
-        errors = uncertainty.standard_errors
-        varied = indices[errors[indices] > 0]  # without fixed parameters, whose error is NaN
+        parameter_errors = uncertainty.standard_errors
+        varied = indices[parameter_errors[indices] > 0]  # This leaves out fixed parameters, whose error is NaN.
         with jax.enable_x64(True), np.errstate(all="ignore"):
             value = np.asarray(function(self.values))
 
             # The gradients have a row for each varied parameter, and a column for each real entry of the value.
-            derivatives = [self._differentiate(function, int(i), errors[int(i)]) for i in varied]
+            derivatives = [self._differentiate(function, int(i), parameter_errors[int(i)]) for i in varied]
             gradients = np.array(derivatives).reshape(len(varied), real_vector(value).size)
-
-            # `determined` is the finite covariance apart from `flat`, the directions that the data do not determine.
-            covariance = uncertainty.determined[np.ix_(varied, varied)]
-            variance = np.sum(gradients * (covariance @ gradients), axis=0)
-
-            # The error is infinite if the function changes along such a direction: if the terms of its derivative there
-            # do not cancel.
-            if uncertainty.flat is not None:
-                terms = uncertainty.flat[:, varied, None] * gradients
-                fails_to_cancel = np.abs(terms.sum(axis=1)) > 1e-4 * np.abs(terms).sum(axis=1)
-                variance[fails_to_cancel.any(axis=0)] = np.inf
+            variance = self._propagate_variance(uncertainty, varied, gradients)
 
         error = np.sqrt(np.maximum(variance, 0))
         if np.iscomplexobj(value):
@@ -395,6 +393,21 @@ class Fit(Result):
 
         # Indexing by () turns an array without axes into a scalar.
         return Estimate(value[()], error.reshape(value.shape)[()])
+
+    @staticmethod
+    def _propagate_variance(uncertainty: Uncertainty, indices: np.ndarray, gradients: np.ndarray) -> np.ndarray:
+        """Compute gᵀ C g for each column g of `gradients`, where C is the covariance of the parameters `indices`.
+
+        The variance is infinite if g has a component along a flat direction, which the data do not determine.
+        """
+        covariance = uncertainty.determined[np.ix_(indices, indices)]
+        variance = np.sum(gradients * (covariance @ gradients), axis=0)
+        if uncertainty.flat is not None:
+            # A directional derivative counts as zero if its terms cancel to four digits.
+            terms = uncertainty.flat[:, indices, None] * gradients
+            changes_along_flat = np.abs(terms.sum(axis=1)) > 1e-4 * np.abs(terms).sum(axis=1)
+            variance[changes_along_flat.any(axis=0)] = np.inf
+        return variance
 
     def _differentiate(self, function: Callable[[np.ndarray], ArrayLike], index: int, error: float) -> np.ndarray:
         """Take the central difference of a function by one of the solver's variables, without leaving the bounds.

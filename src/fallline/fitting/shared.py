@@ -85,21 +85,22 @@ class _GlobalProblem:
             )
 
     def fit_from(self, starts: np.ndarray) -> Fit:
-        """Run the default solver on all data sets together, from a row of initial values for each."""
+        """Run the default solver on all data sets together, from a row of initial values for each data set."""
         task = self.task
 
-        # The fit keeps this function, to rebuild its problem after unpickling. `problem.like` is the joint initial
-        # point.
+        # The result keeps this function, so that it can rebuild its problem after unpickling.
         build_problem = functools.partial(joined, task, self.curves, starts, self.copy_counts, self.names)
         problem = build_problem()
-        point_count = len(problem.objective.function.values(problem.like))
+        joint_start = problem.like
+
+        point_count = len(problem.objective.function.values(joint_start))
         free_count = np.count_nonzero(problem.lower < problem.upper)
         if point_count < free_count:
             expected = f"at least as many as all data sets have parameters, {free_count}"
             raise InputError("y", got=f"{point_count} numbers", expected=expected)
 
         solver = DefaultSolver(problem, task.steps, RunOptions(progress=self.progress))
-        solved = solver.solve(problem.like)
+        solved = solver.solve(joint_start)
         return Fit(solver, solved, curves=self.curves, reader=task.reader, build_problem=build_problem, task=task)
 
     def try_to_improve(self, fit: Fit, starts: np.ndarray) -> Fit:
@@ -156,8 +157,9 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
     """Search anew for the unshared parameters of each data set whose residuals look poor in the global `fit`.
 
     The shared parameters are held at their fitted values. The search ends after several data sets in a row without a
-    gain, since then the model is probably at fault. Return a row of starts for each data set, with the better values in
-    place, or None if no search has brought a gain.
+    gain, since then the model is probably at fault.
+
+    Return a row of initial values for each data set, or None if no search has brought a gain.
     """
     starts = _parameters_by_data_set(fit)
     if is_shared.all() or not np.isfinite(starts).all():
@@ -172,15 +174,12 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
         if not judgment.is_suspect:
             continue
 
-        # NaN asks to search for every parameter that is not held. The result has groups of points, so that
-        # `groups[0][0]` is the best point.
-        groups = search_minima_in_groups(
-            held_task, curve.residuals, np.full(len(is_shared), np.nan), hint=starts[index]
-        )
+        all_unknown = np.full(len(is_shared), np.nan)
+        best_point = _search_best_point(held_task, curve.residuals, all_unknown, hint=starts[index])
 
-        # `places` are the indices of this data set's parameters among all of the fit.
+        # `curve.places` are the indices of this data set's parameters in the joint vector.
         new_values = fit.values.copy()
-        new_values[curve.places] = groups[0][0] if groups else starts[index]
+        new_values[curve.places] = starts[index] if best_point is None else best_point
         if curve.sum_of_squares(new_values) < _MAX_IMPROVED_CHI2_RATIO * curve.sum_of_squares(fit.values):
             starts[index] = new_values[curve.places]
             has_any_gain = True
@@ -190,40 +189,54 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
     return starts if has_any_gain else None
 
 
+def _search_best_point(
+    task: Task, residuals: Residuals, initial_values: np.ndarray, hint: np.ndarray | None = None
+) -> np.ndarray | None:
+    """Search for the parameters that are NaN in `initial_values`. Return the best point, or None if none is finite."""
+    groups = search_minima_in_groups(task, residuals, initial_values, hint=hint)
+    if not groups:
+        return None
+    best_group = groups[0]
+    return best_group[0]
+
+
 def _find_starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -> np.ndarray:
     """Return a row of initial values for each data set, in which the shared parameters have equal values.
 
-    `problems` has the residuals of each data set. The values that the user has not given (NaN) are searched for. A
-    search returns groups of points, so that `groups[0][0]` is its best point.
+    `problems` has the residuals of each data set. The values that the user has not given (NaN) are searched for.
     """
-    starts = np.array([task.for_data_set(index).start for index in range(len(problems))])
-    starts[:, is_shared] = starts[0, is_shared]
-    if not np.isnan(starts).any():
-        return starts
+    given_starts = np.array([task.for_data_set(index).start for index in range(len(problems))])
+    given_starts[:, is_shared] = given_starts[0, is_shared]
+    if not np.isnan(given_starts).any():
+        return given_starts
 
-    # Search a few data sets alone. The median of their minima starts the shared parameters, and all others too if the
-    # data sets are too many to search each one.
-    minima = []
-    for index in evenly_spaced_indices(len(problems), _NUM_SAMPLED_SETS):
-        groups = search_minima_in_groups(task.for_data_set(index), problems[index], starts[index])
-        if groups:
-            minima.append(groups[0][0])
-    if not minima:
-        raise task.undefined_model_error()
-    median = np.quantile(minima, 0.5, axis=0, method="lower")
+    # The shared parameters start at the median over a few separate fits. If the data sets are too many to search each
+    # one, all parameters do.
+    median = _find_median_minimum(task, problems, given_starts)
     takes_median = is_shared | (len(problems) > _MAX_SEARCHED_SETS)
-    starts = np.where(np.isnan(starts) & takes_median, median, starts)
+    starts = np.where(np.isnan(given_starts) & takes_median, median, given_starts)
 
-    # What is still missing is searched for in each data set, with the shared parameters held.
+    # The values that are still missing are searched for in each data set, with the shared parameters held.
     shared_values = starts[0].copy()
     for index, problem in enumerate(problems):
         is_missing = np.isnan(starts[index])
         if is_missing.any():
-            groups = search_minima_in_groups(
-                task.for_data_set(index).with_fixed_parameters(is_shared, shared_values), problem, starts[index]
-            )
-            starts[index] = groups[0][0] if groups else np.where(is_missing, median, starts[index])
+            held_task = task.for_data_set(index).with_fixed_parameters(is_shared, shared_values)
+            best_point = _search_best_point(held_task, problem, starts[index])
+            starts[index] = np.where(is_missing, median, starts[index]) if best_point is None else best_point
     return starts
+
+
+def _find_median_minimum(task: Task, problems: list[Residuals], starts: np.ndarray) -> np.ndarray:
+    """Search a few evenly spaced data sets separately, and return the median of each parameter over their minima."""
+    minima = []
+    for index in evenly_spaced_indices(len(problems), _NUM_SAMPLED_SETS):
+        best_point = _search_best_point(task.for_data_set(index), problems[index], starts[index])
+        if best_point is not None:
+            minima.append(best_point)
+    if not minima:
+        raise task.undefined_model_error()
+    return np.quantile(minima, 0.5, axis=0, method="lower")
 
 
 def joined(

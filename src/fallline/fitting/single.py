@@ -144,10 +144,10 @@ def search_minima_in_groups(
 ) -> list[np.ndarray]:
     """Search for minima of a fit, and return the points that were reached in groups of equal value, the best first.
 
-    Each group is an array with a row of parameters for each point, all of which are taken to give the same curve. In
-    the first few groups, the first row has the most natural signs and magnitudes. The list is empty if the model was
-    never finite. `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a
-    point to improve on.
+    `initial_values` is NaN for the parameters that are to be searched for. `hint` is a point to improve on.
+
+    Each group is an array with a row of parameters for each point. In the first few groups, the first row has the most
+    natural signs and magnitudes. The list is empty if the model was never finite.
     """
     try:
         minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
@@ -155,28 +155,33 @@ def search_minima_in_groups(
         got = f"{task.model.text!r}, which gives {error} wherever it starts"
         raise InputError("model", got, expected="starts p0 at which it returns sooner") from None
     except Exception:
-        # Building the problem raises a clearer error if the model itself is at fault.
-        hosted_fit(task, residuals, np.clip(np.nan_to_num(initial_values, nan=1.0), task.lower, task.upper))
+        # Building the solver's problem raises a clearer error if the model itself is at fault.
+        any_start = np.clip(np.nan_to_num(initial_values, nan=1.0), task.lower, task.upper)
+        hosted_fit(task, residuals, any_start)
         raise
-    values = minima.values
-    if not len(values):
+    if not len(minima.values):
         return []
-
-    # The points are sorted by value. A new group begins where the value rises by more than a tolerance and rounding
-    # errors.
-    weighted_targets = residuals.targets / (1 if residuals.sigma is None else residuals.sigma)
-    rounding_level = _EXACT_FIT_FRACTION * float(np.sum(np.abs(weighted_targets) ** 2))
-    is_higher = values[1:] > values[:-1] * (1 + _SAME_CURVE_TOLERANCE) + rounding_level
-    groups = np.split(minima.points, np.flatnonzero(is_higher) + 1)
 
     def predict(parameters: np.ndarray) -> np.ndarray:
         return np.asarray(residuals.predicted(parameters, residuals.inputs))
 
+    groups = _group_by_value(minima.points, minima.values, residuals)
     for index, group in enumerate(groups[:_MAX_CANDIDATES]):
-        group = _sort_by_simplicity(group)
-        group[0] = normalize_signs(predict, group[0], task.for_data_set(0).start, task.lower, task.upper)
-        groups[index] = group
+        sorted_group = _sort_by_simplicity(group)
+        sorted_group[0] = normalize_signs(predict, sorted_group[0], task.for_data_set(0).start, task.lower, task.upper)
+        groups[index] = sorted_group
     return groups
+
+
+def _group_by_value(points: np.ndarray, values: np.ndarray, residuals: Residuals) -> list[np.ndarray]:
+    """Split points that are sorted by their objective `values` into groups of equal value.
+
+    A new group begins where the value rises by more than a relative tolerance plus the level of rounding errors.
+    """
+    weighted_targets = residuals.targets / (1 if residuals.sigma is None else residuals.sigma)
+    rounding_level = _EXACT_FIT_FRACTION * float(np.sum(np.abs(weighted_targets) ** 2))
+    is_higher = values[1:] > values[:-1] * (1 + _SAME_CURVE_TOLERANCE) + rounding_level
+    return np.split(points, np.flatnonzero(is_higher) + 1)
 
 
 def _sort_by_simplicity(points: np.ndarray) -> np.ndarray:
@@ -248,29 +253,30 @@ def _fit_at_fixed_scale(task: Task, data: DataSet, progress: bool | str) -> Fit:
 def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOptions) -> Fit:
     """Fit from a complete set of initial values, and search for a better minimum if the result looks poor.
 
-    The fit from the user's values is preferred unless the search does clearly better. A run is the solver's rough
-    result after a limited number of steps; `finish_and_certify` continues it to its end, certifies it, and returns a
-    `Fit`.
+    The fit from the user's values is preferred unless the search does clearly better.
     """
-    # The solver's variables are the parameters divided by `local.units`.
+    # Make a rough run of a limited number of steps. The solver's variables are the parameters divided by their units.
     local_fit = _LocalFit(task, curve, start, options)
-    run = local_fit.solver.run_algorithm(start / local_fit.units, min(task.steps, _ROUGH_RUN_STEPS))
-    has_converged = run.status.ending is Ending.CONVERGED
-    run = local_fit.restore_signs(run)
+    rough_run = local_fit.solver.run_algorithm(start / local_fit.units, min(task.steps, _ROUGH_RUN_STEPS))
+    has_converged = rough_run.status.ending is Ending.CONVERGED
+    run = local_fit.restore_signs(rough_run)
     if task.is_local or current_stop_reason() or run.steps >= task.steps:
         return local_fit.finish_and_certify(run)
 
-    # Finish the run now if it looks good, or if the problem has only one minimum. A suspect run is finished later, and
-    # only if it may win, since certifying a flat point takes longer than the search.
+    # Finish the run now if it looks good, or if the problem has only one minimum.
     local_result = None
-    if (has_converged and not local_fit.has_suspect_residuals(run)) or _is_linear_in_parameters(curve):
+    looks_good = has_converged and not local_fit.has_suspect_residuals(run)
+    if looks_good or _is_linear_in_parameters(curve):
         local_result = local_fit.finish_and_certify(run)
         if not _is_fit_suspect(local_result):
             return local_result
 
-    # Search for all parameters (NaN), with the end of the run as a point to improve on.
+    # Search for all parameters, with the end of the run as a point to improve on.
+    all_unknown = np.full(len(start), np.nan)
     hint = run.x * local_fit.units if np.isfinite(run.value) else None
-    search_result = _fit_by_search(task, curve, np.full(len(start), np.nan), options, hint)
+    search_result = _fit_by_search(task, curve, all_unknown, options, hint)
+
+    # A poor run is finished only if it may still win, since certifying a flat point takes longer than the search.
     if local_result is None:
         if search_result is not None and _beats_run(search_result, run, has_converged):
             return search_result
@@ -312,29 +318,28 @@ def _estimate_chance_gain(fit: Fit) -> float:
 
 
 def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
-    """Tell whether the fit `searched_fit` by a search should replace the fit from the `fit_from_start` initial values.
+    """Return whether the fit that a search has found should replace the fit from the user's initial values.
 
-    A converged fit is replaced only for a gain beyond what a search finds in mere noise, since the user's start may be
-    the known position of a line that is too weak to be seen. Any real gain suffices if the given fit has a fault: a
-    warning of the solver, or poor residuals where those of the other fit are fine. If both are poor, the larger gain is
-    required, since the other may be just an alias of the same frequency.
+    The user's fit is favored, since the user may know the position of a peak that is too weak to be seen. So the
+    searched fit must usually gain more than a search would gain on pure noise. Any real gain suffices if the user's
+    fit has failed or has a fault.
     """
     if searched_fit.status.ending is Ending.INFEASIBLE:
         return False
     is_infeasible = fit_from_start.status.ending is Ending.INFEASIBLE
-    old_value = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
+    value_from_start = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
 
-    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. A tie goes to a
-    # converged fit.
+    # Against a failed fit, a converged fit also wins a tie.
     if not fit_from_start.success:
         factor = 1 + MIN_RELATIVE_DECREASE if searched_fit.success else 1 - MIN_RELATIVE_DECREASE
-        return bool(searched_fit.value < old_value * factor)
+        return bool(searched_fit.value < value_from_start * factor)
 
-    was_poor = any(judgment.warnings for judgment in fit_from_start.judgments)
-    is_poor = any(judgment.warnings for judgment in searched_fit.judgments)
-    has_fault = bool(fit_from_start.solution.warnings) or (was_poor and not is_poor)
+    # Poor residuals are no fault if both fits have them, since the searched fit may only be an aliased frequency.
+    is_start_poor = any(judgment.warnings for judgment in fit_from_start.judgments)
+    is_search_poor = any(judgment.warnings for judgment in searched_fit.judgments)
+    has_fault = bool(fit_from_start.solution.warnings) or (is_start_poor and not is_search_poor)
     required_gain = 0 if has_fault else _estimate_chance_gain(searched_fit)
-    return bool(searched_fit.value < old_value * (1 - MIN_RELATIVE_DECREASE) - required_gain)
+    return bool(searched_fit.value < value_from_start * (1 - MIN_RELATIVE_DECREASE) - required_gain)
 
 
 def _fit_by_search(
@@ -344,67 +349,75 @@ def _fit_by_search(
 
     `hint` is a point for the search to improve on. Return None if the model was not finite at any point tried.
     """
-    # The search returns groups of points of equal value, the best first; `groups[0][0]` is its best point.
+    # Each group holds points of equal objective value, and the best group comes first.
     groups = search_minima_in_groups(task, curve.residuals, start, hint)
     if not groups:
         return None
-    local = _LocalFit(task, curve, groups[0][0], options)
-    solver = local.solver
+    best_point = groups[0][0]
+    local_fit = _LocalFit(task, curve, best_point, options)
 
-    # With many parameters, only the best minimum is finished. The others would take long and tell little, since each
-    # just leaves out another term.
-    candidate_count = _MAX_CANDIDATES
-    if len(start) > _MAX_COMPILED_PARAMETERS and not task.constraints:
-        candidate_count = 1
+    # With many parameters, only the best minimum is finished, since further minima take long and tell little.
+    is_large = len(start) > _MAX_COMPILED_PARAMETERS and not task.constraints
+    candidate_count = 1 if is_large else _MAX_CANDIDATES
 
-        # The search ends near a minimum, so that a long run means that a term is leaving for infinity. Lower the step
-        # limit, unless the user has set one.
-        if task.steps == DEFAULT_STEPS:
-            solver = dataclasses.replace(solver, steps=2 * _ROUGH_RUN_STEPS)
+    # The search ends near a minimum, so a long run means that a term of the model diverges. A large fit therefore gets
+    # a lower step limit, unless the user has set the limit.
+    solver = local_fit.solver
+    if is_large and task.steps == DEFAULT_STEPS:
+        solver = dataclasses.replace(solver, steps=2 * _ROUGH_RUN_STEPS)
 
-    # The solver's variables are the parameters divided by `local.units`.
-    solved, summary = _finish_best_start(solver, [group / local.units for group in groups], candidate_count)
-    return local.make_result(solved, summary)
+    scaled_groups = [group / local_fit.units for group in groups]
+    solved, summary = _finish_best_start(solver, scaled_groups, candidate_count)
+    return local_fit.make_result(solved, summary)
 
 
 def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:
     """Run the solver briefly from each of the first `count` groups of starts, and finish the lowest run.
 
-    Each group is an array of points that give the same curve, of which the first is used. Return the finished run, and
-    a summary of the search: how many starts there were, how many led to this value, and the other minima.
+    Each group is an array of points that give the same curve, so only its first point is used.
+
+    Return the finished run, and a summary of the search.
     """
     rough_solver = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_RUN_STEPS))
     runs = [rough_solver.run_algorithm(group[0], rough_solver.steps) for group in start_groups[:count]]
+    ranking = _rank_runs(runs)
 
-    def rank(index: int) -> tuple[bool, float]:
-        """Sort feasible runs before infeasible ones, and then by value, with NaN last."""
+    lowest_value = runs[ranking[0]].value
+    tolerance = MIN_RELATIVE_DECREASE * lowest_value
+    tied_indices = [index for index, run in enumerate(runs) if abs(run.value - lowest_value) <= tolerance]
+    if not tied_indices:  # A value of NaN does not even tie with itself.
+        tied_indices = ranking[:1]
+    best = _finish_first_converging(solver, [runs[index] for index in tied_indices])
+
+    other_runs = [runs[index] for index in ranking if index not in tied_indices]
+    summary = Search(
+        tried=sum(map(len, start_groups)),
+        reached=sum(len(start_groups[index]) for index in tied_indices),
+        others=_list_distinct_minima(solver.problem, other_runs),
+    )
+    return best, summary
+
+
+def _rank_runs(runs: list[Run]) -> list[int]:
+    """Return the indices of the runs from best to worst: feasible runs first, and then by value, with NaN last."""
+
+    def sort_key(index: int) -> tuple[bool, float]:
         is_infeasible = runs[index].measures.get("infeasibility", 0) > _MAX_INFEASIBILITY
         return bool(is_infeasible), float(np.nan_to_num(runs[index].value, nan=np.inf))
 
-    ranking = sorted(range(len(runs)), key=rank)
-    lowest = runs[ranking[0]].value
+    return sorted(range(len(runs)), key=sort_key)
 
-    # `MIN_RELATIVE_DECREASE` is the relative difference from which two values count as different. If the lowest is NaN,
-    # nothing ties.
-    tied = [
-        index for index, run in enumerate(runs) if abs(run.value - lowest) <= MIN_RELATIVE_DECREASE * lowest
-    ] or ranking[:1]
 
-    # Of the runs that are tied for the lowest value, the first that converges is taken.
-    best = solver.finish_and_certify(runs[tied[0]])
-    for index in tied[1:]:
-        if best.termination is Ending.CONVERGED:
-            break
-        alternative = solver.finish_and_certify(runs[index])
+def _finish_first_converging(solver: DefaultSolver, runs: list[Run]) -> Solved:
+    """Finish the runs in turn until one converges, and return its result. If none does, return the first result."""
+    first = solver.finish_and_certify(runs[0])
+    if first.termination is Ending.CONVERGED:
+        return first
+    for run in runs[1:]:
+        alternative = solver.finish_and_certify(run)
         if alternative.termination is Ending.CONVERGED:
-            best = alternative
-
-    summary = Search(
-        tried=sum(map(len, start_groups)),
-        reached=sum(len(start_groups[index]) for index in tied),
-        others=_list_distinct_minima(solver.problem, [runs[index] for index in ranking if index not in tied]),
-    )
-    return best, summary
+            return alternative
+    return first
 
 
 def _list_distinct_minima(problem: HostProblem, runs: list[Run]) -> list[np.ndarray]:

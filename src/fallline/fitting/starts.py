@@ -132,14 +132,9 @@ class _InitialValueSearch:
         upper: np.ndarray,
         hint: np.ndarray | None,
     ):
-        """Measure the model's cost, and find the data's peaks and frequencies and the linear parameters.
+        """Prepare the search: set its budget, find the peaks of the data, and classify the parameters.
 
-        `initial_values` has the initial values, NaN for those that are to be searched for, and `hint` is a point to
-        refine, or
-        None. Parameters are referred to by their indices: `free_indices` ones are not fixed by equal bounds,
-        `nonlinear_indices` ones
-        are the free ones that cannot be solved for, and `unknown_indices` ones are the nonlinear ones without an
-        initial value.
+        `initial_values` is NaN for the parameters that are to be searched for. `hint` is a point to refine, or None.
         """
         self.problem = problem
         self.hint = hint
@@ -153,36 +148,55 @@ class _InitialValueSearch:
         self.sampler = ParameterSampler(model.names, formula, columns, problem.targets, initial_values, (lower, upper))
         self.random = self.sampler.random
         trials = self.sampler.draw(self.all_indices, _NUM_TRIAL_POINTS)
-        self.base_point = trials[0]  # it supplies the parameters that a stage does not draw
+        self.base_point = trials[0]  # This point supplies the parameters that are not being drawn.
 
-        # Costs are counted in evaluations at one data point, and long data will be sampled. An expensive model gets
-        # only a fraction of the draws.
-        curves = ResidualEvaluator(problem, trials if hint is None else np.vstack([hint, trials]))
-        cost = min(curves.cost_per_row, SAMPLE_SIZE + curves.work_tally.overhead)
+        evaluator = ResidualEvaluator(problem, trials if hint is None else np.vstack([hint, trials]))
+        self._set_budget(evaluator)
+        data, root_weights = _weigh_data(problem, evaluator)
+        self.features = find_features(data, evaluator.x)
+
+        # Variable projection solves for the linear parameters, so only the nonlinear ones need a search.
+        on_all_data = self._build_projection(evaluator, root_weights, lower, upper)
+        on_sample = self._subsample_near_peaks(on_all_data, num_residuals=len(data))
+        linear_indices = self._find_linear_parameters(model, formula, on_sample.evaluator, trials)
+        self.full_projection = on_all_data.with_linear_indices(linear_indices)
+        self.sample_projection = on_sample.with_linear_indices(linear_indices)
+        self.nonlinear_indices = [i for i in self.free_indices if i not in linear_indices]
+        self.unknown_indices = [i for i in self.nonlinear_indices if np.isnan(initial_values[i])]
+
+    def _set_budget(self, evaluator: ResidualEvaluator) -> None:
+        """Limit the work of the search, and give an expensive model only a fraction of the usual random draws."""
+        # The unit of cost is one evaluation at one data point. Long data cost no more than their sample.
+        cost = min(evaluator.cost_per_row, SAMPLE_SIZE + evaluator.work_tally.overhead)
         self.draw_fraction = float(np.clip(_MAX_CHEAP_COST / cost, _MIN_DRAW_FRACTION, 1))
         self.num_groups = _NUM_DRAW_GROUPS if self.draw_fraction > 1 / 4 else _NUM_DRAW_GROUPS // 4
-        self.work_tally = curves.work_tally
-        self.max_work = _MAX_WORK + _EXTRA_WORK_PER_POINT * curves.num_points
+        self.work_tally = evaluator.work_tally
+        self.max_work = _MAX_WORK + _EXTRA_WORK_PER_POINT * evaluator.num_points
 
-        data, root_weights = _weigh_data(problem, curves)
-        self.features = find_features(data, curves.x)
-
-        # A projection gives the objective as a function of the nonlinear parameters. `full` uses all data points, and
-        # `sample` a subset that favors those under the peaks.
-        loss = problem.loss if problem.is_robust else "linear"
-        full = VariableProjection(
-            curves, [], lower, upper, loss, problem.loss_scale, root_weights, self.sampler.input_range
+    def _build_projection(
+        self, evaluator: ResidualEvaluator, root_weights: np.ndarray, lower: np.ndarray, upper: np.ndarray
+    ) -> VariableProjection:
+        """Build the variable projection on all data points, with no parameter marked as linear yet."""
+        return VariableProjection(
+            evaluator,
+            linear_indices=[],
+            lower=lower,
+            upper=upper,
+            loss=self.problem.loss if self.problem.is_robust else "linear",
+            loss_scale=self.problem.loss_scale,
+            root_weights=root_weights,
+            input_range=self.sampler.input_range,
         )
-        importance = np.zeros(len(data))
-        if curves.x is not None:
-            importance = np.tile(self.features.weigh_points(curves.x), curves.num_parts)
-        sample, _ = full.subsample(importance, self.random)
 
-        linear = self._find_linear_parameters(model, formula, sample.evaluator, trials)
-        self.full_projection = full.with_linear_indices(linear)
-        self.sample_projection = sample.with_linear_indices(linear)
-        self.nonlinear_indices = [i for i in self.free_indices if i not in linear]
-        self.unknown_indices = [i for i in self.nonlinear_indices if np.isnan(initial_values[i])]
+    def _subsample_near_peaks(self, projection: VariableProjection, num_residuals: int) -> VariableProjection:
+        """Restrict a projection to a random sample of the data that favors the points under the peaks."""
+        evaluator = projection.evaluator
+        if evaluator.x is None:
+            importance = np.zeros(num_residuals)
+        else:
+            importance = np.tile(self.features.weigh_points(evaluator.x), evaluator.num_parts)
+        on_sample, _ = projection.subsample(importance, self.random)
+        return on_sample
 
     def _find_linear_parameters(
         self, model: Model, formula: Formula | None, evaluator: ResidualEvaluator, trials: np.ndarray
@@ -221,35 +235,37 @@ class _InitialValueSearch:
     def _run_stages(self) -> None:
         """Run the stages of the search, each of which adds the minima that it finds to `candidates`.
 
-        First the terms of a sum are placed one by one (the "pursuit", which is None for other models). Then all
-        parameters are drawn jointly. Both are repeated while the residuals of the best fit still look poor.
+        If the model is a sum, matching pursuit first places its terms one by one. Then all parameters are drawn
+        jointly. Both stages are repeated while the residuals of the best fit look poor.
         """
         pursuit = self._prepare_pursuit()
         if pursuit is not None:
             self._place_terms(pursuit, self.base_point, pursuit.terms)
 
-        # A sum of many terms that all have amplitudes is served better by placing them than by joint draws.
+        # A large sum whose terms all have amplitudes is served better by the pursuit than by joint draws.
         suits_pursuit = pursuit is not None and all(term.amplitude_indices for term in pursuit.terms)
         if not suits_pursuit or len(self.nonlinear_indices) <= _MAX_JOINT_PARAMETERS:
             has_good_fit = pursuit is not None and not self._is_best_suspect()
             group_count = self.num_groups // 2 if has_good_fit else self.num_groups
 
             # Without a formula the units are guessed, so a few draws may have any magnitude.
-            wild_fraction = 0.0 if self.sampler.has_units else _FIRST_ANY_MAGNITUDE_FRACTION
-            self._refine_as_needed(self._draw_jointly(group_count, wild_fraction))
+            any_magnitude_fraction = 0.0 if self.sampler.has_units else _FIRST_ANY_MAGNITUDE_FRACTION
+            self._refine_as_needed(self._draw_jointly(group_count, any_magnitude_fraction))
 
         self._retry_while_suspect(pursuit)
-
         if pursuit is not None:
-            # If another stage has found the best point, its terms have not yet been tried in other places.
-            if self._best_candidate().value < min(candidate.value for candidate in pursuit.candidates) * (
-                1 - MIN_RELATIVE_GAIN
-            ):
-                self.candidates.append(pursuit.improve(self._best_candidate(), self.max_work))
+            self._finish_pursuit(pursuit)
 
-            # The pursuit refines only roughly, so the best point gets a final, accurate run.
-            self.candidates += pursuit.candidates
-            self._refine(self._best_candidate().point[None])
+    def _finish_pursuit(self, pursuit: MatchingPursuit) -> None:
+        """Merge the results of the matching pursuit into `candidates`, and refine the best point accurately."""
+        # If another stage has found the best point, its terms have not yet been tried in other places.
+        best_value = self._best_candidate().value
+        best_pursuit_value = min(candidate.value for candidate in pursuit.candidates)
+        if best_value < best_pursuit_value * (1 - MIN_RELATIVE_GAIN):
+            self.candidates.append(pursuit.improve(self._best_candidate(), self.max_work))
+
+        self.candidates += pursuit.candidates
+        self._refine(self._best_candidate().point[None])
 
     def _retry_while_suspect(self, pursuit: MatchingPursuit | None) -> None:
         """Make further attempts to find a lower minimum, for as long as the residuals of the best fit look poor.
@@ -278,21 +294,22 @@ class _InitialValueSearch:
             self._make_attempt(attempt, pursuit)
 
     def _make_attempt(self, attempt: int, pursuit: MatchingPursuit | None) -> None:
-        """Try one more way to find a lower minimum, chosen by the `attempt`, and add the results to `candidates`.
+        """Try one more strategy to find a lower minimum, and add the results to `candidates`.
 
-        For a sum of terms (with a `pursuit`), three of every four attempts place terms anew: the two widest, two random
-        ones, or all in a random order. Any other attempt draws all parameters jointly, many with far magnitudes, or at
-        fixed attempts runs a global search in a box.
+        The number `attempt` selects the strategy. If the model is a sum, three of every four attempts place some of
+        its terms anew with the `pursuit`. The remaining attempts search over all parameters at once.
         """
         phase = attempt % 4
         if pursuit is not None and phase < 3:
             best_point = self._best_candidate().point
-            terms = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))]
+            shuffled_terms = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))]
             if phase == 0:
-                terms = pursuit.find_widest_terms(best_point)
+                terms_to_place = pursuit.find_widest_terms(best_point)
             elif phase == 1:
-                terms = terms[:2]
-            self._place_terms(pursuit, best_point, terms)
+                terms_to_place = shuffled_terms[:2]
+            else:
+                terms_to_place = shuffled_terms
+            self._place_terms(pursuit, best_point, terms_to_place)
         elif attempt in _BOX_SEARCH_ATTEMPTS:
             self._refine(self._search_quantile_box())
         else:
@@ -303,38 +320,53 @@ class _InitialValueSearch:
         self.candidates.append(pursuit.improve(pursuit.place_terms(point, terms), self.max_work))
 
     def _prepare_pursuit(self) -> MatchingPursuit | None:
-        """Find the terms of the model's sum, and return the search that places them one at a time.
+        """Find the terms of the model's sum, and return the matching pursuit that places them one at a time.
 
-        Return None if the model has fewer than two terms, or is so expensive that it gets the smallest fraction of the
-        draws. This also replaces `base_point`, which supplies the parameters of the terms that are not placed yet.
+        Return None if the model has fewer than two terms, or is too expensive. Otherwise this also replaces
+        `base_point`, which supplies the parameters of the terms that are not placed yet.
         """
-        if len(self.nonlinear_indices) < 2 or self.draw_fraction <= _MIN_DRAW_FRACTION:
+        is_too_expensive = self.draw_fraction <= _MIN_DRAW_FRACTION
+        if len(self.nonlinear_indices) < 2 or is_too_expensive:
             return None
 
-        # The terms show in the model's values at trial points, but a narrow or distant peak vanishes there. So in a
-        # quarter of the trials each parameter is a position within the data, and in another quarter a number near 1.
-        trials = self.sampler.draw(self.all_indices, 24)
-        quarter_shape = (6, len(self.nonlinear_indices))
-        trials[:6, self.nonlinear_indices] = self.random.uniform(*self.sampler.input_range, quarter_shape)
-        trials[6:12, self.nonlinear_indices] = self.random.uniform(0.3, 1, quarter_shape)
-        on_few_points = dataclasses.replace(
-            self.sample_projection, evaluator=self.sample_projection.evaluator.thin_out()
-        )
+        trials = self._draw_trials_for_terms()
+        thinned_evaluator = self.sample_projection.evaluator.thin_out()
+        on_few_points = dataclasses.replace(self.sample_projection, evaluator=thinned_evaluator)
         terms = find_terms(on_few_points, trials, self.nonlinear_indices)
         if len(terms) < 2:
             return None
 
-        # A term that is not yet placed has the amplitude 0. It must still be finite at the base point, since 0 · NaN is
-        # NaN. So take the first of several draws at which the model is finite.
+        # A term that is not yet placed has the amplitude 0. The term must still be finite, since 0 · NaN is NaN.
+        self.base_point = self._draw_finite_point()
+        return MatchingPursuit(self.full_projection, self.sampler, terms)
+
+    def _draw_trials_for_terms(self) -> np.ndarray:
+        """Draw rows of trial parameters at which each term of the model is likely to be visible.
+
+        A narrow or distant peak vanishes at most random points. So a quarter of the rows use positions within the
+        data, and another quarter use numbers near 1.
+        """
+        quarter = 6
+        trials = self.sampler.draw(self.all_indices, 4 * quarter)
+        shape = (quarter, len(self.nonlinear_indices))
+        trials[:quarter, self.nonlinear_indices] = self.random.uniform(*self.sampler.input_range, shape)
+        trials[quarter : 2 * quarter, self.nonlinear_indices] = self.random.uniform(0.3, 1, shape)
+        return trials
+
+    def _draw_finite_point(self) -> np.ndarray:
+        """Draw several parameter vectors, and return the first at which the model is finite.
+
+        If the model is finite at none, return the first vector with its drawn entries made positive. Positive values
+        are the likeliest to be allowed.
+        """
         points = self.sampler.draw(self.all_indices, 16)
         _, values = self.sample_projection.solve_linear_parameters(points)
         is_finite = np.isfinite(values)
-        self.base_point = points[np.argmax(is_finite)]
-
-        # If there is none, make the drawn values positive, which is the likeliest to be allowed.
-        if not is_finite.any():
-            self.base_point = np.where(np.isnan(self.sampler.initial_values), np.abs(self.base_point), self.base_point)
-        return MatchingPursuit(self.full_projection, self.sampler, terms)
+        point = points[np.argmax(is_finite)]
+        if is_finite.any():
+            return point
+        was_drawn = np.isnan(self.sampler.initial_values)
+        return np.where(was_drawn, np.abs(point), point)
 
     def _best_candidate(self) -> Candidate:
         return min(self.candidates, key=lambda candidate: candidate.value, default=Candidate(self.base_point, np.inf))
@@ -361,32 +393,33 @@ class _InitialValueSearch:
                 break
 
     def _refine(self, points: np.ndarray) -> None:
-        """Run Gauss–Newton from each row of `points`, and add the results to `candidates`.
-
-        The runs use a sample of the data points. If that is not all of them, the results are valued on all data, and
-        the best one is polished there.
-        """
-        points, values = self.sample_projection.refine(
-            points, self.nonlinear_indices, _REFINEMENT_STEPS, tolerance=1e-10
-        )
+        """Run Gauss–Newton from each row of `points` on a sample of the data, and add the results to `candidates`."""
+        ends, values = self.sample_projection.refine(points, self.nonlinear_indices, _REFINEMENT_STEPS, tolerance=1e-10)
 
         is_sampled = self.sample_projection.evaluator is not self.full_projection.evaluator
-        if is_sampled and len(points):
-            # Runs whose values agree to six digits have reached one minimum. One of each is evaluated on all data.
-            rounded_values = np.round(np.log(values + 1e-300), 6)
-            _, first_runs, minimum_of_run = np.unique(rounded_values, return_index=True, return_inverse=True)
-            minima, full_values = self.full_projection.solve_linear_parameters(points[first_runs])
+        if is_sampled and len(ends):
+            ends, values = self._polish_on_all_data(ends, values)
+        self.candidates += [Candidate(point, float(value)) for point, value in zip(ends, values, strict=True)]
 
-            # Polish the best minimum on all data.
-            best = np.argmin(full_values, keepdims=True)
-            minima[best], full_values[best] = self.full_projection.refine(
-                minima[best], self.nonlinear_indices, POLISH_STEPS, tolerance=1e-8
-            )
+    def _polish_on_all_data(self, points: np.ndarray, sample_values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Evaluate on all data the minima that were found on a sample, and polish the best minimum.
 
-            # All runs that reached the best minimum get the polished point, and each run gets the value of its minimum.
-            points = np.where((minimum_of_run == best)[:, None], minima[best], points)
-            values = full_values[minimum_of_run]
-        self.candidates += [Candidate(point, float(value)) for point, value in zip(points, values, strict=True)]
+        Each row of `points` is the end of one run, with its objective value in `sample_values`.
+
+        Return a point and an objective value for each run. All runs that reached the best minimum get the polished
+        point.
+        """
+        # Runs whose values agree to six digits have reached the same minimum, which is evaluated only once.
+        rounded_values = np.round(np.log(sample_values + 1e-300), 6)
+        _, first_runs, minimum_of_run = np.unique(rounded_values, return_index=True, return_inverse=True)
+        minima, full_values = self.full_projection.solve_linear_parameters(points[first_runs])
+
+        best = np.argmin(full_values, keepdims=True)
+        minima[best], full_values[best] = self.full_projection.refine(
+            minima[best], self.nonlinear_indices, POLISH_STEPS, tolerance=1e-8
+        )
+        reached_best = minimum_of_run == best
+        return np.where(reached_best[:, None], minima[best], points), full_values[minimum_of_run]
 
     def _draw_unknown(self, count: int, any_magnitude_fraction: float) -> np.ndarray:
         """Draw rows of the unknown parameters. Every third row puts them at a peak or frequency of the data."""
@@ -395,34 +428,34 @@ class _InitialValueSearch:
         return values
 
     def _draw_jointly(self, num_groups: int, any_magnitude_fraction: float) -> np.ndarray:
-        """Draw all unknown parameters in independent groups, and return two starts from each group.
+        """Draw random values of all unknown parameters in independent groups, and return two starts from each group.
 
-        One is the group's best draw, improved by redrawing some parameters at a time. The other is its first finite
-        draw, which is unbiased and may lead to another minimum. `any_magnitude_fraction` of the draws may have any
-        magnitude.
+        The first start is the group's best draw, improved by redrawing a few parameters at a time. The second start is
+        the group's first finite draw, which is unbiased and may lead to another minimum. `any_magnitude_fraction` is
+        the fraction of the draws that may lie far from the scales of the data.
         """
         groups = np.arange(num_groups)
         group_size = int(_DRAWS_PER_GROUP * self.draw_fraction)
-        points = np.tile(self.base_point, (num_groups * group_size, 1))
-        points[:, self.unknown_indices] = self._draw_unknown(len(points), any_magnitude_fraction)
-        points, values = self._evaluate_in_groups(points, num_groups)
+        draws = np.tile(self.base_point, (num_groups * group_size, 1))
+        draws[:, self.unknown_indices] = self._draw_unknown(len(draws), any_magnitude_fraction)
 
-        # The points have the shape (groups, draws, parameters). `argmax` finds the first finite value of each group.
-        first_points = points[groups, np.argmax(values < np.inf, axis=1)]
+        # `points` has the shape (groups, draws, parameters), and `values` has the shape (groups, draws).
+        points, values = self._evaluate_in_groups(draws, num_groups)
+        first_finite_points = points[groups, np.argmax(values < np.inf, axis=1)]
         best_points = points[groups, np.argmin(values, axis=1)]
         best_values = values.min(axis=1)
 
-        # In each round, redraw a few parameters in several copies of each group's best point, and keep any improvement.
-        for _ in range(min(_MAX_REDRAW_ROUNDS, 2 * len(self.unknown_indices) - 1)):
-            points, values = self._evaluate_in_groups(
-                self._redraw_some_parameters(best_points, any_magnitude_fraction), num_groups
-            )
-            is_improved = values.min(axis=1) < best_values
-            best_points = np.where(is_improved[:, None], points[groups, np.argmin(values, axis=1)], best_points)
-            best_values = np.minimum(best_values, values.min(axis=1))
+        num_rounds = min(_MAX_REDRAW_ROUNDS, 2 * len(self.unknown_indices) - 1)
+        for _ in range(num_rounds):
+            redraws = self._redraw_some_parameters(best_points, any_magnitude_fraction)
+            new_points, new_values = self._evaluate_in_groups(redraws, num_groups)
+            best_new_points = new_points[groups, np.argmin(new_values, axis=1)]
+            best_new_values = new_values.min(axis=1)
+            best_points = np.where((best_new_values < best_values)[:, None], best_new_points, best_points)
+            best_values = np.minimum(best_values, best_new_values)
 
         is_finite = best_values < np.inf
-        return np.concatenate([best_points[is_finite], first_points[is_finite]])
+        return np.concatenate([best_points[is_finite], first_finite_points[is_finite]])
 
     def _evaluate_in_groups(self, points: np.ndarray, num_groups: int) -> tuple[np.ndarray, np.ndarray]:
         """Return the points and their objective values on the sample, both with a leading axis for the group."""

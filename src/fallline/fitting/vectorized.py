@@ -89,29 +89,33 @@ def _compute_normal_equations(static: StaticPart, constants: list[Array], data: 
 def _compute_curvature_along_step(
     static: StaticPart, constants: list[Array], data: DataBlock, point_and_step: Array
 ) -> Array:
-    """Compute Jᵀr″ for geodesic acceleration, where r″ is the second derivative of the residuals along a step.
+    """Compute Jᵀr″ for geodesic acceleration, where r″ is the second derivative of the residuals r along a step.
 
-    J is the Jacobian of the residuals r. `point_and_step` has the parameters p, followed by the step v. With h =
-    `GEODESIC_PROBE_FRACTION`, r″ ≈ 2 (r(p + h v) − r(p) − h J v) / h², as in the default solver. The result is 0 where
-    that difference is lost in rounding errors. `static` and `constants` are the two halves of the traced problem.
+    With the Jacobian J, the parameters p, the step v and h = `GEODESIC_PROBE_FRACTION`,
+
+        r″ ≈ 2 · remainder / h²,   remainder = r(p + h v) − r(p) − h J v.
+
+    The result is 0 if the remainder is lost in rounding errors. `point_and_step` holds p followed by v. `static` and
+    `constants` together define the traced model.
     """
     p, step = jnp.split(point_and_step, 2)
-    residuals = functools.partial(_compute_residuals, static, constants, data)
-    r, jvp = jax.linearize(residuals, p)
-    jacobian_columns = list(map(jvp, np.eye(len(p))))
+    compute_residuals = functools.partial(_compute_residuals, static, constants, data)
+    r, jvp = jax.linearize(compute_residuals, p)
+    jacobian_columns = [jvp(axis) for axis in np.eye(len(p))]
     linear_change = jvp(GEODESIC_PROBE_FRACTION * step)
-    remainder = residuals(p + GEODESIC_PROBE_FRACTION * step) - r - linear_change
+    remainder = compute_residuals(p + GEODESIC_PROBE_FRACTION * step) - r - linear_change
 
-    # The rounding errors of r are proportional to r itself and to each parameter's contribution to it.
+    # The rounding errors of r are proportional to r and to the contribution Jⱼ pⱼ of each parameter.
     squared_contributions = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
     squares = [remainder**2, linear_change**2, squared_contributions + r**2]
+    products = [remainder * column for column in jacobian_columns]
 
-    # Sum all over the data points: first the three squared norms, and then the entries of Jᵀ · remainder.
-    sums = _sum_each([*squares, *(remainder * column for column in jacobian_columns)])
-    squared_norms = sums[:3]
-    remainder_norm, linear_norm, magnitude = jnp.sqrt(squared_norms)
-    is_above_rounding = remainder_norm > 200 * _EPS * magnitude + 1e-7 * linear_norm
-    return jnp.where(is_above_rounding, 2 / GEODESIC_PROBE_FRACTION**2 * sums[3:], 0)
+    # One reduction over the data points gives the three squared norms, followed by the entries of Jᵀ · remainder.
+    sums = _sum_each([*squares, *products])
+    remainder_norm, linear_norm, rounding_scale = jnp.sqrt(sums[: len(squares)])
+    is_above_rounding = remainder_norm > 200 * _EPS * rounding_scale + 1e-7 * linear_norm
+    curvature = 2 / GEODESIC_PROBE_FRACTION**2 * sums[len(squares) :]
+    return jnp.where(is_above_rounding, curvature, 0)
 
 
 def _compute_hessian(static: StaticPart, constants: list[Array], data: DataBlock, p: Array) -> Array:
@@ -227,58 +231,75 @@ class BatchFitter:
     def _polish_and_certify(self, block: DataBlock, x: np.ndarray, normal_equations: NormalEquations) -> BatchResults:
         """Take one Newton step from each row of parameters `x`, and certify which of the fits are at a minimum.
 
-        `normal_equations` has the objective ½‖r‖², its gradient and JᵀJ (`gram`) at x, for each data set of the block.
         A minimum is certified if the step is tiny, and the exact Hessian is positive definite, well conditioned, and
-        hardly changes along the step. Only certified fits keep the step. The result also has χ², and the inverse
-        curvature for the standard errors, which is NaN for parameters that are fixed or at a bound.
-        """
-        lower = self.task.lower
-        upper = self.task.upper
-        n = x.shape[1]
-        is_at_active_bound = ((x <= lower) & (normal_equations.gradient > 0)) | (
-            (x >= upper) & (normal_equations.gradient < 0)
-        )
-        is_free = ~is_at_active_bound & (lower < upper)
+        hardly changes along the step. Only certified fits keep the step. `normal_equations` has the objective ½‖r‖²,
+        its gradient and JᵀJ (`gram`) at x, for each data set of the block.
 
-        # The variables are scaled so that JᵀJ has a unit diagonal. One that is not free gets a row of the identity.
-        scales = is_free / np.sqrt(np.where(is_free, np.einsum("kii->ki", normal_equations.gram), 1))
+        In the result, the inverse curvature is NaN for parameters that are fixed or at a bound.
+        """
+        n = x.shape[1]
+        is_free = self._find_free_parameters(x, normal_equations.gradient)
+
+        # The variables are scaled so that JᵀJ has a unit diagonal. A held variable gets a row of the identity.
+        gram_diagonal = np.einsum("kii->ki", normal_equations.gram)
+        scales = is_free / np.sqrt(np.where(is_free, gram_diagonal, 1))
         scale_products = scales[:, None] * scales[..., None]
-        identity = np.broadcast_to(np.eye(n), scale_products.shape)
-        identity_where_fixed = ~is_free[..., None] * np.eye(n)
+        identity_where_held = ~is_free[..., None] * np.eye(n)
 
         def compute_scaled_hessian(p: np.ndarray) -> np.ndarray:
             upper_triangles = self.map_over_data_sets(_compute_hessian, block, np.arange(len(p)), p)
-            return _unpack_symmetric(upper_triangles, n) * scale_products + identity_where_fixed
+            return _unpack_symmetric(upper_triangles, n) * scale_products + identity_where_held
 
-        # One elimination gives both the Newton step and the inverse. It gives NaN unless the Hessian is positive
-        # definite.
         hessian = compute_scaled_hessian(x)
-        gradient = normal_equations.gradient * scales
-        solutions = solve_positive_definite(hessian, np.concatenate([gradient[..., None], identity], axis=2))
-        step = -solutions[..., 0]
-        inverse = solutions[..., 1:]
-        gain = -np.sum(step * gradient, axis=1) / 2  # the decrease that the quadratic model predicts
-        new_x = np.clip(x + step * scales, lower, upper)
+        scaled_step, inverse_hessian, gain = self._solve_newton_systems(hessian, normal_equations.gradient * scales)
+        step = scaled_step * scales
+        new_x = np.clip(x + step, self.task.lower, self.task.upper)
 
-        # Measure the change of the Hessian along the step by M = H⁻¹ (H_new − H), as √|tr M²|.
-        relative_change = inverse @ (compute_scaled_hessian(np.where(np.isfinite(new_x), new_x, x)) - hessian)
+        # The change of the Hessian along the step is measured as √|tr M²|, with M = H⁻¹ (H_new − H).
+        new_hessian = compute_scaled_hessian(np.where(np.isfinite(new_x), new_x, x))
+        relative_change = inverse_hessian @ (new_hessian - hessian)
         change_norm = np.sqrt(np.abs(np.einsum("kij,kji->k", relative_change, relative_change)))
         is_minimum = is_nondegenerate_minimum(
-            x, normal_equations.value, step * scales, gain, change_norm, default_tolerance(_EPS)
+            x, normal_equations.value, step, gain, change_norm, default_tolerance(_EPS)
         )
 
-        # In the scaled variables, the trace of the inverse stands in for the condition number.
-        is_minimum &= np.einsum("kii->k", inverse) <= _MAX_CONDITION
+        # In the scaled variables, the trace of the inverse estimates the condition number.
+        is_minimum &= np.einsum("kii->k", inverse_hessian) <= _MAX_CONDITION
 
-        # Standard errors come from JᵀJ, except that those for counts come from the exact Hessian.
-        if self.problem.loss != "poisson":
-            inverse = solve_positive_definite(normal_equations.gram * scale_products + identity_where_fixed, identity)
+        # Standard errors come from the exact Hessian for counts, and from JᵀJ otherwise.
+        if self.problem.loss == "poisson":
+            inverse = inverse_hessian
+        else:
+            scaled_gram = normal_equations.gram * scale_products + identity_where_held
+            inverse = solve_positive_definite(scaled_gram, np.broadcast_to(np.eye(n), scaled_gram.shape))
         return BatchResults(
             parameters=np.where(is_minimum[:, None], new_x, x),
             chi2=2 * (normal_equations.value - gain * is_minimum),
             inverse_curvature=np.where(is_free[:, None] & is_free[..., None], inverse * scale_products, np.nan),
             is_minimum=is_minimum,
         )
+
+    def _find_free_parameters(self, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
+        """Mark the parameters that are neither fixed by equal bounds nor pushed against a bound by the gradient."""
+        lower = self.task.lower
+        upper = self.task.upper
+        is_held_at_lower = (x <= lower) & (gradient > 0)
+        is_held_at_upper = (x >= upper) & (gradient < 0)
+        return ~(is_held_at_lower | is_held_at_upper) & (lower < upper)
+
+    @staticmethod
+    def _solve_newton_systems(hessian: np.ndarray, gradient: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the Newton step, the inverse Hessian and the predicted decrease for each problem of a batch.
+
+        All three are NaN for a problem whose Hessian is not positive definite.
+        """
+        # One elimination solves H · [−step, H⁻¹] = [gradient, I].
+        identity = np.broadcast_to(np.eye(gradient.shape[1]), hessian.shape)
+        solutions = solve_positive_definite(hessian, np.concatenate([gradient[..., None], identity], axis=2))
+        step = -solutions[..., 0]
+        inverse_hessian = solutions[..., 1:]
+        predicted_decrease = -np.sum(step * gradient, axis=1) / 2
+        return step, inverse_hessian, predicted_decrease
 
 
 @dataclasses.dataclass(frozen=True)
@@ -303,8 +324,9 @@ def make_batch_fitter(
 ) -> BatchFitter | None:
     """Trace the model for a batch of data sets like `first_data_set`. Return None if they must be fitted one by one.
 
-    A batch needs plain least squares or counts, real vectors as data, and a smooth model that JAX can trace. If it
-    `has_padding` shorter data sets, the model's value at a point must also not depend on the other points.
+    A batch needs plain least squares or counts, real vectors as data, and a smooth model that JAX can trace.
+    `has_padding` says that shorter data sets are filled up with dummy points. Then the model's value at a point must
+    also be independent of the other points.
     """
     inputs = jax.tree.leaves(first_data_set.x)
     has_plain_loss = first_data_set.options["loss"] in ("linear", "poisson")
@@ -313,25 +335,32 @@ def make_batch_fitter(
     if task.constraints or not (has_plain_loss and has_plain_errors and has_plain_data):
         return None
 
+    traced = _trace_residuals(task, first_data_set, start)
+    if traced is None:
+        return None
+    program: Any = traced.model
+    if has_padding and not treats_rows_independently(program.jaxpr, len(first_data_set.y), len(inputs)):
+        return None
+
+    is_smooth = not traced.kinks(start)
+    return BatchFitter(task, traced, mesh) if is_smooth else None
+
+
+def _trace_residuals(task: Task, data_set: DataSet, start: np.ndarray) -> Residuals | None:
+    """Trace the residuals of a data set with JAX. Return None if tracing fails or changes the model's values."""
     # If JAX cannot trace the function as it is, try again with its calls of NumPy redirected to `jax.numpy`.
     for function in (task.model.function, redirect_numpy_to_jax(task.model.function)):
         try:
-            problem = first_data_set.build_residual_problem(dataclasses.replace(task.model, function=function))
+            problem = data_set.build_residual_problem(dataclasses.replace(task.model, function=function))
             traced = problem.replaced(integers=()).of_arrays(start, lambda x: x)
         except InputError:
             continue
 
-        # Tracing can change a function without an error, so compare it with a plain call at the start.
         with np.errstate(all="ignore"):
-            expected = task.model(start, problem.inputs)
-            if not np.allclose(traced.predicted(start, traced.inputs), expected, rtol=1e-9, atol=0, equal_nan=True):
-                return None
-        program: Any = traced.model
-        if has_padding and not treats_rows_independently(program.jaxpr, len(first_data_set.y), len(inputs)):
-            return None
-
-        # `kinks` lists the operations that are not smooth, such as `abs`.
-        return None if traced.kinks(start) else BatchFitter(task, traced, mesh)
+            plain_values = task.model(start, problem.inputs)
+            traced_values = traced.predicted(start, traced.inputs)
+            is_faithful = np.allclose(traced_values, plain_values, rtol=1e-9, atol=0, equal_nan=True)
+        return traced if is_faithful else None
     return None
 
 

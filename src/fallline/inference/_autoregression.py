@@ -95,30 +95,32 @@ class Autoregression(NamedTuple):
         return constants[:, None] + betas[:, self.phi_slice.stop :] @ self.terms.regressors_at(times).T
 
     def predict(self, steps: int, betas: np.ndarray, sigmas: np.ndarray) -> tuple[Futures, Futures]:
-        """Forecast the next `steps` values, for draws of the coefficients β and the noise σ, and for their estimate.
+        """Forecast the next `steps` values, both for random draws of the parameters and for their estimate.
 
-        `betas` and `sigmas` have one row for each draw. Return two `Futures`, which hold the means of the next values
-        and their responses to one shock: one for the draws that do not explode, and one for the estimate.
+        `betas` has the coefficients β of each draw as a row, and `sigmas` has the noise level σ of each draw. A
+        forecast consists of the means of the next values and their impulse response to one shock.
+
+        Return the forecasts of the draws that do not explode, and the forecast of the estimate.
         """
         # Row 0 is the estimate, and the other rows are the draws.
-        betas = np.vstack([self.fit.beta, betas])
-        sigmas = np.vstack([self.fit.sigma, sigmas])
-        phis = betas[:, self.phi_slice]
+        all_betas = np.vstack([self.fit.beta, betas])
+        all_sigmas = np.vstack([self.fit.sigma, sigmas])
+        lag_coefficients = all_betas[:, self.phi_slice]
         order = self.lags[-1]
         with np.errstate(over="ignore", invalid="ignore"):
             # The means continue the series without noise, driven by the constant, the trend and the season.
-            forcing = self.deterministic_part(betas, len(self.y) + np.arange(steps))
-            means = _simulate_recurrence(self.y[-order:], self.lags, phis, forcing)
+            forcing = self.deterministic_part(all_betas, len(self.y) + np.arange(steps))
+            means = _simulate_recurrence(self.y[-order:], self.lags, lag_coefficients, forcing)
 
             # The responses continue a series of zeros after a shock of the size σ in the first step.
-            single_shock = sigmas * (np.arange(steps) == 0)
-            responses = _simulate_recurrence(np.zeros(order), self.lags, phis, single_shock)
+            single_shock = all_sigmas * (np.arange(steps) == 0)
+            responses = _simulate_recurrence(np.zeros(order), self.lags, lag_coefficients, single_shock)
 
             # Keep the draws in which a shock does not grow far more than under the estimate.
-            shock_growth = np.abs(responses / sigmas).max(1)
+            shock_growth = np.abs(responses / all_sigmas).max(axis=1)
             max_growth = min(_MAX_RELATIVE_GROWTH * shock_growth[0], 1e50)  # Squares of responses must stay finite.
             stable_rows = 1 + np.flatnonzero(shock_growth[1:] <= max_growth)
-        if not len(stable_rows):
+        if len(stable_rows) == 0:
             raise InputError("steps", got=steps, expected="fewer: all samples of the autoregression explode")
         return Futures(means[stable_rows], responses[stable_rows]), Futures(means[:1], responses[:1])
 
@@ -155,10 +157,11 @@ def build_lagged_regression(y: Series, lags: Lags) -> tuple[Float[np.ndarray, "r
 def choose_trend_and_season(
     y: Series, lags: Lags, trend: bool | str, season: int | str | None
 ) -> tuple[Terms, list[str]]:
-    """Decide on the trend and the season of an autoregression, by F tests where the user's argument is "auto".
+    """Decide whether an autoregression of the series `y` gets a linear trend and a season.
 
-    Otherwise `trend` is a flag, and `season` a period or None. Return the terms, and a list with a note if there may be
-    a trend that is not clear enough to be fitted.
+    `trend` is a flag, and `season` is a period or None. If either is "auto", an F test decides.
+
+    Return the chosen terms, and a list of notes for the user.
     """
     finds_trend = is_auto(trend)
     finds_season = is_auto(season)
@@ -188,13 +191,22 @@ def choose_trend_and_season(
             terms = terms._replace(season=period)
             fit = _regress_on_past(y, lags, terms)
 
-    if finds_trend:
-        with_trend = terms._replace(trend=True)
-        p_value = compute_trend_p_value(fit, _regress_on_past(y, lags, with_trend))
-        if p_value < _CLEAR_TREND_P_VALUE:
-            return with_trend, []
-        if p_value < _POSSIBLE_TREND_P_VALUE:
-            return terms, [f"The series may have a trend (p = {p_value:.2g}): try `trend=True`."]
+    if not finds_trend:
+        return terms, []
+    return _add_trend_if_significant(y, lags, terms, fit)
+
+
+def _add_trend_if_significant(y: Series, lags: Lags, terms: Terms, fit: Regression) -> tuple[Terms, list[str]]:
+    """Add a trend to the `terms` if an F test clearly prefers it to the `fit` without a trend.
+
+    Return the terms, and a list that has a note if a trend is possible but not clear.
+    """
+    with_trend = terms._replace(trend=True)
+    p_value = compute_trend_p_value(fit, _regress_on_past(y, lags, with_trend))
+    if p_value < _CLEAR_TREND_P_VALUE:
+        return with_trend, []
+    if p_value < _POSSIBLE_TREND_P_VALUE:
+        return terms, [f"The series may have a trend (p = {p_value:.2g}): try `trend=True`."]
     return terms, []
 
 
@@ -211,25 +223,27 @@ def _simulate_recurrence(
 def bootstrap_parameters(
     model: Autoregression, num_draws: int, rng: np.random.Generator
 ) -> tuple[Float[np.ndarray, "draws coefficients"], Float[np.ndarray, "draws 1"]]:
-    """Draw the coefficients β and the noise σ of an autoregression by the studentized bootstrap.
+    """Draw the coefficients β and the noise level σ of an autoregression by the studentized bootstrap.
 
-    Series are simulated from the fit with resampled residuals, and fitted again. The error of such a refit, in units of
-    its own σ, is taken for the error of the original fit, which gives one draw of the truth.
+    Each draw simulates a series from the fit (β̂, σ̂) with resampled residuals, and fits the model to that series. The
+    refit (β*, σ*) gives the draw
+
+        β = β̂ − (β* − β̂) σ̂ / σ*,    σ = σ̂² / σ*.
     """
     y, lags, terms, fit = model
     order = lags[-1]
     residual_count = len(fit.residuals)
 
-    # The factor corrects the residuals' variance for the fitted coefficients; `freedom` is their degrees of freedom.
+    # Residuals are smaller than the true errors, so scale them up according to their degrees of freedom.
     noise = rng.choice(fit.residuals, (num_draws, residual_count)) * np.sqrt(residual_count / fit.freedom)
     forcing = model.deterministic_part(fit.beta[None], np.arange(order, len(y))) + noise
-    phis = np.tile(fit.beta[model.phi_slice], (num_draws, 1))
+    lag_coefficients = np.tile(fit.beta[model.phi_slice], (num_draws, 1))
 
     betas = []
     sigmas = []
 
     # Each simulated series begins with the same first values as the real one.
-    for simulated in _simulate_recurrence(y[:order], lags, phis, forcing):
+    for simulated in _simulate_recurrence(y[:order], lags, lag_coefficients, forcing):
         refit = _regress_on_past(np.append(y[:order], simulated), lags, terms)
 
         # A refit has no noise if the same residual was drawn every time. It is skipped.
@@ -244,10 +258,15 @@ def bootstrap_parameters(
 
 
 def check_explosion(model: Autoregression, steps: int) -> list[str]:
-    """If the fitted autoregression explodes, warn of it and return the warning in a list, or reject too many `steps`.
+    """Warn if the fitted autoregression grows exponentially, and reject a forecast that goes too many `steps` ahead.
 
-    It explodes if its characteristic polynomial zᵖ − Σₖ φₖ zᵖ⁻ᵏ has a root outside the unit circle, where φₖ is the
-    coefficient of the lag k and p the largest lag.
+    Let φₖ be the coefficient of the lag k, and p the largest lag. The model explodes if the polynomial
+
+        zᵖ − Σₖ φₖ zᵖ⁻ᵏ
+
+    has a root outside the unit circle.
+
+    Return a list with the warning, or an empty list.
     """
     polynomial = np.zeros(model.lags[-1] + 1)
     polynomial[0] = 1
@@ -280,9 +299,11 @@ def may_be_random_walk(model: Autoregression) -> bool:
 
 
 def suggest_lags(model: Autoregression) -> list[str]:
-    """Return a list with a note that suggests further lags if the residuals are autocorrelated, or else an empty one.
+    """Suggest further lags if the residuals of the autoregression are autocorrelated.
 
-    The strongest correlation at a lag that the model lacks must reach 3.5 standard errors, each 1/√(residuals).
+    The strongest correlation at a missing lag must reach 3.5 standard errors, which is 3.5/√n for n residuals.
+
+    Return a list with the suggestion, or an empty list.
     """
     lags = model.lags
     unit_residuals = model.fit.residuals / np.linalg.norm(model.fit.residuals)
@@ -296,8 +317,10 @@ def suggest_lags(model: Autoregression) -> list[str]:
     correlation = correlations[strongest_lag]
     if abs(correlation) < 3.5 / math.sqrt(count):
         return []
-    # The earlier residual depends on the values at its own lags, so these are needed too.
-    better_lags = ",".join(str(lag) for lag in sorted({*lags, strongest_lag, *(lags + strongest_lag)}))
+
+    # The residual `strongest_lag` steps ago depends on the values before it, so the shifted lags are needed too.
+    shifted_lags = lags + strongest_lag
+    better_lags = ",".join(str(lag) for lag in sorted({*lags, strongest_lag, *shifted_lags}))
     return [f"Errors {strongest_lag} steps apart have correlation {correlation:.2f}: try the lags {better_lags}."]
 
 

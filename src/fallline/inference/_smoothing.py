@@ -108,20 +108,25 @@ def _list_error_models(period: int) -> list[_ErrorModel]:
     if period == 1:
         return models
 
-    # A wandering season multiplies the AR polynomial by 1 − B^period and the MA polynomial by 1 − θ B^period. The two
-    # values of θ share the prior weight.
-    powers = np.eye(period + 1)
-    one, season_shift = powers[0], powers[-1]
+    # Each process gets two seasonal versions, which share its prior weight.
     seasonal_models = [
-        _ErrorModel(
-            np.convolve(ar_polynomial, one - season_shift),
-            np.convolve(ma_polynomial, one - theta * season_shift),
-            prior / 2,
-        )
-        for ar_polynomial, ma_polynomial, prior in models
+        _add_wandering_season(model, period, theta, prior_weight=model.prior_weight / 2)
+        for model in models
         for theta in (0.85, 0.6)
     ]
     return models + seasonal_models
+
+
+def _add_wandering_season(model: _ErrorModel, period: int, theta: float, prior_weight: float) -> _ErrorModel:
+    """Multiply the AR polynomial by 1 − B^period and the MA polynomial by 1 − θ B^period, for the backshift B."""
+    # Row k holds the coefficients of the polynomial B^k.
+    powers = np.eye(period + 1)
+    one, season_shift = powers[0], powers[-1]
+    return _ErrorModel(
+        ar_polynomial=np.convolve(model.ar_polynomial, one - season_shift),
+        ma_polynomial=np.convolve(model.ma_polynomial, one - theta * season_shift),
+        prior_weight=prior_weight,
+    )
 
 
 def _local_levels(y: Series, period: int) -> Float[np.ndarray, " n+1"]:
@@ -174,42 +179,48 @@ def find_likely_period(y: Series) -> int | None:
     The phase of a time is its remainder modulo the period. Each period that fits into the series more than twice gets
     an F test of whether the mean change differs between phases. The smallest p-value wins if it is significant.
     """
-    changes = np.diff(y) - np.diff(y).mean()
+    raw_changes = np.diff(y) - np.diff(y).mean()
+
     # Divide the changes by their local size, or else the last years of a growing series would decide alone.
-    local_sizes = scipy.ndimage.uniform_filter1d(np.abs(changes), max(len(changes) // 4, 1))
-    changes = changes / np.maximum(local_sizes, 1e-3 * local_sizes.max())
-    changes -= changes.mean()
+    local_sizes = scipy.ndimage.uniform_filter1d(np.abs(raw_changes), max(len(raw_changes) // 4, 1))
+    scaled_changes = raw_changes / np.maximum(local_sizes, 1e-3 * local_sizes.max())
+    changes = scaled_changes - scaled_changes.mean()
 
-    count = len(changes)
-    p_values = {}
-    for period in _CALENDAR_PERIODS:
-        if 2 * period < count:
-            phases = np.arange(count) % period
-            between_phase_squares = np.sum(np.bincount(phases, changes) ** 2 / np.bincount(phases))
-            within_phase_squares = max(changes @ changes - between_phase_squares, 1e-300)
-            f_statistic = between_phase_squares / within_phase_squares * (count - period) / (period - 1)
-
-            # `fdtrc` is the upper tail of the F distribution.
-            p_values[period] = scipy.special.fdtrc(period - 1, count - period, f_statistic)
+    periods = [period for period in _CALENDAR_PERIODS if 2 * period < len(changes)]
+    p_values = {period: _compute_period_p_value(changes, period) for period in periods}
     if not p_values:
         return None
     best_period = min(p_values, key=lambda period: p_values[period])
     return best_period if p_values[best_period] < _SEASON_P_VALUE else None
 
 
+def _compute_period_p_value(values: Series, period: int) -> float:
+    """Return the p-value of an F test of whether centered values have the same mean at each time modulo `period`."""
+    count = len(values)
+    phases = np.arange(count) % period
+    between_phase_squares = np.sum(np.bincount(phases, values) ** 2 / np.bincount(phases))
+    within_phase_squares = max(values @ values - between_phase_squares, 1e-300)
+    f_statistic = between_phase_squares / within_phase_squares * (count - period) / (period - 1)
+
+    # `fdtrc` is the upper tail of the F distribution.
+    return float(scipy.special.fdtrc(period - 1, count - period, f_statistic))
+
+
 def compute_model_posterior(
     y: Series, trend: bool | None, periods: Iterable[int], is_season_given: bool
 ) -> tuple[list[Smoothing], np.ndarray]:
-    """Return all plausible models of the series y, and their posterior probabilities.
+    """List the plausible models of the series y, and compute their posterior probabilities.
 
-    `trend` says whether the models have one, and is None if the data are to decide. `periods` are those of the seasons
-    to try, where 1 stands for no season. With `is_season_given`, every model has a season.
+    **Arguments:**
+    - `trend`: whether the models have a trend, or None to try both.
+    - `periods`: the periods of the seasons to try, where 1 stands for no season.
+    - `is_season_given`: whether every model must have a season.
     """
     models = []
     log_evidences = []
     for period in periods:
-        # Try seasons that grow more and more with the level, until the evidence has clearly fallen from its best. The
-        # ratio compares the season's size at the highest level with that at the lowest.
+        # A season's amplitude may grow with the level of the series. `season_ratio` is the amplitude at the highest
+        # level over the amplitude at the lowest. Try growing ratios until the evidence has clearly passed its maximum.
         level_range = max(np.ptp(_local_levels(y, period)), y.std())
         best_log_total = -np.inf
         for season_ratio in _SEASON_RATIOS:
@@ -223,10 +234,10 @@ def compute_model_posterior(
             best_log_total = max(best_log_total, log_total_evidence)
     weights = scipy.special.softmax(np.concatenate(log_evidences))
 
-    # All models share the factor (`memory`) by which the best of them discounts old residuals.
+    # Old residuals count less when the noise is estimated. The best model chooses this discount for all models.
     best_model = models[int(np.argmax(weights))]
-    memory = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
-    return [model._replace(memory=memory) for model in models], weights
+    forgetting_factor = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
+    return [model._replace(memory=forgetting_factor) for model in models], weights
 
 
 def _choose_forgetting_factor(residuals: Series) -> float:
@@ -242,66 +253,92 @@ def _choose_forgetting_factor(residuals: Series) -> float:
     increments = np.column_stack([np.ones(len(squares)), squares])
     increments = np.vstack([np.full(2, _VARIANCE_PRIOR_WEIGHT), increments[:-1]])
 
-    def log_posterior(memory: float) -> float:
-        """Return the log posterior of a discount factor, up to a constant."""
-        # The filter sums the increments up to each time, each discounted by its age.
-        degrees_of_freedom, sum_of_squares = memory * scipy.signal.lfilter([1], [1, -memory], increments, axis=0).T
-        log_normalizers = scipy.special.gammaln((degrees_of_freedom + 1) / 2) - scipy.special.gammaln(
-            degrees_of_freedom / 2
-        )
-        log_densities = (
-            log_normalizers
-            - np.log(sum_of_squares) / 2
-            - (degrees_of_freedom + 1) / 2 * np.log1p(squares / sum_of_squares)
-        )
+    def log_posterior(factor: float) -> float:
+        """Return the log posterior of a forgetting factor, up to a constant."""
+        # The filter sums the increments up to each time, and discounts each increment by its age.
+        discounted_sums = factor * scipy.signal.lfilter([1], [1, -factor], increments, axis=0)
+        degrees_of_freedom, sum_of_squares = discounted_sums.T
+        log_densities = _compute_student_log_density(squares, degrees_of_freedom, sum_of_squares)
 
-        # In the prior, a constant variance is as likely as all discounts together.
-        log_prior = np.log(len(_FORGETTING_FACTORS) - 1) if memory == 1 else 0.0
+        # In the prior, a constant variance (the factor 1) is as likely as all other factors together.
+        log_prior = np.log(len(_FORGETTING_FACTORS) - 1) if factor == 1 else 0.0
         return float(np.sum(log_densities)) + log_prior
 
     return max(_FORGETTING_FACTORS, key=log_posterior)
 
 
+def _compute_student_log_density(
+    squares: np.ndarray, degrees_of_freedom: np.ndarray, sum_of_squares: np.ndarray
+) -> np.ndarray:
+    """Compute the log density of Student's t distribution, up to a constant, at values with the given `squares`.
+
+    The squared scale of the distribution is `sum_of_squares` / `degrees_of_freedom`.
+    """
+    exponent = (degrees_of_freedom + 1) / 2
+    log_normalizer = scipy.special.gammaln(exponent) - scipy.special.gammaln(degrees_of_freedom / 2)
+    return log_normalizer - np.log(sum_of_squares) / 2 - exponent * np.log1p(squares / sum_of_squares)
+
+
 def _compute_model_evidences(
     y: Series, trend: bool | None, period: int, is_season_given: bool, growth: float
 ) -> tuple[list[Smoothing], np.ndarray]:
-    """Return the models of one period and one growth, and the logarithms of their marginal likelihoods times priors.
+    """List the models with a given period and growth of the season, and compute their unnormalized log posteriors.
 
-    `growth` is the slope of the season's size against the level of the series. The models form a grid, with a row for
-    each process of the errors and a column for each pair of prior standard deviations ("sizes") of the trend and the
-    season. Those of negligible weight are left out.
+    `growth` is the slope of the season's amplitude against the level of the series. The models form a grid. Each row
+    of the grid is a process of the errors, and each column is a pair of prior standard deviations for the trend and
+    the season. Models with a negligible posterior are left out.
     """
     size_pairs, log_size_priors = _list_prior_scales(trend, period, is_season_given)
     prior_deviations = np.array([_prior_deviations(*pair, period) for pair in size_pairs])
     error_models = _list_error_models(period)
     log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_size_priors
 
-    # Filtering by the AR polynomial `ar_polynomial` over the MA polynomial `ma_polynomial`, and dividing by the noise's
-    # scale, makes the errors white. That scale is the square root of the season's size.
-    season_sizes = _compute_season_amplitudes(y, period, growth)
-    noise_scales = np.sqrt(season_sizes[:, None])
-    regressors_and_y = np.column_stack([_build_design_matrix(season_sizes, period), _standardize(y)])
-    whitened = (
-        scipy.signal.lfilter(model.ar_polynomial, model.ma_polynomial, regressors_and_y, axis=0) / noise_scales
-        for model in error_models
-    )
-    grams = np.array([matrix.T @ matrix for matrix in whitened])
-
-    # The marginal likelihood of a ridge regression follows from one Cholesky factor. Its last diagonal entry is the
-    # norm of the penalized residuals, and the others multiply to the root of the posterior precision's determinant.
-    cholesky_factors = _factor_ridge_systems(grams[:, None], prior_deviations)
-    log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=2, axis2=3))
-    log_determinants = log_diagonals[..., :-1].sum(axis=2)
-    log_residual_norms = log_diagonals[..., -1]
-    log_evidence = -log_determinants - (len(y) - 1) * log_residual_norms - np.log(noise_scales).sum()
+    log_evidence = _compute_log_marginal_likelihoods(y, error_models, prior_deviations, period, growth)
     log_evidence += log_priors - scipy.special.logsumexp(log_priors)
 
     is_plausible = log_evidence >= log_evidence.max() - _NEGLIGIBLE_LOG_EVIDENCE
-    models = [
-        Smoothing(error_models[row].ar_polynomial, error_models[row].ma_polynomial, *size_pairs[column], period, growth)
-        for row, column in np.argwhere(is_plausible).tolist()
-    ]
+    models = []
+    for row, column in np.argwhere(is_plausible).tolist():
+        trend_size, season_size = size_pairs[column]
+        model = Smoothing(
+            a=error_models[row].ar_polynomial,
+            m=error_models[row].ma_polynomial,
+            trend_size=trend_size,
+            season_size=season_size,
+            period=period,
+            growth=growth,
+        )
+        models.append(model)
     return models, log_evidence[is_plausible]
+
+
+def _compute_log_marginal_likelihoods(
+    y: Series, error_models: list[_ErrorModel], prior_deviations: np.ndarray, period: int, growth: float
+) -> Float[np.ndarray, "error_models priors"]:
+    """Compute the log marginal likelihood of a regression of y on a trend and a season, up to a constant.
+
+    The result has a row for each ARMA process in `error_models`. It has a column for each row of `prior_deviations`,
+    which holds the prior standard deviations of the coefficients. `period` and `growth` describe the season.
+    """
+    amplitudes = _compute_season_amplitudes(y, period, growth)
+    noise_scales = np.sqrt(amplitudes[:, None])
+    regressors_and_y = np.column_stack([_build_design_matrix(amplitudes, period), _standardize(y)])
+
+    # Inverting the ARMA filter and dividing by the scale of the noise makes the errors white.
+    grams = []
+    for model in error_models:
+        whitened = (
+            scipy.signal.lfilter(model.ar_polynomial, model.ma_polynomial, regressors_and_y, axis=0) / noise_scales
+        )
+        grams.append(whitened.T @ whitened)
+
+    # The last diagonal entry of a Cholesky factor is the norm of the regression's penalized residuals. The product
+    # of the other diagonal entries is the square root of the determinant of the posterior precision.
+    cholesky_factors = _factor_ridge_systems(np.array(grams)[:, None], prior_deviations)
+    log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=2, axis2=3))
+    log_determinants = log_diagonals[..., :-1].sum(axis=2)
+    log_residual_norms = log_diagonals[..., -1]
+    return -log_determinants - (len(y) - 1) * log_residual_norms - np.log(noise_scales).sum()
 
 
 def _list_prior_scales(
@@ -355,19 +392,27 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     noise_scales = np.sqrt(season_sizes)
     design = _build_design_matrix(season_sizes, model.period)
 
-    # Filtering by the AR polynomial `a` over the MA polynomial `m`, and dividing by the noise's scale, makes the errors
-    # white. The last column is the series.
+    # Inverting the ARMA filter and dividing by the scale of the noise makes the errors white.
+    ar_polynomial, ma_polynomial = model.a, model.m
     regressors_and_y = np.column_stack([design[:n], _standardize(y)])
-    innovations = scipy.signal.lfilter(model.a, model.m, regressors_and_y, axis=0)
+    innovations = scipy.signal.lfilter(ar_polynomial, ma_polynomial, regressors_and_y, axis=0)
     whitened = innovations / noise_scales[:n, None]
 
-    # The regression is solved for coefficients in units of their prior standard deviations. The last row of the
-    # Cholesky factor has its right-hand side after forward substitution, so one more solve gives the mean β.
+    # The Cholesky factor is [[L, 0], [cᵀ, ρ]]. The coefficients, divided by their prior deviations, solve Lᵀβ = c.
     prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.period)
     cholesky_factor = _factor_ridge_systems(whitened.T @ whitened, prior_deviations)
-    beta = np.linalg.solve(cholesky_factor[:-1, :-1].T, cholesky_factor[-1, :-1]) * prior_deviations
-    residuals = whitened[:, -1] - whitened[:, :-1] @ beta
-    return _RidgeFit(noise_scales, design, innovations, cholesky_factor, prior_deviations, residuals)
+    L, c = cholesky_factor[:-1, :-1], cholesky_factor[-1, :-1]
+    beta = np.linalg.solve(L.T, c) * prior_deviations
+
+    whitened_regressors, whitened_y = whitened[:, :-1], whitened[:, -1]
+    return _RidgeFit(
+        noise=noise_scales,
+        design=design,
+        innovations=innovations,
+        cholesky_factor=cholesky_factor,
+        prior_deviations=prior_deviations,
+        residuals=whitened_y - whitened_regressors @ beta,
+    )
 
 
 def _standardize(y: Series) -> Series:
@@ -385,20 +430,32 @@ def sample_model_forecasts(
     fit = _fit_model(y, model, steps)
     betas, sigmas = _draw_parameters(fit, model.memory, num_draws, rng)
 
-    # The innovations are the regressors and the series after the model's whitening filter. Padded with zeros, for no
-    # further shocks, the inverse filter continues them into the future. One more column, with a single shock at the
-    # first future time, gives the response.
-    padded_innovations = np.zeros((n + steps, fit.innovations.shape[1] + 1))
-    padded_innovations[:n, :-1] = fit.innovations
-    padded_innovations[n, -1] = 1
-    continued = scipy.signal.lfilter(model.m, model.a, padded_innovations, axis=0)[n:]
-    continued_design, continued_series, response = continued[:, :-2], continued[:, -2], continued[:, -1]
+    continued_design, continued_series, response = _continue_arma_filter(model, fit.innovations, steps)
 
-    # The forecast is the regression's own future plus the continued error, which is the series minus the regression.
+    # The forecast is the future of the regression plus the future error, which is the series minus the regression.
     means = continued_series + betas @ (fit.design[n:] - continued_design).T
 
     # The fit was for the standardized series, so restore the units.
     return y.mean() + y.std() * means, y.std() * fit.noise[-1] * sigmas[:, None] * response
+
+
+def _continue_arma_filter(
+    model: Smoothing, innovations: np.ndarray, steps: int
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Run the model's ARMA process on past innovations, and continue it for `steps` steps without further shocks.
+
+    `innovations` has a column for each regressor, and a last column for the series.
+
+    Return the continued regressors, the continued series, and the response to a unit shock in the first future step.
+    """
+    n, column_count = innovations.shape
+    shocks = np.zeros((n + steps, column_count + 1))
+    shocks[:n, :-1] = innovations
+    shocks[n, -1] = 1  # An extra column holds the unit shock.
+
+    ar_polynomial, ma_polynomial = model.a, model.m
+    future = scipy.signal.lfilter(ma_polynomial, ar_polynomial, shocks, axis=0)[n:]
+    return future[:, :-2], future[:, -2], future[:, -1]
 
 
 def _draw_parameters(
@@ -408,14 +465,20 @@ def _draw_parameters(
 
     For σ, a residual counts less by the factor `forgetting_factor` for each step of its age.
     """
+    # The Cholesky factor is [[L, 0], [cᵀ, ρ]], where ρ is the norm of the penalized residuals.
+    L, c, rho = fit.cholesky_factor[:-1, :-1], fit.cholesky_factor[-1, :-1], fit.cholesky_factor[-1, -1]
+
+    # A draw of σ is the discounted residual norm over the root of a χ² variable. The estimate uses the mean of χ².
     n = len(fit.residuals)
     weights = forgetting_factor ** np.arange(n)[::-1]
-    freedom = weights.sum() * (n - 1) / n
-    residual_norm = fit.cholesky_factor[-1, -1] * np.sqrt(weights @ fit.residuals**2 / (fit.residuals @ fit.residuals))
-    sigmas = residual_norm / np.sqrt(np.append(freedom, rng.chisquare(freedom, num_draws)))
+    degrees_of_freedom = weights.sum() * (n - 1) / n
+    discounted_norm = rho * np.sqrt(weights @ fit.residuals**2 / (fit.residuals @ fit.residuals))
+    chi_squares = np.append(degrees_of_freedom, rng.chisquare(degrees_of_freedom, num_draws))
+    sigmas = discounted_norm / np.sqrt(chi_squares)
 
+    # In units of the prior deviations, a draw of β solves Lᵀβ = c + σξ for a standard normal ξ. The estimate has ξ = 0.
     size = len(fit.prior_deviations)
     normals = np.vstack([np.zeros(size), rng.standard_normal((num_draws, size))])
-    right_sides = fit.cholesky_factor[-1, :-1] + sigmas[:, None] * normals
-    betas = np.linalg.solve(fit.cholesky_factor[:-1, :-1].T, right_sides.T).T * fit.prior_deviations
+    right_sides = c + sigmas[:, None] * normals
+    betas = np.linalg.solve(L.T, right_sides.T).T * fit.prior_deviations
     return betas, sigmas

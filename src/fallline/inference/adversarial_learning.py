@@ -100,15 +100,18 @@ def alice(
     key: Array | int = 0,
     **training: Unpack[TrainingOptions],
 ) -> AdversarialModel:
-    """Learn a generator of samples like `x`, and an encoder whose latent variables give them back (Li et al. 2017).
+    """Train a decoder that generates samples like `x`, and an encoder that inverts it, by ALICE (Li et al. 2017).
+
+    As in adversarially learned inference (ALI), a critic compares the pairs (x, encoded x) with (decoded z, z)
+    for latent vectors z. ALICE adds a cycle loss, which compares x and z with their reconstructions.
 
     **Arguments:**
     - `x`: samples, of shape (n, ...), of d numbers each. `latent`: the size of a latent vector.
     - `cycle`: "explicit" for squared errors of the reconstructions, "implicit" for critics of them, None for ALI.
     - `pairs`: some samples and the latent variables that they should have, of shapes (m, ...) and (m, latent). Latent
       variables are standard normal, so choose them in that range. `pairing`: "explicit" or "implicit", as for `cycle`.
-    - `weight_x`, `weight_z`: of the terms that compare samples and of those that compare latent variables, in cycles
-      and pairs.
+    - `weight_x`, `weight_z`: the weights of the cycle and pair losses that compare samples, and that compare latent
+      vectors.
     - `loss`: a name of `adversarial_loss`.
     - `decoder`, `encoder`: your own modules, in place of `hidden` layers of `width` ReLUs. Each takes one vector: its
       input, followed by `latent` normal numbers. They see flat samples with mean 0 and standard deviation 1.
@@ -149,14 +152,14 @@ def alice(
 
     # Each further term of the loss has a form, a weight, and the input size of its critic if the form is "implicit".
     terms = {
-        "cycle_x": _ExtraLossTerm(cycle, weight_x, 2 * features),
-        "cycle_z": _ExtraLossTerm(cycle, weight_z, 2 * latent),
+        "cycle_x": _ExtraLossTerm(form=cycle, weight=weight_x, num_critic_inputs=2 * features),
+        "cycle_z": _ExtraLossTerm(form=cycle, weight=weight_z, num_critic_inputs=2 * latent),
     }
     known_pairs = None
     if pairs is not None:
         known_pairs = _check_pairs(pairs, features, latent)
-        terms["paired_x"] = _ExtraLossTerm(pairing, weight_x, features + latent)
-        terms["paired_z"] = _ExtraLossTerm(pairing, weight_z, features + latent)
+        terms["paired_x"] = _ExtraLossTerm(form=pairing, weight=weight_x, num_critic_inputs=features + latent)
+        terms["paired_z"] = _ExtraLossTerm(form=pairing, weight=weight_z, num_critic_inputs=features + latent)
 
     # Each network takes its input followed by `latent` normal numbers.
     decoding = Implicit(networks.make_dense_network("decoder", decoder, latent + latent, features), noises=latent)
@@ -279,11 +282,15 @@ def _train_adversarially(
     steps: int = 2000,
     **options: Unpack[WatchOptions],
 ) -> AdversarialModel:
-    """Train the decoder and the encoder in `conditionals` on the samples `x`, in turns with their critics.
+    """Train a decoder and an encoder on the samples `x`, in turns with their critics.
 
-    A GAN has None for its encoder. `latent_size` is the size of a latent vector, and `network_factory` makes the
-    critics. `extra_terms` are added to the adversarial `loss`, and `pairs` holds samples with their known latent
-    vectors. The keywords are those that `alice` describes under `training`.
+    **Arguments:**
+    - `network_factory`: makes the critics, and holds the random generator.
+    - `conditionals`: the initial decoder and encoder. A GAN has None for its encoder.
+    - `loss`: the name of the adversarial loss.
+    - `extra_terms`: further terms of the loss, by name.
+    - `pairs`: samples with their known latent vectors, or None.
+    - The keywords are the options that `alice` describes under `training`.
     """
     check_choice("loss", loss, LOSSES)
     check_nonnegative("noise", noise)
@@ -302,16 +309,13 @@ def _train_adversarially(
         paired_samples, paired_codes = pairs
         datasets.append(np.hstack([standardize(paired_samples), paired_codes], dtype=x.dtype))
 
-    # One critic judges the joint distribution, and each implicit term has a critic of its own.
-    has_encoder = conditionals[1] is not None
-    critics = {"joint": network_factory.make_critic(critic, rows.shape[1] + (latent_size if has_encoder else 0))}
-    for name, term in extra_terms.items():
-        if term.form == "implicit" and term.weight > 0:
-            critics[name] = network_factory.make_critic("network", term.num_critic_inputs)
+    _, initial_encoder = conditionals
+    joint_size = rows.shape[1] + (0 if initial_encoder is None else latent_size)
+    critics = _make_critics(network_factory, critic, joint_size, extra_terms)
     weights = {name: np.asarray(term.weight, x.dtype) for name, term in extra_terms.items() if term.form is not None}
 
-    # Count the normal numbers that one example of the loss needs. It draws from each network once for the joint term,
-    # and once more each for the pairs and for the cycles.
+    # Count the normal random numbers that one example needs. Each network is sampled once for the main term, once for
+    # the pairs, and once for the cycles.
     draws_per_network = 1 + (pairs is not None) + ("cycle_x" in weights)
     noises_per_draw = sum(conditional.noises for conditional in conditionals if conditional is not None)
     game = JointMatching(
@@ -331,4 +335,24 @@ def _train_adversarially(
 
     # The model keeps some training samples, to measure its own quality.
     examples = x[network_factory.rng.permutation(len(x))[:_MAX_STORED_EXAMPLES]]
-    return AdversarialModel(decoder, encoder, standardize, latent_size, examples, run.status, run.history, warnings)
+    return AdversarialModel(
+        decoder=decoder,
+        encoder=encoder,
+        units=standardize,
+        latent=latent_size,
+        examples=examples,
+        status=run.status,
+        history=run.history,
+        doubts=warnings,
+    )
+
+
+def _make_critics(
+    factory: NetworkFactory, joint_critic: str | eqx.Module, joint_size: int, extra_terms: dict[str, _ExtraLossTerm]
+) -> dict[str, eqx.Module]:
+    """Make the main critic, which has `joint_size` inputs, and one more critic for each implicit term of the loss."""
+    critics = {"joint": factory.make_critic(joint_critic, joint_size)}
+    for name, term in extra_terms.items():
+        if term.form == "implicit" and term.weight > 0:
+            critics[name] = factory.make_critic("network", term.num_critic_inputs)
+    return critics

@@ -316,11 +316,15 @@ def adversarial_risk(
 ) -> AdversarialRisk:
     """Compute an upper bound on the adversarial risk, from held-out examples or from the training data.
 
+    The adversarial risk is the probability that some change w of an input with ‖w‖_p ≤ `radius` causes an error. The
+    certified error is the fraction of the n examples for which interval propagation cannot rule that out.
+
     **Arguments:** as for `tree_transform`, and one of these three:
     - `held_out`: True if the examples were not used for training. The bound is the certified error + √(log(1/δ)/(2n)),
       by Hoeffding's inequality.
     - `norm_bound`: M, for linear classifiers with ‖(θ, b)‖₂ ≤ M. It must be chosen before seeing the data.
-    - `rademacher`: Rad_n(T F) of the class of networks F among which the training chose.
+    - `rademacher`: the Rademacher complexity Rad_n(T F), where F is the class of networks among which the training
+      chose, and T is the `tree_transform`.
 
     `margin` belongs to the ramp loss, whose Lipschitz constant is 1/margin; `failure_probability` is δ.
 
@@ -344,9 +348,8 @@ def adversarial_risk(
             "x", got=trees.describe_array(x), expected="an array of shape (rows, columns) with at least 1 row"
         )
     clean_margins = np.asarray(y * network(jnp.asarray(x)))
-    # The comparisons are negated so that a margin of NaN counts as an error.
-    clean_error = float(np.mean(~(clean_margins > 0)))
-    certified_error = float(np.mean(~(certified_margins > 0)))
+    clean_error = _compute_error_rate(clean_margins)
+    certified_error = _compute_error_rate(certified_margins)
 
     # Held-out examples need only Hoeffding's inequality. On training data, the bound is the mean ramp loss plus a
     # Rademacher term and a deviation term.
@@ -362,17 +365,33 @@ def adversarial_risk(
         certified_loss = float(np.mean(np.clip(1 - certified_margins / margin, 0, 1)))
         complexity = 2 / margin * float(rademacher or 0.0)
         deviation = 3 * math.sqrt(math.log(2 / failure_probability) / (2 * n))
-    return AdversarialRisk(clean_error, certified_error, certified_loss, complexity, deviation)
+    return AdversarialRisk(
+        clean_error=clean_error,
+        certified_error=certified_error,
+        certified_loss=certified_loss,
+        complexity=complexity,
+        deviation=deviation,
+    )
+
+
+def _compute_error_rate(margins: np.ndarray) -> float:
+    """Return the fraction of the margins that are not positive. A margin of NaN counts as an error."""
+    is_correct = margins > 0
+    return float(np.mean(~is_correct))
 
 
 def _bound_linear_rademacher(
     network: MonotoneNetwork, x: np.ndarray, radius: float, p: float, norm_bound: float
 ) -> float:
-    """Bound the Rademacher complexity of the transformed linear classifiers with ‖(θ, b)‖₂ ≤ M = `norm_bound`.
+    """Bound the Rademacher complexity of linear classifiers θᵀx + b under perturbations with ‖w‖_p ≤ ε = `radius`.
 
-    For n rows x and the radius ε, the bound is M r/√n + ε M c/(2√n). The first term is the usual one for linear
-    functions, with r² = mean ‖(x, 1)‖₂². The second is for the shift −y ε ‖θ‖_q by the adversary, where q is dual to p
-    and c = max ‖θ‖_q/‖θ‖₂. With random signs σᵢ, its supremum has the mean ε M c E max(0, (1/n) Σ σᵢ) ≤ ε M c/(2√n).
+    For n examples and ‖(θ, b)‖₂ ≤ M = `norm_bound`, the bound is
+
+        M r/√n + ε M c/(2√n).
+
+    The first term is the usual bound for linear functions, with r² = mean ‖(x, 1)‖₂². The second term accounts for the
+    adversary, who lowers each margin by ε ‖θ‖_q. Here q is the dual exponent of p, and c = max ‖θ‖_q/‖θ‖₂. The factor
+    1/(2√n) bounds E max(0, (1/n) Σ σᵢ) for random signs σᵢ.
     """
     check_positive("norm_bound", norm_bound)
     if len(network.weights) > 1 or network.activations[0] != "identity":

@@ -75,9 +75,10 @@ def diversity(
 ) -> Diversity:
     """Estimate how many different samples a generator has, by the birthday test (Arora, Risteski and Zhang 2018).
 
-    Two samples count as the same if their Euclidean distance is below 0.9 times that of the closest two different
-    real ones. Copies with more noise than that count as different: raise `quantile`, or pass features of the samples.
-    Up to a tenth of the real ones may be near-duplicates themselves, if these are twice as close as any other pair.
+    Two generated samples count as duplicates if their Euclidean distance is below 0.9 times the smallest distance
+    between different real samples. Copies with more noise than that count as different. To catch such copies, raise
+    `quantile`, or pass features of the samples. Up to a tenth of the real samples may be near-duplicates themselves,
+    if they are twice as close as any other pair.
 
     **Arguments:**
     - `generated`, `real`: independent samples, of shapes (n, ...) and (m, ...). To count N takes about 15 √N of each.
@@ -168,14 +169,25 @@ def _count_collisions(
         # Pairs that share a row are dependent. Hoeffding's decomposition gives the variance of their sum.
         variance += len(batch) * duplicates_per_row.var() - duplicates_per_row.sum() / 2
 
-        # A pair can appear once for each of its two rows, so twice as many rows are looked at as pairs are shown.
-        for row in np.argsort(distances.min(axis=1))[: 2 * _NUM_PAIRS_SHOWN]:
-            neighbor = distances[row].argmin()
-            pair = tuple(sorted((batch[row], batch[neighbor])))
-            close_pairs[pair] = distances[row, neighbor]
+        close_pairs |= _find_closest_pairs(distances, batch)
 
     closest = sorted(close_pairs, key=lambda pair: close_pairs[pair])[:_NUM_PAIRS_SHOWN]
     return collisions, compared_pairs, variance, np.array(closest)
+
+
+def _find_closest_pairs(distances: np.ndarray, row_numbers: np.ndarray) -> dict[tuple[int, ...], float]:
+    """Find the closest pairs of rows. Return their distances, keyed by their row numbers.
+
+    `distances` is the matrix of the distances between the rows with these `row_numbers`, with an infinite diagonal.
+    """
+    distance_by_pair = {}
+
+    # A pair can be found from both of its rows, so examine twice as many rows as pairs are needed.
+    for row in np.argsort(distances.min(axis=1))[: 2 * _NUM_PAIRS_SHOWN]:
+        neighbor = distances[row].argmin()
+        pair = tuple(sorted((row_numbers[row], row_numbers[neighbor])))
+        distance_by_pair[pair] = distances[row, neighbor]
+    return distance_by_pair
 
 
 def _pairwise_distances(rows: np.ndarray) -> np.ndarray:
@@ -186,10 +198,13 @@ def _pairwise_distances(rows: np.ndarray) -> np.ndarray:
 
 
 def _calibrate_duplicate_threshold(real: np.ndarray, quantile: float) -> tuple[float, float]:
-    """Choose the distance below which two samples count as the same, from the nearest neighbors of `real` samples.
+    """Choose the distance below which two samples count as duplicates, from the distances between `real` samples.
 
-    It is a fixed fraction of the `quantile` of the distances from each sample to its nearest neighbor. Return that
-    threshold, and an upper confidence bound on the fraction of pairs of different real samples that are closer.
+    Each real sample has a distance to its nearest neighbor. The threshold is a fixed fraction of the `quantile` of
+    these distances.
+
+    Return the threshold, and an upper confidence bound on the probability that two different real samples are closer
+    than the threshold.
     """
     real = np.unique(real, axis=0)
     if len(real) < _MIN_REAL_SAMPLES:
@@ -198,11 +213,12 @@ def _calibrate_duplicate_threshold(real: np.ndarray, quantile: float) -> tuple[f
     distances = _pairwise_distances(real)
     neighbor_distances = np.sort(distances.min(axis=1))
 
-    # If the sorted distances jump by a factor of 2 within their lowest tenth, those before the jump belong to
-    # near-duplicates and are left out. Without a jump, the index −1 leaves out none.
+    # The real samples may have near-duplicates too. If the sorted distances jump by a factor of 2 within their lowest
+    # tenth, leave out the distances before the last such jump.
     is_jump = neighbor_distances[1:] > 2 * neighbor_distances[:-1]
-    last_jump = np.flatnonzero(is_jump[: len(real) // 10]).max(initial=-1)
-    threshold = _DUPLICATE_FRACTION * float(np.quantile(neighbor_distances[last_jump + 1 :], quantile))
+    jumps = np.flatnonzero(is_jump[: len(real) // 10])
+    first_kept = jumps[-1] + 1 if len(jumps) > 0 else 0
+    threshold = _DUPLICATE_FRACTION * float(np.quantile(neighbor_distances[first_kept:], quantile))
 
     collisions = int(np.sum(distances < threshold)) // 2
     _, highest_rate = _collision_rate_interval(collisions, math.comb(len(real), 2), variance=0.0)
@@ -222,11 +238,17 @@ def _collision_rate_interval(num_collisions: int, num_pairs: int, variance: floa
 
 
 def birthday_support(collisions: int, trials: int, batch_size: int) -> Diversity:
-    """Apply the birthday test to duplicates that you found yourself, by eye say (Arora, Risteski and Zhang 2018).
+    """Estimate a generator's number of different samples from counted duplicates (Arora, Risteski and Zhang 2018).
 
-    **Arguments:** of `trials` independent batches of `batch_size` samples, `collisions` had at least one duplicate.
+    Use this form of the birthday test if you have found the duplicates yourself, for example by eye.
 
-    **Returns:** a `Diversity`, with the interval of Clopper and Pearson; only a bound if no batch had one, or all.
+    **Arguments:**
+    - `collisions`: the number of batches that had at least one duplicate.
+    - `trials`: the number of independent batches.
+    - `batch_size`: the number of samples in a batch.
+
+    **Returns:** a `Diversity`, with the interval of Clopper and Pearson. It has only a one-sided bound if no batch or
+    every batch had a duplicate.
 
     **Raises:** `InputError` for counts that are not whole, more collisions than trials, and a batch of one sample.
     """
@@ -246,7 +268,7 @@ def birthday_support(collisions: int, trials: int, batch_size: int) -> Diversity
         at_most = _solve_support_size(lowest_probability, batch_size)
     if collisions and misses:
         count = _solve_support_size(collisions / trials, batch_size)
-    return Diversity(count, at_least, at_most, collisions, trials)
+    return Diversity(count=count, at_least=at_least, at_most=at_most, collisions=collisions, trials=trials)
 
 
 def _solve_support_size(probability: float, batch_size: int) -> float:

@@ -297,7 +297,10 @@ class ProgramRun:
             )
 
     def _process_plate(self, site: Site) -> None:
-        """Choose the rows of a plate. A minibatch is drawn once, so that model, guide and all particles share it."""
+        """Choose the row indices of a NumPyro plate, and store them as the "value" of its record `site`.
+
+        A minibatch is drawn only once in a run, so that the model, the guide and all particles share it.
+        """
         name = site["name"]
         size, batch_size = site["args"]
         if self.uses_all_rows:
@@ -322,14 +325,22 @@ class ProgramRun:
         if site["value"] is None:
             self.drawn_sites.add(name)
             site["value"] = self._draw_site_value(site)
-        # A latent site that has a value from `scan` or `cond`, and not from a substitution, was drawn there by NumPyro.
-        # No strategy could act on that draw, so it must be one that is differentiated by reparametrization.
-        elif site.get("_control_flow_done") and not site["is_observed"] and name not in self._substituted_sites:
-            is_reparametrized = site["fn"].has_rsample and not self.stops_gradients and name not in self.strategies
-            if not is_reparametrized:
-                expected = "a Python loop: inside scan and cond, draws can only be reparametrized"
-                raise InputError("program", got=f"the site {name!r} inside scan or cond", expected=expected)
+        else:
+            self._check_control_flow_draw(site)
         self.values[name] = site["value"]
+
+    def _check_control_flow_draw(self, site: Site) -> None:
+        """Raise an `InputError` if NumPyro drew the site inside `scan` or `cond`, unless the draw is reparametrized.
+
+        This run does not see such a draw when it happens, so no other gradient estimator can be applied to it.
+        """
+        name = site["name"]
+        if not site.get("_control_flow_done") or site["is_observed"] or name in self._substituted_sites:
+            return
+        is_reparametrized = site["fn"].has_rsample and not self.stops_gradients and name not in self.strategies
+        if not is_reparametrized:
+            expected = "a Python loop: inside scan and cond, draws can only be reparametrized"
+            raise InputError("program", got=f"the site {name!r} inside scan or cond", expected=expected)
 
     def _draw_site_value(self, site: Site) -> Array:
         """Draw the value of a NumPyro sample site, whose "fn" is its distribution, by the site's gradient strategy.
@@ -361,20 +372,18 @@ class ProgramRun:
         return self._record_choice(site, site_strategy, draw_number, jax.lax.stop_gradient(value))
 
     def _record_choice(self, site: Site, site_strategy: Strategy, draw_number: int, value: Array) -> Array:
-        """Record in `choices` what the gradient estimator needs of a draw. Return its value, after any override.
+        """Record in `choices` what the gradient estimator needs to know about a random draw.
 
-        The options are the values to which an entry of the draw may be changed, stacked on a leading axis. A run that
-        explores such changes has them in `overrides`, by the number of the draw.
+        Some estimators run the program again with entries of the draw changed to alternative values, the options. Such
+        a run finds the indices of the options in `overrides`, under the number of the draw.
+
+        Return the value of the draw, after any such change.
         """
         distribution = _base_distribution(site["fn"])
         options, weights = self._list_alternative_values(site_strategy.name, distribution, value)
         if draw_number in self.overrides:
-            # Each entry of this particle has the index of its option, or −1 to keep the drawn value.
             option_indices = self.overrides[draw_number][self.particle]
-            option_indices = jnp.broadcast_to(
-                option_indices.reshape(option_indices.shape + (1,) * distribution.event_dim), value.shape
-            )
-            value = jnp.where(option_indices < 0, value, jnp.take_along_axis(options, option_indices[None], axis=0)[0])
+            value = self._select_options(value, options, option_indices, distribution.event_dim)
 
         # The base distribution has one log probability per entry, so the plates' axes move left by those of `to_event`.
         plates = list_site_plates(site, site["fn"].event_dim - distribution.event_dim)
@@ -396,8 +405,21 @@ class ProgramRun:
         )
         return value
 
+    @staticmethod
+    def _select_options(value: Array, options: Array, option_indices: Array, event_dim: int) -> Array:
+        """Replace each entry of `value` by the option with the given index, or keep the entry if the index is −1.
+
+        `options` stacks arrays of the shape of `value`. An index applies to all of the last `event_dim` axes at once.
+        """
+        indices = jnp.broadcast_to(option_indices.reshape(option_indices.shape + (1,) * event_dim), value.shape)
+        return jnp.where(indices < 0, value, jnp.take_along_axis(options, indices[None], axis=0)[0])
+
     def _evaluate_baseline(self, name: str, site_strategy: Strategy) -> Array | float:
-        """Add the user's baseline to the costs so far, which this choice cannot have affected."""
+        """Compute the baseline of the score-function estimator for the site `name`.
+
+        The baseline is the user's number, or the result of the user's function of the earlier values. The costs so far
+        are added to it, because this site cannot have affected them.
+        """
         baseline = site_strategy.baseline
         if callable(baseline):
             baseline = baseline(dict(self.values))
@@ -412,12 +434,18 @@ class ProgramRun:
     def _list_alternative_values(
         self, strategy_name: str, distribution: PyTree, value: Array
     ) -> tuple[Array, Iterable[Array]]:
-        """Stack the values to which each entry of a draw may be changed. Only "mvd" gives them weights."""
+        """List the values to which a gradient estimator may change each entry of the drawn `value`.
+
+        Return these values stacked on a leading axis, and their weights. Only the measure-valued derivative ("mvd") has
+        weights.
+        """
         if strategy_name in ENUMERATING_STRATEGIES:
             support = jnp.reshape(distribution.enumerate_support(expand=False), (-1,) + (1,) * value.ndim)
             return jnp.broadcast_to(support, (len(support), *value.shape)).astype(value.dtype), ()
         if strategy_name == "reinforce":
             return value[None], ()
+
+        # The measure-valued derivative supports only Bernoulli and normal distributions.
         if distribution.support.is_discrete:
             return bernoulli_alternatives(value, distribution.probs)
         mean = jnp.broadcast_to(distribution.loc, value.shape).astype(value.dtype)

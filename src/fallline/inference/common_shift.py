@@ -31,10 +31,9 @@ def find_common_shift(
     each with its `center`, its gradient there (`slope`) and its Hessian (`curvature`). The result is 0 if these models
     predict too little gain.
     """
-    gradient = jnp.mean(
-        quadratic_models.slope + jnp.einsum("tij,tj->ti", quadratic_models.curvature, modes - quadratic_models.center),
-        axis=0,
-    )
+    offsets = modes - quadratic_models.center
+    task_gradients = quadratic_models.slope + jnp.einsum("tij,tj->ti", quadratic_models.curvature, offsets)
+    gradient = jnp.mean(task_gradients, axis=0)
     hessian = quadratic_models.curvature.mean(axis=0)
 
     # Solve in units in which the Hessian has a unit diagonal, with its eigenvalues raised above rounding errors.

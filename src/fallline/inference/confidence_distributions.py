@@ -42,7 +42,7 @@ import numpy as np
 import scipy
 from jax.flatten_util import ravel_pytree
 from jax.typing import DTypeLike
-from jaxtyping import PRNGKeyArray, PyTree, Scalar
+from jaxtyping import Array, PRNGKeyArray, PyTree, Scalar
 from numpy.typing import ArrayLike
 
 from ..core.arrays import inputs, trees
@@ -90,10 +90,11 @@ def confidence_distributions(
     **Arguments:**
     - `y`: the sample, of shape (n,), or many samples, of shape (…, n).
     - `family`: `"normal"`, `"exponential"` (waiting times), `"uniform"` (from 0), `"poisson"` or `"binomial"`.
-    - `futures`: how many next observations, along a new last axis, for their `total` or for joint samples.
+    - `futures`: the number of next observations. They get a new last axis, for their `total` or for joint samples.
     - `sigma`: the standard deviation of normal observations, if it is known.
-    - `trials`: behind each binomial count; 1 by default.
-    - `draws`, `key`: of the parameter, for `total` and `rvs`. All else is in closed form.
+    - `trials`: the number of trials behind each binomial count; 1 by default.
+    - `draws`, `key`: the number of random draws of the parameter, and their key or seed. Only `total` and `rvs` use
+      the draws. Everything else has a closed form.
 
     **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single sample is plainly not of its
     family, or not independent.
@@ -114,15 +115,7 @@ def confidence_distributions(
     y = np.atleast_1d(inputs.as_float64("y", y, "a sample of numbers, of shape (n,) or (…, n)"))
     check_choice("family", family, _PREDICTOR_BY_FAMILY)
 
-    # `sigma` and `trials` each belong to one family.
-    known_parameters = {}
-    for name, value, its_family in (("sigma", sigma, "normal"), ("trials", trials, "binomial")):
-        if value is not None:
-            if family != its_family:
-                raise InputError(
-                    name, got=trees.describe_array(value), expected=f"None, unless the family is {its_family}"
-                )
-            known_parameters[name] = value
+    known_parameters = _read_known_parameters(family, sigma=sigma, trials=trials)
     if futures is not None:
         check_count("futures", futures, 1)
     check_num_draws("draws", draws, y[..., 0].size * (futures or 1))
@@ -139,6 +132,20 @@ def confidence_distributions(
     return Predictive(distributions.conditional, exact=distributions.exact, plug_in=Predictive(distributions.plug_in))
 
 
+def _read_known_parameters(family: str, *, sigma: float | None, trials: int | None) -> dict[str, float]:
+    """Return the parameters that the user gave, by name. Raise an `InputError` if one belongs to another family."""
+    known_parameters: dict[str, float] = {}
+    for name, value, required_family in (("sigma", sigma, "normal"), ("trials", trials, "binomial")):
+        if value is None:
+            continue
+        if family != required_family:
+            raise InputError(
+                name, got=trees.describe_array(value), expected=f"None, unless the family is {required_family}"
+            )
+        known_parameters[name] = value
+    return known_parameters
+
+
 def _repeat_parameters(distribution: FrozenDistribution, count: int) -> FrozenDistribution:
     """Return the distribution with its parameters repeated `count` times along a new last axis."""
     parameters = [np.repeat(np.expand_dims(parameter, -1), count, -1) for parameter in distribution.args]
@@ -152,12 +159,15 @@ def _repeat_parameters(distribution: FrozenDistribution, count: int) -> FrozenDi
 def _predict_normal(
     y: np.ndarray, rng: np.random.Generator, size: tuple[int, ...], sigma: float | None = None
 ) -> _NextObservationDistributions:
-    """Predict the next of normal observations `y`, whose samples lie along the last axis.
+    """Predict the next observation after a normal sample `y`, which lies along the last axis.
 
-    Their standard deviation is `sigma`, or unknown if that is None. The parameters are drawn in arrays of the shape
-    `size`: σ as s √((n − 1)/χ²ₙ₋₁) for the sample's deviation s, and the mean as ȳ + σ Z/√n for a standard normal Z.
-    Return the normal distributions at the draws (`conditional`), their average in closed form (`exact`), and the normal
-    distribution at the estimates (`plug_in`), which has an axis for its single draw.
+    The standard deviation is `sigma`, or unknown if `sigma` is None. For n observations with the mean ȳ and the
+    standard deviation s, the parameters are drawn in arrays of the shape `size` as
+
+        σ = s √((n − 1)/χ²ₙ₋₁),    μ = ȳ + σ Z/√n,    for a standard normal Z.
+
+    Return three distributions: N(μ, σ²) at the draws (`conditional`), the closed form of their mixture (`exact`), and
+    the normal distribution at the estimates (`plug_in`).
     """
     n = y.shape[-1]
     mean = y.mean(-1)
@@ -329,7 +339,9 @@ def _serial_correlation_p_value(y: np.ndarray) -> float:
 def likelihood_draws(
     loss: Callable[..., Scalar], estimate: PyTree, *, args: tuple = (), draws: int = 10_000, key: PRNGKeyArray | int = 0
 ) -> PyTree:
-    """Draw the parameters of any maximum-likelihood fit: normal, with the inverse of the observed information.
+    """Draw parameters from the normal approximation around a maximum-likelihood estimate.
+
+    The covariance is the inverse of the observed information, which is the Hessian of the negative log-likelihood.
 
     **Arguments:**
     - `loss`: `loss(parameters, *args)`, the negative log-likelihood in JAX, *summed* over the observations. Write it
@@ -345,21 +357,29 @@ def likelihood_draws(
     check_num_draws("draws", draws, flat.size)
     rng = generator(key, "likelihood_draws")
 
-    # The observed information is the Hessian of the loss. `call_or_raise_input_error` turns a failure of `loss` into an
-    # `InputError`.
-    gradient_of = jax.grad(lambda vector: loss(unravel(vector), *args))
-    derivatives = jax.jit(lambda vector: (gradient_of(vector), jax.jacfwd(gradient_of)(vector)))
+    def gradient_and_hessian(vector: Array) -> tuple[Array, Array]:
+        gradient_of = jax.grad(lambda point: loss(unravel(point), *args))
+        return gradient_of(vector), jax.jacfwd(gradient_of)(vector)
+
+    derivatives = jax.jit(gradient_and_hessian)
     gradient, information = call_or_raise_input_error("loss", "a likelihood", lambda: derivatives(flat))
     covariance_root = _covariance_root(
         np.asarray(gradient, np.float64), np.asarray(information, np.float64), flat.dtype
     )
     samples = np.asarray(flat) + rng.standard_normal((int(draws), flat.size)) @ covariance_root
+    return _unflatten_rows(samples, parameters)
 
-    # The leaves are cut out by hand, since `unravel` would round the samples to the dtype of the estimate.
-    leaves, structure = jax.tree.flatten(parameters)
-    blocks = np.split(samples, np.cumsum([leaf.size for leaf in leaves])[:-1], axis=1)
-    drawn_leaves = [block.reshape(-1, *leaf.shape) for block, leaf in zip(blocks, leaves, strict=True)]
-    return jax.tree.unflatten(structure, drawn_leaves)
+
+def _unflatten_rows(rows: np.ndarray, template: PyTree) -> PyTree:
+    """Convert rows of flat parameters to a pytree like `template`, with a leading axis of rows in each leaf.
+
+    Unlike the inverse from `ravel_pytree`, this function keeps the dtype of `rows`.
+    """
+    leaves, structure = jax.tree.flatten(template)
+    leaf_ends = np.cumsum([leaf.size for leaf in leaves])
+    blocks = np.split(rows, leaf_ends[:-1], axis=1)
+    stacked_leaves = [block.reshape(-1, *leaf.shape) for block, leaf in zip(blocks, leaves, strict=True)]
+    return jax.tree.unflatten(structure, stacked_leaves)
 
 
 def _covariance_root(gradient: np.ndarray, information: np.ndarray, dtype: DTypeLike) -> np.ndarray:
@@ -392,12 +412,14 @@ def _covariance_root(gradient: np.ndarray, information: np.ndarray, dtype: DType
 def bootstrap_draws(
     fit: Callable[[np.ndarray], PyTree], y: ArrayLike, *, draws: int = 2000, key: PRNGKeyArray | int = 0
 ) -> PyTree:
-    """Draw the parameters of any estimator θ̂ as 2θ̂ − θ*, where θ* is the estimate from resampled rows.
+    """Draw the parameters of any estimator by the basic bootstrap.
+
+    Let θ̂ be the estimate from all rows, and θ* the estimate from resampled rows. Each draw is 2θ̂ − θ*.
 
     **Arguments:**
-    - `fit`: `rows -> parameters`, a pytree of numbers, in an unbounded parameterization: the logarithm of a scale.
-      The rows are an array of NumPy, also where `y` is a table.
-    - `y`: independent observations, of shape (n, …). With fewer than some thirty the intervals are too narrow.
+    - `fit`: a function from rows to a pytree of parameters. Use unbounded parameters, such as the logarithm of a scale.
+      The rows are a NumPy array, even if `y` is a table.
+    - `y`: independent observations, of shape (n, …). With fewer than about thirty, the intervals are too narrow.
 
     **Returns:** a pytree like that of `fit`, in float64, each leaf with a first axis of `draws`.
 

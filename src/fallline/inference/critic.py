@@ -10,7 +10,7 @@ import dataclasses
 import itertools
 import operator
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import equinox as eqx
 import jax
@@ -151,21 +151,20 @@ class Turns(Solver):
     turns: tuple[int, ...] = eqx.field(static=True)
 
     def init(self, problem: Problem, x: Players, *, key: Array | None) -> TurnsState:
-        """Start Adam for each player, and take the initial players as the best so far if the game can validate.
+        """Initialize Adam for each player of the game. `x` holds the weights of all players.
 
-        `x` holds the arrays of each player, which `problem.rebuild` turns into modules.
-        `problem.compute_validation_loss` returns their validation loss, or None without validation rows. The state
-        stores the players to return as `kept`, and the lowest validation loss as `least`.
+        If the game has validation rows, the initial weights count as the best so far.
         """
         assert isinstance(problem, Game)
         adam_states = tuple(optax.scale_by_adam().init(player) for player in x)
         validation_loss = problem.compute_validation_loss(problem.rebuild(x))
+        best_weights = None if validation_loss is None else x
         return TurnsState(
             x=x,
             calls=Calls(),
             moments=adam_states,
             count=jnp.zeros((), jnp.int32),
-            kept=None if validation_loss is None else x,
+            kept=best_weights,
             least=validation_loss,
             batch_value=jnp.zeros((), trees.real_dtype(x)),
         )
@@ -181,31 +180,19 @@ class Turns(Solver):
         # The learning rate is constant in the first half of the steps, and then falls linearly to 0.
         learning_rate = self.learning_rate * jnp.minimum(1, 2 * (1 - state.count / self.steps))
 
-        # Draw the random batches of all turns at once. Each player gets a consecutive slice of them.
-        draws = jax.vmap(problem.draw)(jax.random.split(key, sum(self.turns)))
-
-        x = state.x
-        adam_states = list(state.moments)
-        total_loss = 0.0
-        boundaries = [0, *itertools.accumulate(self.turns)]
-        for player, (first_draw, end_draw) in enumerate(itertools.pairwise(boundaries)):
-            player_draws = jax.tree.map(operator.itemgetter(slice(first_draw, end_draw)), draws)
-            x, adam_states[player], loss = _take_turn(
-                problem, player, x, adam_states[player], learning_rate, player_draws
-            )
-            total_loss += loss
+        x, adam_states, total_loss = self._play_round(problem, state, learning_rate, key)
 
         count = state.count + 1
         calls = Calls(minibatch=sum(self.turns))
 
         kept_players, least_loss = state.kept, state.least
         if least_loss is not None:
-            # Counting from the end makes sure that the last step is reviewed.
-            is_review_due = (self.steps - count) % _STEPS_BETWEEN_VALIDATIONS == 0
+            # Counting from the end makes sure that the last step is validated.
+            is_validation_due = (self.steps - count) % _STEPS_BETWEEN_VALIDATIONS == 0
             kept_players, least_loss = jax.lax.cond(
-                is_review_due, lambda: _validate_and_keep_best(problem, x, state), lambda: (state.kept, state.least)
+                is_validation_due, lambda: _validate_and_keep_best(problem, x, state), lambda: (state.kept, state.least)
             )
-            calls += Calls(value=is_review_due.astype(jnp.int32))
+            calls += Calls(value=is_validation_due.astype(jnp.int32))
 
         return TurnsState(
             x=x,
@@ -216,6 +203,28 @@ class Turns(Solver):
             least=least_loss,
             batch_value=total_loss,
         )
+
+    def _play_round(
+        self, game: Game, state: TurnsState, learning_rate: Array, key: Array
+    ) -> tuple[Players, list[optax.OptState], Array]:
+        """Let each player i in turn take `turns[i]` steps of Adam, each step on a new random batch.
+
+        Return the weights of all players, their states of Adam, and the sum of their last losses.
+        """
+        # Draw the batches of all steps at once. Each player gets a consecutive slice of them.
+        batches = jax.vmap(game.draw)(jax.random.split(key, sum(self.turns)))
+        boundaries = [0, *itertools.accumulate(self.turns)]
+
+        x = state.x
+        adam_states = list(state.moments)
+        total_loss = 0.0
+        for player, (start, end) in enumerate(itertools.pairwise(boundaries)):
+            player_batches = jax.tree.map(operator.itemgetter(slice(start, end)), batches)
+            x, adam_states[player], loss = _take_turn(
+                game, player, x, adam_states[player], learning_rate, player_batches
+            )
+            total_loss += loss
+        return x, adam_states, cast(Array, total_loss)
 
 
 def _validate_and_keep_best(game: Game, x: Players, state: TurnsState) -> tuple[Players, Array]:

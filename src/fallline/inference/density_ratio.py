@@ -131,13 +131,7 @@ class NetworkFactory:
         argument `name`, after a check that it has weights and the right shapes.
         """
         if user_network is None:
-            # Build only the perceptron's structure with Equinox, and fill in weights drawn by NumPy.
-            shapes = eqx.filter_eval_shape(
-                eqx.nn.MLP, num_inputs, num_outputs, self.width, self.num_hidden_layers, key=jax.random.key(0)
-            )
-            return jax.tree.map(
-                lambda leaf: self._draw_glorot_weights(leaf.shape) if hasattr(leaf, "shape") else leaf, shapes
-            )
+            return self._draw_perceptron(num_inputs, num_outputs)
 
         shape = () if num_outputs == "scalar" else (num_outputs,)
         expected = f"an Equinox module with weights, from shape ({num_inputs},) to shape {shape}"
@@ -153,6 +147,18 @@ class NetworkFactory:
         if getattr(output, "shape", None) != shape:
             raise InputError(name, got=f"a module that returns {trees.describe_array(output)}", expected=expected)
         return user_network
+
+    def _draw_perceptron(self, num_inputs: int, num_outputs: int | Literal["scalar"]) -> PyTree:
+        """Build a multilayer perceptron of Equinox whose initial weights are drawn by NumPy."""
+        skeleton = eqx.filter_eval_shape(
+            eqx.nn.MLP, num_inputs, num_outputs, self.width, self.num_hidden_layers, key=jax.random.key(0)
+        )
+
+        def fill_in(leaf: PyTree) -> PyTree:
+            is_array = hasattr(leaf, "shape")
+            return self._draw_glorot_weights(leaf.shape) if is_array else leaf
+
+        return jax.tree.map(fill_in, skeleton)
 
     def _draw_glorot_weights(self, shape: tuple[int, ...]) -> np.ndarray:
         """Draw a matrix of weights by Glorot's rule. A vector of biases is 0."""
@@ -256,11 +262,14 @@ def log_ratio(
     key: Array | int = 0,
     **options: Unpack[WatchOptions],
 ) -> LogRatio:
-    """Learn log q/p from samples `x` of q and `y` of p, by telling them apart (Chen et al. 2018).
+    """Estimate the log density ratio log q/p from samples `x` of q and `y` of p (Chen et al. 2018).
 
-    A quarter of the rows is held out for the divergences. An eighth guards against overfitting: the result is the last
-    critic that is about as good on them as the best one. If that is the first, which is 0, all divergences are exactly
-    0: the distributions are alike, or there are too few rows, or `learning_rate` is too large.
+    A critic is trained to tell the samples apart, and the optimal critic is log q/p. A quarter of the rows is held out
+    to estimate divergences. An eighth of the rows serves for validation: the result is the last critic whose validation
+    loss is close to the lowest.
+
+    If the result is the initial critic, which is 0, all divergences are exactly 0. Then the distributions are alike, or
+    there are too few rows, or `learning_rate` is too large.
 
     **Arguments:**
     - `x`, `y`: of shapes (n, ...) and (m, ...); n and m may differ.

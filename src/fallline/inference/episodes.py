@@ -123,25 +123,27 @@ class Evidence(Problem):
     may_shift: bool = eqx.field(static=True, default=True)  # whether EM also uses `find_common_shift`
 
     def take_em_step(self, x: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-        """Take one step of EM from the prior `x`: fit each task's posterior, and match the prior to their moments.
+        """Take one step of EM for a diagonal Gaussian prior: fit each task's posterior, and match their moments.
 
-        `x` holds the mean and the log standard deviations ("log_spread") of a diagonal Gaussian prior. Return the
-        measures at `x`, and the next prior in the same form. The measure "value" is the mean negative evidence lower
-        bound, and "change" the size of the step in units of the prior's standard deviations.
+        `x` holds the prior's "mean" and its log standard deviations, "log_spread".
+
+        Return the measures at `x`, and the next prior in the same form as `x`. The measure "value" is the mean negative
+        evidence lower bound. The measure "change" is the size of the step, in standard deviations of the prior.
         """
         episodes = self.episodes
         prior = build_diagonal_prior(x)
         size = len(x["mean"])
 
-        # The common shift of all tasks needs their full Hessians in memory at once.
+        # A Newton step that shifts all tasks together speeds up EM where parameters can stand in for each other. That
+        # step needs the full Hessians of all tasks in memory at once.
         hessians_fit_in_memory = episodes.num_tasks * size**2 <= _MAX_HESSIAN_ENTRIES
         uses_shift = self.may_shift and episodes.is_full and hessians_fit_in_memory
 
         def fit_posterior(loss: Loss) -> PyTree:
             """Fit one task's Gaussian posterior by Laplace's method.
 
-            Return its negative evidence lower bound, its mean and variances, what Newton's method could still gain
-            toward the mode, and the quadratic model of the loss if the shift needs it.
+            Return the negative evidence lower bound, the posterior's mean and variances, the decrease that one more
+            Newton step predicts, and the quadratic model of the loss if the shift needs it.
             """
             quadratic = fit_laplace_quadratic(loss, prior, episodes.is_full)
             posterior = quadratic.posterior(prior)
@@ -157,16 +159,16 @@ class Evidence(Problem):
         def mean_loss(task_parameters: Array) -> Array:
             return episodes.map_over_tasks(lambda loss, theta: loss(theta), size, task_parameters).mean()
 
-        # `map_over_tasks` applies a function to the loss of each task, and stacks the results. The new prior has the
-        # mean and the total variance of the posteriors.
-        values, means, variances, mode_errors, quadratics = episodes.map_over_tasks(fit_posterior, size)
+        values, means, variances, remaining_gains, quadratics = episodes.map_over_tasks(fit_posterior, size)
+
+        # The new prior has the mean and the variance of the mixture of all posteriors.
         mean = means.mean(axis=0)
         log_spread = jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2
-        if uses_shift:  # moving all tasks together speeds EM up where parameters can stand in for each other
+        if uses_shift:
             mean += find_common_shift(mean_loss, means, quadratics)
 
-        # A task whose mode was not found counts as a change, so that EM does not pass for converged.
-        changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], mode_errors])
+        # The remaining gains count as changes too, so that EM does not converge before every task's mode is found.
+        changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], remaining_gains])
         measures = {"value": values.mean(), "change": jnp.abs(changes).max()}
         return measures, {"mean": mean, "log_spread": log_spread}
 

@@ -175,11 +175,12 @@ def forecast(
     **Arguments:**
     - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. Take the logarithm of what
       grows by a fraction each step.
-    - `steps`: how far ahead.
-    - `lags`: on how many earlier values one depends, or on which: `(1, 12, 13)` for months whose season drifts.
-      `"auto"` is the average over models; it is 1 with `bootstrap`, for fewer than 24 values, and for a series that
-      is almost exactly exponential.
-    - `trend`: whether the model has a linear trend; with `"auto"` and given `lags`, if its p-value is below 0.002.
+    - `steps`: the number of values to forecast.
+    - `lags`: the order of the autoregression, or its lags, such as `(1, 12, 13)` for months whose season drifts.
+      `"auto"` averages over many smoothing models instead. It means the order 1 with `bootstrap`, for fewer than 24
+      values, and for a series that is almost exactly exponential.
+    - `trend`: whether the model has a linear trend. With `"auto"` and given `lags`, a trend is included if its p-value
+      is below 0.002.
     - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for one of up to 60
       steps that the time series has three times.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
@@ -207,7 +208,7 @@ def forecast(
     check_flag("bootstrap", bootstrap)
     check_num_draws("draws", draws, steps + (len(series) if bootstrap else lag_array[-1]))
 
-    # An autoregression is always fitted: it is the model, or else it suggests a season and serves the diagnosis.
+    # An autoregression is always fitted. Even the average over models uses it to find a season and to detect problems.
     terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
     model = fit_autoregression(series, lag_array, terms)
     rng = generator(key, "forecast")
@@ -235,9 +236,10 @@ def _predict_by_autoregression(
     `trend_notes`.
     """
     notes = [*check_explosion(model, steps), *suggest_lags(model), *trend_notes]
-    betas, sigmas = (
-        bootstrap_parameters(model, num_draws, rng) if bootstrap else model.fit.draw_parameters(num_draws, rng)
-    )
+    if bootstrap:
+        betas, sigmas = bootstrap_parameters(model, num_draws, rng)
+    else:
+        betas, sigmas = model.fit.draw_parameters(num_draws, rng)
     futures, plug_in = model.predict(steps, betas, sigmas)
 
     # `predict` has left out the samples that explode.
@@ -250,7 +252,7 @@ def _predict_by_autoregression(
 
     forecaster = _make_autoregression_forecaster(model.lags, model.terms, steps, _QUICK_BACKTEST_DRAWS)
     backtest_result = _measure_coverage(forecaster, model.y, steps, _first_backtest_length(model.lags, model.terms))
-    return _Prediction(futures, plug_in, model.terms, notes, backtest_result)
+    return _Prediction(futures=futures, plug_in=plug_in, terms=model.terms, notes=notes, backtest=backtest_result)
 
 
 def _predict_by_model_average(
@@ -268,26 +270,26 @@ def _predict_by_model_average(
     """
     y = model.y
 
-    # The period 1 stands for no season.
     is_season_given = not is_auto(season)
     candidates = {model.terms.season} if is_season_given else {model.terms.season, find_likely_period(y)}
-    periods = sorted(period for period in candidates if period) or [1]
-    models, weights = compute_model_posterior(y, None if is_auto(trend) else bool(trend), periods, is_season_given)
+    periods = sorted(period for period in candidates if period) or [1]  # The period 1 stands for no season.
+    has_trend = None if is_auto(trend) else bool(trend)
+    models, weights = compute_model_posterior(y, has_trend, periods, is_season_given)
 
     futures = _sample_model_average(y, steps, models, weights, num_draws, rng)
     best_model = models[int(np.argmax(weights))]
 
     # With no draws, `sample_model_forecasts` returns only the forecast at the estimates.
-    plug_in = Futures(*sample_model_forecasts(y, best_model, steps, 0, rng))
-
-    notes = []
+    plug_in = Futures(*sample_model_forecasts(y, best_model, steps, num_draws=0, rng=rng))
 
     # The growth score counts the standard errors by which the first lag's coefficient exceeds 1.
+    notes = []
     if model.growth_z_score() > _GROWTH_Z_THRESHOLD:
         notes.append("The series has grown ever faster. If you expect that to go on, forecast its logarithms.")
+
     forecaster = _make_smoothing_forecaster(best_model, steps)
     backtest_result = _measure_coverage(forecaster, y, steps, _first_backtest_length(model.lags, best_model.terms))
-    return _Prediction(futures, plug_in, best_model.terms, notes, backtest_result)
+    return _Prediction(futures=futures, plug_in=plug_in, terms=best_model.terms, notes=notes, backtest=backtest_result)
 
 
 def _sample_model_average(
@@ -359,14 +361,18 @@ class Backtest:
 
     @property
     def failure(self) -> str:
-        """A sentence if the intervals for the first step or the total covered less than chance allows, or else ""."""
-        steps = len(self.held) - 1
-        # Totals overlap, so only as many count as independent trials as would overlap by half.
+        """A sentence that reports significantly low coverage of the intervals, or an empty string.
+
+        A binomial test is applied to the intervals for the first step, and to the intervals for the total of all steps.
+        """
+        coverages = self.held  # There is one entry for each step, and a last entry for the total.
+        steps = len(coverages) - 1
+
+        # Consecutive totals share most of their steps, so only one total in every steps / 2 counts as independent.
         total_trials = self.forecasts if steps == 1 else 2 * self.forecasts // steps
-        for name, coverage, trials in (
-            ("step 1", self.held[0], self.forecasts),
-            ("the total", self.held[-1], total_trials),
-        ):
+        tests = [("step 1", coverages[0], self.forecasts), ("the total", coverages[-1], total_trials)]
+        for name, coverage, trials in tests:
+            # `bdtr` is the distribution function of the binomial distribution.
             p_value = scipy.special.bdtr(round(coverage * trials), trials, self.level)
             if p_value < _BACKTEST_P_VALUE and coverage < self.level - 0.05:
                 return f"in the backtest, {100 * self.level:g}% intervals for {name} covered {coverage:.0%}"
@@ -394,12 +400,18 @@ def backtest(
     level: float = 0.9,
     window: int | None = None,
 ) -> Backtest:
-    """Forecast the past of a time series, each time from what came before, and measure the coverage.
+    """Measure the coverage of an autoregression's prediction intervals, by forecasting the past of a time series.
 
-    The other arguments are those of `forecast`; the model is the autoregression. (The average over models has its
-    backtest in `Forecast.backtest`.) Each forecast sees the last `window` values, or else all earlier ones,
-    from five more than the model needs. At most the last 200 are made. Forecasts of several steps overlap, so their
-    fractions are less certain than their number suggests. `"auto"` is decided once, from the last `window` values.
+    Each forecast uses only the values before it. At most the last 200 forecasts are made. Forecasts of several steps
+    overlap, so their coverage is less certain than their number suggests. The backtest of the average over models is
+    in `Forecast.backtest` instead.
+
+    **Arguments:**
+    - `y`, `steps`, `lags`: as for `forecast`.
+    - `trend`, `season`: as for `forecast`. `"auto"` is decided once, from the last `window` values.
+    - `level`: the nominal coverage of the intervals.
+    - `window`: the number of past values that each forecast sees. By default a forecast sees all earlier values, and
+      the first forecast sees five more values than the model needs.
 
     **Raises:** `InputError` as `forecast` does, and if the time series leaves nothing to forecast.
     """

@@ -131,8 +131,9 @@ def critic_distance(
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
-    # Each sample needs at least 8 rows.
-    x, y = read_two_samples(8, as_float64=standardize is True and not callable(critic), generated=generated, real=real)
+    min_rows = 8
+    needs_float64 = standardize is True and not callable(critic)
+    x, y = read_two_samples(min_rows, as_float64=needs_float64, generated=generated, real=real)
     check_positive("bound", bound)
     check_min_slope(slope)
     components = check_integer_in_range("components", components)
@@ -161,27 +162,30 @@ def critic_distance(
     dtype = jax.dtypes.canonicalize_dtype(x.dtype)
 
     # Train on one half of each sample, and keep the other half for the estimate.
-    x, x_held_out = np.array_split(rng.permutation(x).astype(dtype), 2)
-    y, y_held_out = np.array_split(rng.permutation(y).astype(dtype), 2)
-    units = Units.from_rows(y) if critic == "gaussian" else Units.from_rows_with_shared_scale(y)
+    x_training, x_held_out = np.array_split(rng.permutation(x).astype(dtype), 2)
+    y_training, y_held_out = np.array_split(rng.permutation(y).astype(dtype), 2)
+    units = Units.from_rows(y_training) if critic == "gaussian" else Units.from_rows_with_shared_scale(y_training)
 
     # Critics from all `starts` are trained at once, as a single player.
     initial_critics = _draw_initial_critics(
-        critic, x, rng, starts, bound=bound, components=components, layers=layers, slope=slope
+        critic, x_training, rng, starts, bound=bound, components=components, layers=layers, slope=slope
     )
-    game = Contrast(units(x), units(y), _sum_mean_differences, _BATCH_SIZE)
+    game = Contrast(x=units(x_training), y=units(y_training), gain=_sum_mean_differences, batch_size=_BATCH_SIZE)
     run = train_players(game, (initial_critics,), _LEARNING_RATE, steps, rng, options)
+    (trained_critics,) = run.x
 
     def evaluate(rows: np.ndarray) -> Float[np.ndarray, "rows starts"]:
         """Return the values of all trained critics. Those of "gaussian" are in the units of the data."""
         scale = float(units.spread) if critic == "gaussian" else 1.0
-        return scale * np.asarray(apply_to_rows(run.x[0], units(rows)), float)
+        return scale * np.asarray(apply_to_rows(trained_critics, units(rows)), float)
 
     # Choose the critic with the largest difference of means on the training rows, and measure it on the others.
-    training_gaps = evaluate(x).mean(axis=0) - evaluate(y).mean(axis=0)
+    training_gaps = evaluate(x_training).mean(axis=0) - evaluate(y_training).mean(axis=0)
     best_start = np.argmax(training_gaps)
     value, error = estimate_mean_difference(evaluate(x_held_out)[:, best_start], evaluate(y_held_out)[:, best_start])
-    return CriticDistance(value, error, float(training_gaps[best_start]), run.status, warnings)
+    return CriticDistance(
+        value=value, error=error, training=float(training_gaps[best_start]), status=run.status, warnings=warnings
+    )
 
 
 def _distance_of_statistics(
@@ -212,12 +216,15 @@ def _draw_initial_critics(
     layers: int,
     slope: float,
 ) -> Neurons | Mixtures | Inverses:
-    """Draw `starts` random critics of the class `kind`, for rows with the number of columns and the dtype of `rows`.
+    """Draw `starts` random critics, and stack their weights along a leading axis in one module.
 
-    The critics are stacked in one module, whose weights have a leading axis of starts and are limited by `bound`. For
-    "gaussian" each critic is one ReLU neuron. For "mixture" and "invertible" it is the difference of two log densities,
-    hence the axis of length 2: of mixtures with so many `components`, or of invertible networks with so many `layers`
-    and the least activation `slope`.
+    The form of a critic depends on `kind`:
+    - "gaussian": one ReLU neuron.
+    - "mixture": the difference of the log densities of two Gaussian mixtures, each with `components` components.
+    - "invertible": the difference of the log densities of two invertible networks. Each network has `layers` layers,
+      and `slope` is the least slope of its activation.
+
+    `rows` supplies only the number of inputs and the dtype. `bound` limits the weights.
     """
     dimension = rows.shape[1]
 
@@ -366,11 +373,12 @@ def smoothed_critic_distance(
         for beta in map(float, noises)
     }
 
-    # Minimize over the noise β. A held-out estimate of a distance can be negative, and then counts as 0.
-    value, best_noise = min(
-        (math.sqrt(max(distance.value, 0) - beta * math.log(beta)), beta) for beta, distance in distances.items()
-    )
-    return SmoothedCriticDistance(value, best_noise, distances, warnings)
+    def penalize(beta: float) -> float:
+        # A held-out estimate of a distance can be negative, and then counts as 0.
+        return math.sqrt(max(distances[beta].value, 0) - beta * math.log(beta))
+
+    value, best_noise = min((penalize(beta), beta) for beta in distances)
+    return SmoothedCriticDistance(value=value, noise=best_noise, distances=distances, warnings=warnings)
 
 
 class _Populations(Game):
@@ -411,12 +419,14 @@ def gaussian_critic_distance(means: ArrayLike, covariances: ArrayLike, radius: f
     # Each start is a critic relu(vᵀx + b), whose kink lies near the center of the two distributions.
     v = rng.normal(size=(_DEFAULT_STARTS, dimension)) / math.sqrt(dimension)
     b = rng.normal(size=_DEFAULT_STARTS) - v @ means.mean(axis=0) / typical_deviation
-    initial = Neurons(
-        *(jnp.asarray(np.asarray(weights, means.dtype)) for weights in (v, b, radius / typical_deviation))
-    )
 
-    # `gaps` gives the difference of each critic's exact expectations under the two distributions.
-    (trained,) = train_players(game, (initial,), _LEARNING_RATE, _DEFAULT_STEPS, rng, {}).x
+    def as_weights(values: np.ndarray | float) -> Array:
+        return jnp.asarray(np.asarray(values, means.dtype))
+
+    initial = Neurons(v=as_weights(v), b=as_weights(b), bound=as_weights(radius / typical_deviation))
+    (trained,) = train_players(game, (initial,), _LEARNING_RATE, _DEFAULT_STEPS, rng, options={}).x
+
+    # The distance is the largest difference between a critic's exact expectations under the two distributions.
     gaps = eqx.filter_jit(_Populations.compute_expectation_differences)(game, trained)
     return typical_deviation * float(np.max(np.abs(gaps)))
 
@@ -433,30 +443,39 @@ def _check_gaussians(means: ArrayLike, covariances: ArrayLike) -> tuple[np.ndarr
     if len(means) != 2:
         raise InputError("means", got=trees.describe_array(means), expected=expected)
 
-    dimension = means.shape[1]
-    expected = f"symmetric, positive definite matrices, of shape (2, {dimension}, {dimension})"
-    covariances = np.asarray(as_floats("covariances", covariances, expected), means.dtype)
-    if covariances.shape != (2, dimension, dimension) or np.max(np.abs(covariances - covariances.mT)) > 1e-5 * np.max(
-        covariances
-    ):
-        raise InputError("covariances", got=trees.describe_array(covariances), expected=expected)
+    checked_covariances, deviations = _check_covariances(covariances, means)
 
-    # Singularity is judged on the correlation matrices, so that it does not depend on the units of the coordinates.
+    # The rounding error of the means must be small compared with the distributions' width or their distance.
     eps = float(np.finfo(means.dtype).eps)
-    variances = np.einsum("kii->ki", covariances, dtype=np.float64)
-    deviations = np.sqrt(np.maximum(variances, 1e-300))
-    eigenvalues = np.linalg.eigvalsh(covariances / deviations[:, :, None] / deviations[:, None])
-    if np.any(eigenvalues[:, 0] <= dimension * eps * np.abs(eigenvalues[:, -1])):
-        smallest = np.linalg.eigvalsh(covariances.astype(np.float64)).min()
-        raise InputError("covariances", got=f"a matrix with the eigenvalue {smallest:.3g}", expected=expected)
-
-    # The rounding error of the means must be small beside the distributions' width or their distance.
     rounding_error = eps * np.abs(exact_means).max()
     distribution_extent = max(deviations.max(), np.linalg.norm(exact_means[0] - exact_means[1]))
     if rounding_error > _MAX_RELATIVE_ROUNDING * distribution_extent:
         got = "points whose distance from the origin hides how the distributions differ"
         raise InputError("means", got, expected="centered ones")
-    return means, covariances
+    return means, checked_covariances
+
+
+def _check_covariances(covariances: ArrayLike, means: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Check that two covariance matrices are symmetric and positive definite in the precision of the `means`.
+
+    Return the matrices, and the standard deviations of their coordinates.
+    """
+    dimension = means.shape[1]
+    expected = f"symmetric, positive definite matrices, of shape (2, {dimension}, {dimension})"
+    matrices = np.asarray(as_floats("covariances", covariances, expected), means.dtype)
+    has_right_shape = matrices.shape == (2, dimension, dimension)
+    if not has_right_shape or np.max(np.abs(matrices - matrices.mT)) > 1e-5 * np.max(matrices):
+        raise InputError("covariances", got=trees.describe_array(matrices), expected=expected)
+
+    # Judge singularity on the correlation matrices, so that it does not depend on the units of the coordinates.
+    eps = float(np.finfo(means.dtype).eps)
+    variances = np.einsum("kii->ki", matrices, dtype=np.float64)
+    deviations = np.sqrt(np.maximum(variances, 1e-300))
+    eigenvalues = np.linalg.eigvalsh(matrices / deviations[:, :, None] / deviations[:, None])
+    if np.any(eigenvalues[:, 0] <= dimension * eps * np.abs(eigenvalues[:, -1])):
+        smallest = np.linalg.eigvalsh(matrices.astype(np.float64)).min()
+        raise InputError("covariances", got=f"a matrix with the eigenvalue {smallest:.3g}", expected=expected)
+    return matrices, deviations
 
 
 def empirical_wasserstein(x: ArrayLike, y: ArrayLike, *, standardize: bool = False) -> float:

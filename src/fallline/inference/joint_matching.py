@@ -108,12 +108,14 @@ class JointMatching(Game):
         return draw_row_batches(batch_key, self.batch_size, *self.samples), normals, noise_key
 
     def loss(self, player: int, players: Players, drawn: PyTree) -> Float[Array, ""]:
-        """Return the loss of the critics (player 0) or of the decoder and the encoder (player 1) on one batch.
+        """Return the loss of the critics (player 0), or of the decoder and the encoder (player 1), on one batch.
 
-        `drawn` has the batches (the data x, then any known pairs), standard normal numbers, and a key for the critics'
-        noise. z is a batch of standard normal latent vectors. The main term compares the pairs (x, encoded x) with
-        (decoded z, z). Terms for reconstructions ("cycles"), known pairs and likelihoods are added to it, each with its
-        entry of `weights`.
+        Let x be a batch of data and z a batch of standard normal latent vectors. In the main term, a critic compares
+
+            (x, encoded x) with (decoded z, z).
+
+        Terms for reconstructions ("cycles"), known pairs and likelihoods are added, each with its entry of `weights`.
+        `drawn` holds the batches (x, then any known pairs), standard normal numbers, and a key for the critics' noise.
         """
         critics, (decoder, encoder) = players
         (x, *known_pairs), normals, key = drawn
@@ -136,19 +138,21 @@ class JointMatching(Game):
             comparisons["cycle_x"] = (x, x, noise.sample_conditional(decoder, encoded))
             comparisons["cycle_z"] = (z, z, noise.sample_conditional(encoder, decoded))
         if known_pairs:
-            paired_x, paired_z = jnp.split(known_pairs[0], [x.shape[1]], axis=1)
+            (pair_rows,) = known_pairs
+            paired_x, paired_z = jnp.split(pair_rows, [x.shape[1]], axis=1)
             comparisons["paired_x"] = (paired_z, paired_x, noise.sample_conditional(decoder, paired_z))
             comparisons["paired_z"] = (paired_x, paired_z, noise.sample_conditional(encoder, paired_x))
 
-        # A term with a critic of its own is adversarial. Otherwise it is a squared error, which only the networks see.
+        # A term that has its own critic is adversarial. Any other term is a squared error, which the critics ignore.
+        is_generator = player != _CRITIC_PLAYER_INDEX
         for name, (context, target, output) in comparisons.items():
             if name in critics:
                 term = self._critic_term(player, critics[name], [context, target], [context, output], key)
                 total += self.weights[name] * term
-            elif name in self.weights and player != _CRITIC_PLAYER_INDEX:
+            elif name in self.weights and is_generator:
                 total += self.weights[name] * jnp.mean(jnp.sum((target - output) ** 2, axis=1))
 
-        if "likelihood" in self.weights and player != _CRITIC_PLAYER_INDEX:
+        if "likelihood" in self.weights and is_generator:
             log_likelihoods = jax.vmap(decoder.log_density)(encoded, x), jax.vmap(encoder.log_density)(decoded, z)
             total -= self.weights["likelihood"] * sum(map(jnp.mean, log_likelihoods))
         return total

@@ -70,21 +70,27 @@ class Quadratic(NamedTuple):
     remaining_gain: Scalar | float = 0.0
 
     def posterior(self, prior: Gaussian) -> Gaussian:
-        """Combine this loss with a diagonal prior N(m₀, S). The posterior has the covariance (curvature + S⁻¹)⁻¹.
+        """Compute the Gaussian posterior for this quadratic loss and a diagonal Gaussian prior N(m₀, S).
 
-        It is computed in units of the prior, in a form that holds for a singular curvature too.
+        The posterior has the covariance
+
+            (curvature + S⁻¹)⁻¹ = √S (I + √S curvature √S)⁻¹ √S.
+
+        A factor R of this covariance RRᵀ is computed from the right side.
         """
-        s = prior.root
-        if self.curvature.ndim == 1:
-            root = s / jnp.sqrt(1 + self.curvature * s**2)
+        prior_std = prior.root
+        is_diagonal = self.curvature.ndim == 1
+        if is_diagonal:
+            root = prior_std / jnp.sqrt(1 + self.curvature * prior_std**2)
         else:
-            identity = jnp.eye(len(s), dtype=s.dtype)
-            lower = jnp.linalg.cholesky(identity + s[:, None] * self.curvature * s)
-            root = s[:, None] * solve_triangular(lower, identity, lower=True).T
-        descent = (prior.mean - self.center) / s**2 - self.slope  # minus the gradient of loss and prior at the center
-        return Gaussian(
-            self.center + _multiply_dense_or_diagonal(root, _multiply_dense_or_diagonal(root.T, descent)), root
-        )
+            identity = jnp.eye(len(prior_std), dtype=prior_std.dtype)
+            lower = jnp.linalg.cholesky(identity + prior_std[:, None] * self.curvature * prior_std)
+            root = prior_std[:, None] * solve_triangular(lower, identity, lower=True).T
+
+        # The mean is one Newton step away from the center of the quadratic.
+        log_posterior_gradient = (prior.mean - self.center) / prior_std**2 - self.slope
+        newton_step = _multiply_dense_or_diagonal(root, _multiply_dense_or_diagonal(root.T, log_posterior_gradient))
+        return Gaussian(mean=self.center + newton_step, root=root)
 
     def expectation_under(self, gaussian: Gaussian) -> Float[Array, ""]:
         """Compute the mean of the quadratic under a Gaussian. Both must be diagonal, or both full."""
@@ -194,16 +200,16 @@ def fit_laplace_quadratic(loss: Loss, prior: Gaussian, is_full: bool, key: Array
         """Expand the loss at θ, and move toward the minimum of that quadratic plus the prior."""
         count, theta, _ = carry
         curvature = _map_eigenvalues(jax.nn.relu, prior_scales * jax.hessian(loss)(theta)) / prior_scales
-        quadratic = Quadratic(theta, jax.grad(loss)(theta), curvature)
+        quadratic = Quadratic(center=theta, slope=jax.grad(loss)(theta), curvature=curvature)
         step = quadratic.posterior(prior).mean - theta
         predicted_gain = step @ (curvature @ step + step / prior.variance) / 2
 
         # Try the step and its halvings at once. Near the mode take the full step, since rounding would mislead the
         # search.
-        trial_points = theta + 0.5 ** jnp.arange(_STEP_HALVINGS, dtype=theta.dtype)[:, None] * step
-        best_trial = jnp.where(
-            predicted_gain < _FULL_STEP_GAIN, 0, jnp.nanargmin(jax.vmap(negative_log_posterior)(trial_points))
-        )
+        step_fractions = 0.5 ** jnp.arange(_STEP_HALVINGS, dtype=theta.dtype)
+        trial_points = theta + step_fractions[:, None] * step
+        is_near_mode = predicted_gain < _FULL_STEP_GAIN
+        best_trial = jnp.where(is_near_mode, 0, jnp.nanargmin(jax.vmap(negative_log_posterior)(trial_points)))
         return count + 1, trial_points[best_trial], quadratic._replace(remaining_gain=predicted_gain)
 
     def should_continue(carry: tuple[Array, Array, Quadratic]) -> Array:
@@ -211,15 +217,25 @@ def fit_laplace_quadratic(loss: Loss, prior: Gaussian, is_full: bool, key: Array
         return (count < _MAX_NEWTON_STEPS) & (quadratic.remaining_gain > _CONVERGED_GAIN)
 
     # The placeholder has the right shapes, and an infinite remaining gain so that the loop starts.
-    placeholder = Quadratic(prior.mean, prior.mean, prior_scales, jnp.asarray(jnp.inf, prior_scales.dtype))
+    infinite_gain = jnp.asarray(jnp.inf, prior_scales.dtype)
+    placeholder = Quadratic(center=prior.mean, slope=prior.mean, curvature=prior_scales, remaining_gain=infinite_gain)
     _, _, quadratic = jax.lax.while_loop(should_continue, newton_step, (jnp.asarray(0), prior.mean, placeholder))
-    if is_full:
-        return quadratic
+    return quadratic if is_full else _keep_diagonal_curvature(quadratic, prior_scales)
 
-    # The diagonal form is centered at the full quadratic's own minimum, so that both have the same one.
-    pseudoinverse = prior_scales * jnp.linalg.pinv(prior_scales * quadratic.curvature, hermitian=True)
+
+def _keep_diagonal_curvature(quadratic: Quadratic, scales: Array) -> Quadratic:
+    """Replace a quadratic by a quadratic that has the same minimizer, but only the diagonal of the curvature.
+
+    The curvature is multiplied elementwise by `scales` before its pseudoinverse is taken, and so is the result.
+    """
+    pseudoinverse = scales * jnp.linalg.pinv(scales * quadratic.curvature, hermitian=True)
     minimizer = quadratic.center - pseudoinverse @ quadratic.slope
-    return Quadratic(minimizer, jnp.zeros_like(minimizer), jnp.diag(quadratic.curvature), quadratic.remaining_gain)
+    return Quadratic(
+        center=minimizer,
+        slope=jnp.zeros_like(minimizer),
+        curvature=jnp.diag(quadratic.curvature),
+        remaining_gain=quadratic.remaining_gain,
+    )
 
 
 def _map_eigenvalues(function: Callable[[Array], Array], matrix: Array) -> Array:

@@ -265,9 +265,10 @@ class LearntPrior(_Belief):
     def adapt(self, task: PyTree, *, steps: int = 200, key: PRNGKeyArray | int = 0) -> TaskPosterior:
         """Compute the posterior of a new task with any number of rows. It can be used inside `jit` and `vmap`.
 
-        With exact curvature it is the closed form. Otherwise so many `steps` of Adam, with a falling step size, fit a
-        Gaussian to it from the prior. They reach about `steps / 20` standard deviations of the prior, and the printed
-        result says if it was still moving. A fit that diverges warns.
+        With exact curvature, the posterior is Laplace's approximation. Otherwise a Gaussian is fitted by variational
+        inference, with `steps` steps of Adam that start from the prior and have a falling step size. These steps can
+        move about `steps / 20` standard deviations of the prior. The printed result says if the fit was still moving.
+        A fit that diverges gives a warning.
 
         **Raises:** `InputError` for rows that are not finite or do not fit the loss; outside `jit` and `vmap`,
         `RunError` if Newton's method finds no mode.
@@ -277,15 +278,14 @@ class LearntPrior(_Belief):
         key = as_random_key(key, "adapt")
         objective = _Adaptation(self._trace(task), task, self.gaussian)
 
-        # With exact curvature, the posterior is Laplace's approximation.
         if self._is_exact:
             posterior, has_found_mode = objective.laplace_posterior(self._is_full)
             if not is_traced(has_found_mode) and not has_found_mode:
                 raise RunError("no mode of the posterior was found: exact curvature needs a finite and smooth loss")
             return TaskPosterior(posterior, None, self._shaped)
 
-        # Otherwise fit it by variational inference. The variables are in units of the prior, with logarithms on the
-        # diagonal of the covariance's root, so zeros stand for the prior itself.
+        # The variables are the mean and a root of the covariance, in units of the prior. The diagonal of the
+        # root is stored as logarithms, so zeros stand for the prior itself.
         zero = jnp.zeros_like(self.gaussian.mean)
         start = {"mean": zero, "root": jnp.diag(zero) if self._is_full else zero}
         solver = optimizer(_make_decaying_adam, steps=steps)
@@ -356,9 +356,10 @@ def niw_meta(
     x, rebuild = inputs.split_parameters(x0)
     mean = trees.flatten(x)
     trace = functools.partial(_trace_losses, loss, x, rebuild)
-    task_source, lengths, example_task = (
-        trace_task_sampler(tasks, key) if callable(tasks) else stack_and_pad_tasks(tasks)
-    )
+    if callable(tasks):
+        task_source, lengths, example_task = trace_task_sampler(tasks, key)
+    else:
+        task_source, lengths, example_task = stack_and_pad_tasks(tasks)
 
     fit_quadratic = _choose_quadratic_fitter(curvature, trace, example_task, mean)
     is_exact = fit_quadratic is fit_laplace_quadratic
@@ -374,7 +375,14 @@ def niw_meta(
         raise InputError("x0", got=f"{mean.size} parameters", expected=expected)
 
     # EM works on all tasks of a list at once. Otherwise take stochastic gradient steps on batches of tasks.
-    episodes = Episodes(trace(example_task), task_source, lengths, fit_quadratic, is_full, int(batch_size))
+    episodes = Episodes(
+        losses=trace(example_task),
+        tasks=task_source,
+        lengths=lengths,
+        local=fit_quadratic,
+        is_full=is_full,
+        batch_size=int(batch_size),
+    )
     if is_exact and solver is None and lengths is not None:
         warn_of_ignored_options(
             "with exact curvature and the default solver", spread=differs_from_default(spread, _DEFAULT_SPREAD)
@@ -390,19 +398,24 @@ def niw_meta(
             solver = optimizer(optax.adam, learning_rate=1e-3)
 
     run = minimize_expected_loss(problem, start, solver, steps, key, **options)
-    if isinstance(solver, EM) and steps > 0 and run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
-        change = float(run.measures["change"])
-        warn_user(
-            f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth"
-        )
+    if isinstance(solver, EM) and steps > 0:
+        _warn_if_em_unconverged(run)
 
-    prior = LearntPrior(
-        build_diagonal_prior(run.x), run, functools.partial(_unflatten_model, x, rebuild), trace, is_exact, is_full
-    )
+    unflatten = functools.partial(_unflatten_model, x, rebuild)
+    prior = LearntPrior(build_diagonal_prior(run.x), run, unflatten, _trace=trace, _is_exact=is_exact, _is_full=is_full)
     if callable(tasks) or is_traced((run.status, task_source)):
         return prior
     warnings = _warn_of_task_columns(tasks, trace, prior, trees.real_dtype(x), is_exact=is_exact)
     return dataclasses.replace(prior, _doubts=warnings)
+
+
+def _warn_if_em_unconverged(run: Solution) -> None:
+    """Warn if a run of EM has stalled or has reached its step limit."""
+    if run.status.ending in (Ending.STEP_LIMIT, Ending.STALLED):
+        change = float(run.measures["change"])
+        warn_user(
+            f"EM still changes by {change:.2g}: raise `steps`, unless a spread tends to 0 or the loss is not smooth"
+        )
 
 
 def _choose_quadratic_fitter(
@@ -445,11 +458,12 @@ def _warn_of_task_columns(
 def _describe_collinearity(
     trace_task_losses: Callable[[PyTree], Traced], tasks: Sequence[PyTree], mean: Array
 ) -> list[str]:
-    """Return a list with a warning if the first tasks hardly tell two parameters apart, or else an empty one.
+    """Detect two parameters with nearly the same effect on the loss, which an independent prior cannot model.
 
-    The prior treats the parameters as independent. The test is the correlation in the Hessian, at the parameters
-    `mean`, of the loss on the pooled rows of these tasks. `trace_task_losses(task)` returns the user's loss, traced for
-    the task's shapes.
+    The rows of the first few tasks are pooled. The test normalizes the Hessian of their loss, at the parameters `mean`,
+    to a correlation matrix. `trace_task_losses(task)` returns the user's loss, traced for the shapes of the task.
+
+    Return a list with a warning, or an empty list.
     """
     if len(mean) < 2:
         return []
@@ -461,7 +475,8 @@ def _describe_collinearity(
     # Each pair appears once, above the diagonal. A parameter without curvature gets the correlation 0.
     with np.errstate(all="ignore"):
         scales = np.sqrt(np.diag(hessian))
-        correlations = np.nan_to_num(np.abs(np.triu(hessian / np.outer(scales, scales), 1)), posinf=0)
+        upper_triangle = np.triu(hessian / np.outer(scales, scales), k=1)
+        correlations = np.nan_to_num(np.abs(upper_triangle), posinf=0)
     if correlations.max() < _MAX_CORRELATION:
         return []
 

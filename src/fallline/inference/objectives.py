@@ -144,10 +144,13 @@ def importance(model: Program, guide: Program, *data: PyTree, particles: int) ->
 def resample(
     model: Program, guide: Program, *data: PyTree, particles: int
 ) -> tuple[dict[str, Array], Float[Array, ""]]:
-    """Choose one of the guide's particles by its weight. Return it, and the log of an unbiased estimate of p(x).
+    """Draw an approximate sample of the posterior by importance resampling.
 
-    With more particles the draw comes nearer to one of the posterior. If one plate holds all sites, each row chooses
-    for itself. The choice is a site named "resampled", and can be given a strategy.
+    The guide proposes several particles, and one particle is chosen by its importance weight. With more particles, the
+    distribution of the choice comes nearer to the posterior. If one plate holds all sites, each row chooses its own
+    particle. The choice is a site named "resampled", and can be given a strategy.
+
+    **Returns:** the chosen values by site, and the logarithm of an unbiased estimate of the evidence p(x).
     """
     numpyro = load_numpyro()
     run = get_current_run()
@@ -165,7 +168,8 @@ def resample(
             return stacked.value[index]
 
         # Within the plate, each row picks its own particle.
-        return jax.vmap(lambda row, particle: row[particle], (row_axis, 0), row_axis)(stacked.value, index)
+        select_by_row = jax.vmap(lambda row, particle: row[particle], in_axes=(row_axis, 0), out_axes=row_axis)
+        return select_by_row(stacked.value, index)
 
     chosen_values = {name: select_particle(stacked) for name, stacked in values.items()}
     return chosen_values, run.sum_terms([_log_mean_weight(log_weights)])
@@ -307,7 +311,9 @@ def _draw_particles(model: Program, guide: Program, data: tuple, particles: int)
 
 
 def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> dict[str, Array]:
-    """Test the rows of a plate for independence, by drawing a random half of them again.
+    """Test whether the rows of a plate depend on each other, by drawing a random half of the rows again.
+
+    If the rows are independent, the log densities of the other half do not change.
 
     Return for each site in the plate whether its log density changed in a row that was not drawn again.
     """
@@ -331,15 +337,17 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
         traces = [_trace_sites(program, values, data) for program in (model, guide)]
         return [{name: _log_density_term(site) for name, site in sites.items()} for sites in traces]
 
-    is_coupled: dict[str, Array] = {}
+    # Evaluate the log densities without and with the redraw. Each term then stacks these two results.
+    model_terms, guide_terms = jax.vmap(log_densities)(jnp.array([False, True]))
 
-    # For the model and then the guide, each term stacks its values before and after the redraw.
-    for terms in jax.vmap(log_densities)(jnp.array([False, True])):
-        for name, term in terms.items():
-            if term.find_plate_axis(plate) is not None:
-                before, after = term.value
-                is_same = jnp.isclose(before, after, _DENSITY_TOLERANCE, _DENSITY_TOLERANCE, equal_nan=True)
-                is_coupled[name] = is_coupled.get(name, False) | jnp.any(~is_same & ~redrawn_rows(term))
+    is_coupled: dict[str, Array] = {}
+    for name, term in [*model_terms.items(), *guide_terms.items()]:
+        if term.find_plate_axis(plate) is None:
+            continue
+        before, after = term.value
+        has_changed = ~jnp.isclose(before, after, _DENSITY_TOLERANCE, _DENSITY_TOLERANCE, equal_nan=True)
+        was_kept = ~redrawn_rows(term)
+        is_coupled[name] = is_coupled.get(name, False) | jnp.any(has_changed & was_kept)
     return is_coupled
 
 
@@ -410,20 +418,23 @@ def _log_ratio(numerator: Iterable[Term], denominator: Iterable[Term]) -> list[T
 
 
 def _sum_log_weight(terms: Sequence[Term]) -> Term:
-    """Sum the terms of a log importance weight.
+    """Sum the terms of a log importance weight, separately for each row of a plate if possible.
 
-    If one plate holds all terms, the result has one sum for each of its rows, without the factor that scales a
-    minibatch up to all rows. Otherwise it is a scalar. The plate is added to the run's `weighted_plates`. Raise
-    `InputError` if any other plate is subsampled, since the weights would then give no bound.
+    If one plate holds all terms, the result has one sum for each row of that plate. The factor that scales a minibatch
+    up to all rows is then removed. Without such a plate, the result is a scalar. The plate is recorded in the run's
+    `weighted_plates`.
+
+    Raise an `InputError` if any other plate is subsampled, since the weights would then give no bound.
     """
     run = get_current_run()
 
-    # `minibatch_scales` maps each subsampled plate to its factor. Among the plates that hold all terms, prefer such a
-    # one.
-    subsampled = run.minibatch_scales
-    common_plates = [
-        name for name, _ in terms[0].plates if all(term.find_plate_axis(name) is not None for term in terms)
-    ]
+    subsampled = run.minibatch_scales  # The keys are the subsampled plates, and the values are their factors.
+
+    def holds_all_terms(name: str) -> bool:
+        return all(term.find_plate_axis(name) is not None for term in terms)
+
+    # Among the plates that hold all terms, prefer a subsampled plate.
+    common_plates = [name for name, _ in terms[0].plates if holds_all_terms(name)]
     plate = max(common_plates, key=lambda name: name in subsampled, default=None)
 
     other_minibatches = {name for term in terms for name, _ in term.plates if name in subsampled and name != plate}
@@ -438,7 +449,7 @@ def _sum_log_weight(terms: Sequence[Term]) -> Term:
         return Term(total)
 
     # The result has a single axis, which belongs to the plate.
-    return Term(total / subsampled.get(plate, 1), ((plate, -1),))
+    return Term(total / subsampled.get(plate, 1), plates=((plate, -1),))
 
 
 def _log_mean_weight(log_weights: Term) -> Term:

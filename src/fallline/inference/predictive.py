@@ -175,13 +175,17 @@ class Predictive:
         if family == "binom" and are_identical:
             return stats.binom(parameters["n"].sum(-1), parameters["p"][..., 0], total_loc)
 
-        # Sample all terms but the last, and shift the last one's distribution by their sum. Each draw of the parameters
-        # is repeated often enough to give many samples in all.
+        return self._sample_sum_distribution()
+
+    def _sample_sum_distribution(self) -> FrozenDistribution:
+        """Approximate the sum over the last axis by its last term, shifted by samples of all other terms."""
+        # Repeat each draw of the parameters, so that there are enough samples in all.
         copies = math.ceil(_MIN_SUM_DRAWS / self.draws)
         parameters = self._index_parameters(np.repeat(np.arange(self.draws), copies))
-        other_terms = self.family.rvs(**parameters, random_state=np.random.default_rng(0))[..., :-1].sum(-1)
+        samples = self.family.rvs(**parameters, random_state=np.random.default_rng(0))
+
         last_term = {name: values[..., -1] for name, values in parameters.items()}
-        last_term["loc"] = last_term["loc"] + other_terms
+        last_term["loc"] = last_term["loc"] + samples[..., :-1].sum(-1)
         return self.family(**last_term)
 
     def _normal_quantiles(self, q: np.ndarray, observations: np.ndarray) -> np.ndarray:
@@ -203,24 +207,26 @@ class Predictive:
         tail = np.minimum(q, 1 - q)
 
         def excess(y: np.ndarray, k: np.ndarray) -> np.ndarray:
-            """Return the mixture's probability below y minus q[k], as normal scores, which are nearly linear in y."""
+            """Return Φ⁻¹(F(y)) − Φ⁻¹(q[k]) for the mixture's distribution function F. This is nearly linear in y."""
             z = (y[:, None] - means[observations[k]]) / scales[observations[k]] * signs[k, None]
-            return signs[k] * (normal_quantile(normal_cdf(z).mean(axis=1)) - normal_quantile(tail[k]))
+            mixture_tail = normal_cdf(z).mean(axis=1)
+            return signs[k] * (normal_quantile(mixture_tail) - normal_quantile(tail[k]))
 
         quantiles = np.empty(len(q))
         block_size = max(_MAX_BLOCK_ENTRIES // self.draws, 1)
         for block in np.array_split(np.arange(len(q)), math.ceil(len(q) / block_size)):
             # A mixture's quantile lies between the smallest and the largest of its components' quantiles.
-            component_quantiles = means[observations[block]] + scales[observations[block]] * normal_quantile(
-                q[block, None]
-            )
+            mixtures = observations[block]
+            component_quantiles = means[mixtures] + scales[mixtures] * normal_quantile(q[block, None])
             low = component_quantiles.min(axis=1)
             high = component_quantiles.max(axis=1)
             search: Any = elementwise.find_root(excess, (low, high), args=(block,), tolerances={"fatol": 1e-14})
 
             # Where rounding leaves no change of sign in the bracket, one of its ends is the root.
             has_no_sign_change = search.status == -1
-            quantiles[block] = np.where(has_no_sign_change, np.where(search.f_bracket[0] >= 0, low, high), search.x)
+            excess_at_low, _ = search.f_bracket
+            nearer_end = np.where(excess_at_low >= 0, low, high)
+            quantiles[block] = np.where(has_no_sign_change, nearer_end, search.x)
         return quantiles
 
     def _quantile(self, q: float, observation: int) -> float:
@@ -299,17 +305,7 @@ def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -
         expected = "a frozen distribution of scipy.stats with draws on the first axis, such as norm(means, sigmas)"
         raise InputError(argument, got=trees.describe_array(frozen_distribution), expected=expected)
 
-    # The positional arguments are the family's shape parameters, followed by `loc` and `scale`.
-    defaults = {"loc": 0} if isinstance(family, scipy.stats.rv_discrete) else {"loc": 0.0, "scale": 1.0}
-    names = [*str(family.shapes or "").replace(",", " ").split(), *defaults]
-    arguments = defaults | dict(zip(names, frozen_distribution.args, strict=False)) | frozen_distribution.kwds
-    arrays = [np.atleast_1d(np.asarray(value)) for value in arguments.values()]
-    arrays = [array.astype(np.float64) if array.dtype.kind == "f" else array for array in arrays]
-    try:
-        parameters = dict(zip(arguments, np.broadcast_arrays(*arrays), strict=True))
-    except ValueError:
-        shapes = [array.shape for array in arrays if array.size != 1]
-        raise InputError(argument, got=f"parameters of the shapes {shapes}", expected="shapes that broadcast") from None
+    parameters = _broadcast_parameters(argument, frozen_distribution)
 
     # SciPy marks invalid parameters by a support of NaN. Some, such as degrees of freedom, may be infinite.
     must_be_finite = [parameters[name] for name in ("loc", "scale", "mu") if name in parameters]
@@ -320,6 +316,28 @@ def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -
         expected = "draws that the distribution allows: draw the logarithm of what is positive"
         raise InputError(argument, got=description, expected=expected)
     return family, parameters
+
+
+def _broadcast_parameters(argument: str, distribution: FrozenDistribution) -> dict[str, np.ndarray]:
+    """Return all parameters of a frozen SciPy distribution by name, as arrays of one shape with floats in float64.
+
+    Raise an `InputError` for the `argument` if the shapes do not broadcast.
+    """
+    family = distribution.dist
+
+    # SciPy's positional arguments are the family's shape parameters, followed by `loc` and `scale`.
+    defaults = {"loc": 0} if isinstance(family, scipy.stats.rv_discrete) else {"loc": 0.0, "scale": 1.0}
+    shape_names = str(family.shapes or "").replace(",", " ").split()
+    positional = dict(zip([*shape_names, *defaults], distribution.args, strict=False))
+    given = defaults | positional | distribution.kwds
+
+    given_arrays = [np.atleast_1d(np.asarray(value)) for value in given.values()]
+    arrays = [array.astype(np.float64) if array.dtype.kind == "f" else array for array in given_arrays]
+    try:
+        return dict(zip(given, np.broadcast_arrays(*arrays), strict=True))
+    except ValueError:
+        shapes = [array.shape for array in arrays if array.size != 1]
+        raise InputError(argument, got=f"parameters of the shapes {shapes}", expected="shapes that broadcast") from None
 
 
 serve_old_names(__name__)

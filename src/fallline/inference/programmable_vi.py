@@ -112,11 +112,14 @@ class _Programs:
     def _find_parameters_and_couplings(
         self, uses_all_rows: bool, key: Array
     ) -> tuple[Parameters, _Constraints, _Couplings]:
-        """Run the objective once to collect its parameters, and test its plates for dependent rows.
+        """Run the objective once to collect its parameters, and test whether the rows of its plates are independent.
 
-        With `uses_all_rows`, plates are not subsampled. Return the unconstrained initial parameters and their
-        constraints, both by name, and for each plate and site whether each random trial saw the site depend on other
-        rows.
+        With `uses_all_rows`, plates are not subsampled.
+
+        Return three mappings:
+        - the initial parameters in unconstrained space, by name;
+        - the constraints of the parameters, by name;
+        - for each plate and site, whether each random trial found that the site depends on other rows.
         """
         numpyro = load_numpyro()
         x = {}
@@ -124,15 +127,16 @@ class _Programs:
 
         def collect_parameter(site: Site) -> PyTree:
             """Record a parameter when it is first met, and return its value. For other sites return None."""
-            name = site.get("name")
-            if site["type"] == "param" and name not in x:
+            if site["type"] != "param":
+                return None
+            name = site["name"]
+            if name not in x:
                 initial_value = site["fn"](*site["args"], **site["kwargs"])
-                if initial_value is not None:
-                    constraints[name] = site["kwargs"].get("constraint")
-                    x[name] = _unconstrain(initial_value, constraints[name])
-            if site["type"] == "param" and name in x:
-                return _constrain(x[name], constraints[name])
-            return None
+                if initial_value is None:
+                    return None
+                constraints[name] = site["kwargs"].get("constraint")
+                x[name] = _unconstrain(initial_value, constraints[name])
+            return _constrain(x[name], constraints[name])
 
         # The run fills `x` and `constraints` through `collect_parameter`.
         program = numpyro.handlers.substitute(self.evaluate_objective, substitute_fn=collect_parameter)
@@ -400,7 +404,7 @@ def fit(
     init_key, record_key, step_key = split_keys(as_random_key(key, "fit"), 3)
     x, constraints = _initial_parameters(programs, init_key)
 
-    # One estimate in each step is enough for large data. A run from an earlier release keeps its old default.
+    # For large data, one estimate in each step is enough. A checkpoint of an earlier release keeps the old default.
     sample_count = int(samples or _DEFAULT_SAMPLES)
     has_defaults = samples is None and solver is None and not strategies and objective is elbo()
     if has_defaults and not is_legacy_checkpoint(options.get("checkpoint")) and programs.needs_one_sample(init_key):
@@ -421,7 +425,7 @@ def fit(
     if _is_evidence_bound(objective):
         may_continue = solver is None and run.status.ending is Ending.STEP_LIMIT
         run, remaining_gain = _refine_by_newton(problem, run, steps, init_key, may_continue=may_continue)
-    return VariationalFit(_constrain_all(run.x, constraints), run, programs, remaining_gain)
+    return VariationalFit(params=_constrain_all(run.x, constraints), run=run, _programs=programs, _gain=remaining_gain)
 
 
 def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, _Constraints]:
@@ -446,10 +450,13 @@ def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, _C
 def _refine_by_newton(
     problem: ExpectedLoss, run: Solution, steps: int, key: Array, *, may_continue: bool
 ) -> tuple[Solution, Callable[[], float]]:
-    """Finish a run by Newton's method, if it `may_continue` and a Newton step gains much.
+    """Improve the result of a run by Newton's method, if `may_continue` is set and a Newton step gains enough.
 
-    The number of Newton steps is limited to a fraction of `steps`, the run's own limit. Return the run at its new
-    point, and a function that tells what one more Newton step would gain, or 0 if that is negligible.
+    The gain of a step is the decrease of the expected loss. The number of Newton steps is limited to a fraction of
+    `steps`.
+
+    Return the updated run, and a function that computes the gain of one more Newton step. That function returns 0 for
+    a negligible gain.
     """
     newton = NewtonRefinement(problem, run.x, key)
     known_gain = None
@@ -465,7 +472,7 @@ def _refine_by_newton(
             )
 
     def remaining_gain() -> float:
-        """Return the gain of one more Newton step, which is computed only now unless the refinement has run."""
+        """Return the gain of one more Newton step. It is computed here only if it is not known yet."""
         gain = known_gain
         if gain is None:
             _, gain = newton.propose_newton_point()

@@ -151,10 +151,13 @@ class NewtonRefinement:
         return length, gain
 
     def take_newton_steps(self, max_steps: int) -> float:
-        """Take up to `max_steps` Newton steps, if the first gains more than `gain_tolerance`. Return the next gain.
+        """Take up to `max_steps` Newton steps, provided that the first step gains more than `gain_tolerance`.
 
-        This updates the current point, `num_steps` and `oracle_calls`. The steps end early after several small gains in
-        a row, or if the gain is infinite, which stands for derivatives that are not finite.
+        The gain of a step is the decrease of the expected loss. The steps end early after several small gains in a row.
+        They also end at an infinite gain, which stands for derivatives that are not finite. This method updates the
+        current point, `num_steps` and `oracle_calls`.
+
+        Return the gain of the next step, which was not taken.
         """
         proposal, gain = self.propose_newton_point()
         if not self.gain_tolerance < gain < np.inf:
@@ -163,7 +166,12 @@ class NewtonRefinement:
         # The loop's state must hold everything that a step changes, so that a checkpoint can restore it.
         def snapshot(proposal: np.ndarray, gain: float, failures: int) -> _Progress:
             return _Progress(
-                self._flat_point, proposal, gain, failures, self._seeds_used, int(self.oracle_calls.minibatch)
+                point=self._flat_point,
+                proposal=proposal,
+                gain=gain,
+                failures=failures,
+                drawn=self._seeds_used,
+                estimates=int(self.oracle_calls.minibatch),
             )
 
         def restore(state: _Progress, point: np.ndarray) -> None:
@@ -206,16 +214,29 @@ class NewtonRefinement:
         hessian_seed = seeds[0]
 
         if size > _MAX_DENSE_PARAMETERS:
-            # Products with random signs estimate the norms of the Hessian's rows, which serve as a preconditioner.
-            probes = np.random.default_rng(self._seeds_used).choice([-1.0, 1.0], (_NUM_DIAGONAL_PROBES, size))
-            row_norms = np.sqrt(np.mean([self._hessian_product(probe, hessian_seed) ** 2 for probe in probes], axis=0))
-            return self._conjugate_gradients(gradient, np.nan_to_num(1 / row_norms, posinf=0), hessian_seed)
+            return self._conjugate_gradients(gradient, self._estimate_preconditioner(hessian_seed), hessian_seed)
 
-        # Form the Hessian from its products with the unit vectors, and decompose it in units in which its diagonal is
-        # ±1.
+        # The rows of the Hessian are its products with the unit vectors.
         hessian = _zero_nonfinite(np.stack([self._hessian_product(axis, hessian_seed) for axis in np.eye(size)]))
-        scale = np.sqrt(np.abs(np.diag(hessian)))
-        scale = np.where(scale > 0, scale, 1.0)
+        return self._solve_with_absolute_hessian(hessian, gradient)
+
+    def _estimate_preconditioner(self, seed: int) -> np.ndarray:
+        """Estimate the inverse norms of the Hessian's rows, from its products with vectors of random signs.
+
+        `seed` fixes the noise of the products. A row of zeros gets the factor 0.
+        """
+        shape = (_NUM_DIAGONAL_PROBES, self._flat_point.size)
+        probes = np.random.default_rng(self._seeds_used).choice([-1.0, 1.0], shape)
+        row_norms = np.sqrt(np.mean([self._hessian_product(probe, seed) ** 2 for probe in probes], axis=0))
+        return np.nan_to_num(1 / row_norms, posinf=0)
+
+    def _solve_with_absolute_hessian(self, hessian: np.ndarray, gradient: np.ndarray) -> np.ndarray:
+        """Compute the Newton direction −H⁻¹g, with each eigenvalue of H replaced by its absolute value.
+
+        The eigenvalues are computed in coordinates in which the diagonal of H is ±1.
+        """
+        root_diagonal = np.sqrt(np.abs(np.diag(hessian)))
+        scale = np.where(root_diagonal > 0, root_diagonal, 1.0)
         eigenvalues, eigenvectors = np.linalg.eigh((hessian + hessian.T) / 2 / np.outer(scale, scale))
         curvatures = np.maximum(np.abs(eigenvalues), np.finfo(self._flat_point.dtype).eps)
         return _zero_nonfinite(-eigenvectors @ (eigenvectors.T @ (gradient / scale) / curvatures) / scale)

@@ -334,11 +334,14 @@ def running_bound(state: PyTree, *, examples: int, sub_gaussian: float = 0.5) ->
     """Bound |E[population risk − empirical risk]| after the steps so far. It can be used inside `jit`.
 
     **Arguments:**
-    - `state`: of `sgld` or `sghmc`, or of a chain or another wrapper; if it contains several of them, they are added.
+    - `state`: the state of `sgld` or `sghmc`, or of a chain or another wrapper that contains it. The mutual
+      information I between the data and the parameters is summed over all samplers in the state.
     - `examples`: n, the number of examples in the data set, not in a batch.
     - `sub_gaussian`: R, 1/2 for a loss in [0, 1], such as the 0/1 loss.
 
-    **Raises:** `InputError` if the state contains none of them, and for values out of range.
+    **Returns:** the bound R √(2I/n), and whether it is vacuous.
+
+    **Raises:** `InputError` if the state contains no such sampler, and for values out of range.
     """
     check_count("examples", examples, 1)
     check_positive("sub_gaussian", sub_gaussian)

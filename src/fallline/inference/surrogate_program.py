@@ -68,9 +68,19 @@ def expectation(
     # The rows of this plate, if there is one, do not affect each other, so they can share their enumerations.
     plate = _find_independent_plate(program, make_run, first_run.choices, terms)
 
-    # Wrap the estimate of one run in a sum for each enumerated choice, and in a mean for each averaged one. The choices
-    # are taken in reverse, so that early ones are outermost.
     estimator = functools.partial(_estimate_branch, program, make_run, plate)
+    full_estimator = _nest_sums_and_averages(estimator, first_run, plate)
+    no_overrides, no_repetitions = {}, {}
+    return full_estimator(no_overrides, no_repetitions)
+
+
+def _nest_sums_and_averages(estimator: _Estimator, first_run: ProgramRun, plate: str | None) -> _Estimator:
+    """Wrap the estimator of one run in a sum for each enumerated draw, and in a mean for each repeated draw.
+
+    `first_run` has recorded the draws of the program. The rows of `plate` are independent and share an enumeration.
+    Raise an `InputError` if there are too many combinations of enumerated values.
+    """
+    # Take the draws in reverse, so that early draws are outermost.
     branches = 1
     for draw_number, choice in reversed(first_run.choices.items()):
         if choice.strategy not in ENUMERATING_STRATEGIES:
@@ -82,11 +92,10 @@ def expectation(
             expected = f"at most {_MAX_BRANCHES} combinations over all sites: take 'mvd' or 'reinforce'"
             raise InputError(f"strategies[{choice.site!r}]", got=description, expected=expected)
         estimator = functools.partial(_sum_over_enumerated_values, estimator, draw_number, choice, row_shape)
+
     for draw_number, repetition_count in reversed(first_run.repetitions_by_draw.items()):
         estimator = functools.partial(_average_repetitions, estimator, draw_number, repetition_count)
-
-    # The outermost call begins without overrides or repetitions.
-    return estimator({}, {})
+    return estimator
 
 
 def _estimate_branch(
@@ -125,11 +134,14 @@ def _estimate_branch(
 
 
 def _apply_score_and_weight(row_results: Array, choices: Mapping[int, Choice], plate: str | None) -> Array:
-    """Give each row's result its score-function terms, and weight it by the probability of its enumerated values.
+    """Turn the results of one run into a surrogate whose gradient accounts for the discrete random choices.
 
-    `row_results` has one result for each row of `plate`, or is a scalar without one. The score-function terms do not
-    change the value, only the gradient: `score_factor(score)` is 1, with the derivative of the score, and the control
-    variates are 0.
+    `row_results` has one result for each row of `plate`, or is a scalar if there is no plate. The surrogate is
+
+        probability of the enumerated values · (score_factor(score) · result + control variate).
+
+    The score is the log probability of the choices that use the score-function estimator. `score_factor(score)` has the
+    value 1 and the derivative of the score. The control variate has the value 0, and also affects only the gradient.
     """
     log_weight = jnp.zeros_like(row_results)
     score = jnp.zeros_like(row_results)
@@ -155,7 +167,12 @@ def _sum_over_enumerated_values(
     overrides: _ByDraw,
     repetitions: _ByDraw,
 ) -> Array:
-    """Sum an estimator over all joint values of a choice's entries, which are the digits of a branch's index."""
+    """Sum an estimator over all combinations of values of a discrete random draw.
+
+    The draw has the number `draw_index` and the given `shape`, and each entry can take `choice.options` values. The
+    combinations are numbered, so that the digits of a number in the base `choice.options` select the entries' values.
+    `inner_estimator` gets these digits in addition to the `overrides` of the other draws.
+    """
     place_values = choice.options ** np.arange(math.prod(shape)).reshape(shape)
 
     def estimate_branch(index: Array) -> Array:
@@ -165,6 +182,8 @@ def _sum_over_enumerated_values(
     indices = jnp.arange(choice.options**place_values.size)
     if choice.strategy == "enum":
         return jnp.sum(jax.vmap(estimate_branch)(indices))
+
+    # Evaluating one combination at a time, with checkpoints, saves memory.
     return jnp.sum(jax.lax.map(eqx.filter_checkpoint(estimate_branch), indices))
 
 

@@ -94,11 +94,14 @@ class _MomentAccumulator:
     """The sums and the sums of squares of a layer's units, after a shift that avoids cancellation."""
 
     def __init__(self, name: str, layer: Activations):
-        """Start the sums of a layer's units at 0, and choose the shift that is subtracted from every sample.
+        """Prepare to accumulate the sums and the sums of squares of a layer's units.
 
-        The variance E x² − (E x)² loses its digits if the mean is large compared with the standard deviation. So the
-        means are estimated from a few evenly spaced samples, and become the shift if any of them is large. Otherwise
-        the shift is 0. `name` is the user's argument that error messages refer to.
+        The variance E x² − (E x)² loses digits if the mean is large compared with the standard deviation. In that case,
+        a rough estimate of the means is subtracted from every sample.
+
+        **Arguments:**
+        - `name`: the name that error messages give to the layer.
+        - `layer`: the activations, with one row for each sample.
         """
         self.name = name
         self.rows = layer.rows
@@ -108,7 +111,8 @@ class _MomentAccumulator:
         pilot_samples = layer.rows[::stride].astype(np.float64)
         pilot_means = np.mean(pilot_samples, axis=0)
         needs_shift = np.any(np.abs(pilot_means) > _MAX_UNSHIFTED_MEAN * np.std(pilot_samples, axis=0))
-        self.shift = (pilot_means if needs_shift else 0 * pilot_means).astype(dtype)
+        no_shift = 0 * pilot_means
+        self.shift = (pilot_means if needs_shift else no_shift).astype(dtype)
 
         self.sums = np.zeros(layer.num_units)
         self.sums_of_squares = np.zeros(layer.num_units)

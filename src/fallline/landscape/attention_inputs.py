@@ -174,10 +174,17 @@ def _read_torch_layer(layer: PyTree) -> _Projections:
     keys = as_array(key_weight).astype(float).reshape(-1, head_width, key_weight.shape[1])
     queries = as_array(query_weight).astype(float).reshape(-1, head_width, query_weight.shape[1])
 
-    # The caller applies the usual scaling 1 / √width, so fold any deviation from it into the keys.
-    scaling = float(getattr(layer, "scaling", None) or head_width**-0.5)
-    keys = scaling * head_width**0.5 * np.repeat(keys, heads // len(keys), axis=0)  # several heads may share their keys
-    return _Projections(keys, queries, None if query_bias is None else as_array(query_bias))
+    # The caller scales the scores by 1 / √width. If the layer scales them differently, the keys make up for it.
+    layer_scaling = float(getattr(layer, "scaling", None) or head_width**-0.5)
+    relative_scaling = layer_scaling * head_width**0.5
+
+    # In grouped-query attention, several heads share the same keys.
+    keys_by_head = np.repeat(keys, heads // len(keys), axis=0)
+    return _Projections(
+        keys=relative_scaling * keys_by_head,
+        queries=queries,
+        query_bias=None if query_bias is None else as_array(query_bias),
+    )
 
 
 def _refuse_unsupported_scores(layer: PyTree) -> None:

@@ -126,19 +126,19 @@ def attention_path(
     standardize: bool = False,
     progress: bool | str = "auto",
 ) -> AttentionPath:
-    """Minimize `attention_loss` over W of norm at most R, for growing R, each from the solution before.
+    """Compute the regularization path: minimize `attention_loss` subject to ‖W‖ ≤ R, for growing radii R.
 
-    It takes steps toward the point of the ball that the gradient points to (Frank and Wolfe 1956), in float64. The
-    loss is not convex: what is found is a local minimum. Where the coordinates of the tokens differ far in scale,
+    Each minimization starts from the previous solution, and takes Frank–Wolfe steps (Frank and Wolfe 1956) in float64.
+    The loss is not convex, so the solutions are local minima. If the coordinates of the tokens differ far in scale,
     the steps in the Frobenius norm are preconditioned. Ctrl-C ends the path after the current radius.
 
     **Arguments:**
     - `tokens`, `queries`, `labels`, `head`: as for `attention_loss`; labels may also be 1 and 0.
-    - `radii`: by default 1, 2, 4, … 64, where tokens and queries of norm 1 on average are the unit. With
-      preconditioned steps the seven radii reach from there to 64 for the coordinate that varies least.
+    - `radii`: by default 1, 2, 4, … 64, scaled to suit tokens and queries whose average norm is not 1. With
+      preconditioned steps, the last of the seven radii is scaled to suit the coordinate that varies least.
     - `norm`: "frobenius" or "nuclear".
-    - `standardize`: whether norms and default radii are those for standardized tokens. The weights are in the units
-      of `tokens` either way. Without it there is a warning where those decide the answer.
+    - `standardize`: whether the norms and the default radii refer to standardized tokens. The weights are in the units
+      of `tokens` either way. If False, there is a warning when the units of the tokens decide the answer.
     - `progress`: as for `minimize`.
 
     **Raises:** `InputError` for data of another kind.
@@ -153,31 +153,40 @@ def attention_path(
     signs = _read_labels(labels, samples.query_shape)
     check_flag("standardize", standardize)
 
-    # Attention does not change when all tokens are shifted, so standardizing them only rescales the rows of W.
-    all_tokens = samples.tokens.reshape(-1, token_size)
-    if standardize:
-        token_statistics = column_scales(all_tokens)
-        all_tokens = token_statistics.standardize(all_tokens)
-        row_scales = token_statistics.scale[:, None]
-        warnings = ()
-    else:
-        row_scales = np.ones((token_size, 1))
-        warnings = warn_if_unscaled("tokens", all_tokens, origin_matters=radii is None)
-
-    # `unscaled` tells whether the coordinates of the tokens differ far in scale.
-    needs_preconditioner = norm == "frobenius" and unscaled(all_tokens)
-    deviations = _coordinate_deviations(all_tokens) if needs_preconditioner else None
+    token_rows, row_scales, warnings = _scale_tokens(
+        samples.tokens, standardize=standardize, has_radii=radii is not None
+    )
+    needs_preconditioner = norm == "frobenius" and unscaled(token_rows)
+    deviations = _coordinate_deviations(token_rows) if needs_preconditioner else None
     if radii is None:
-        radii = _default_radii(all_tokens, samples.queries, deviations)
+        radii = _default_radii(token_rows, samples.queries, deviations)
     sorted_radii = _read_radii(radii)
 
-    # The head is a function, or the vector of a linear one.
     with jax.enable_x64(True):
-        if not callable(head):
-            head = jnp.asarray(_read_head_vector(head, token_size))
-        data = (jnp.asarray(samples.tokens), jnp.asarray(samples.queries), jnp.asarray(signs), head)
+        # A linear head is given as its vector of weights.
+        head_or_vector = head if callable(head) else jnp.asarray(_read_head_vector(head, token_size))
+        data = (jnp.asarray(samples.tokens), jnp.asarray(samples.queries), jnp.asarray(signs), head_or_vector)
         path = _follow_regularization_path(data, sorted_radii, row_scales, deviations, is_nuclear=norm == "nuclear")
     return dataclasses.replace(path, warnings=warnings)
+
+
+def _scale_tokens(
+    tokens: np.ndarray, *, standardize: bool, has_radii: bool
+) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
+    """Standardize the tokens if that is requested, or else warn if they are badly scaled.
+
+    Attention does not change when all tokens are shifted, so standardizing the tokens only rescales the rows of W.
+    `has_radii` says whether the user gave radii. The default radii depend on the mean of the tokens too.
+
+    Return a matrix with one token in each row, the scales of the rows of W as a column, and the warnings.
+    """
+    token_size = tokens.shape[-1]
+    token_rows = tokens.reshape(-1, token_size)
+    if standardize:
+        statistics = column_scales(token_rows)
+        return statistics.standardize(token_rows), statistics.scale[:, None], ()
+    warnings = warn_if_unscaled("tokens", token_rows, origin_matters=not has_radii)
+    return token_rows, np.ones((token_size, 1)), warnings
 
 
 def _follow_regularization_path(
@@ -185,18 +194,23 @@ def _follow_regularization_path(
 ) -> AttentionPath:
     """Minimize the attention loss in balls of growing radii, each time starting from the previous solution.
 
-    `data` holds the tokens, the queries, the labels and the head. The norm is bounded for the matrix `row_scales` · W,
-    and the returned weights are the W themselves. `deviations` are the standard deviations of the tokens' coordinates,
-    if the steps are to be preconditioned. After Ctrl-C the path holds the radii that were finished.
+    **Arguments:**
+    - `data`: the tokens, the queries, the labels and the head.
+    - `row_scales`: a column of factors. The radii bound the norm of `row_scales` · W.
+    - `deviations`: the standard deviations of the tokens' coordinates as a preconditioner, or None.
+    - `is_nuclear`: whether the norm is the nuclear norm instead of the Frobenius norm.
+
+    Return the path. After Ctrl-C, the path holds only the radii that were finished.
     """
     tokens, queries, _, _ = data
     start = jnp.zeros((tokens.shape[2], queries.shape[1]))
 
+    def loss(W: Array) -> Array:
+        return attention_loss(W, *data)
+
     # Trace the loss once, so that an error in the user's head is reported as an error of that argument.
-    call_or_raise_input_error(
-        "head", "a function", lambda: jax.eval_shape(lambda matrix: attention_loss(matrix, *data), start)
-    )
-    baseline = float(attention_loss(start, *data))
+    call_or_raise_input_error("head", "a function", lambda: jax.eval_shape(loss, start))
+    baseline = float(loss(start))
     scales = jnp.asarray(row_scales)
     preconditioner = None if deviations is None else jnp.asarray(deviations)
     solutions: list[_BallSolution] = []
@@ -204,11 +218,11 @@ def _follow_regularization_path(
     def show_progress() -> ProgressView:
         return ProgressView(len(solutions), {"loss": float(solutions[-1].loss)})
 
-    # `HostLoop` displays the progress, and its `report_and_check_stop` tells whether the user has interrupted the run.
     with HostLoop("attention_path", len(radii), show_progress) as loop:
         for radius in radii:
-            solutions.append(_minimize_in_ball(data, start, scales, preconditioner, jnp.asarray(radius), is_nuclear))
-            start = solutions[-1].W
+            solution = _minimize_in_ball(data, start, scales, preconditioner, jnp.asarray(radius), is_nuclear)
+            solutions.append(solution)
+            start = solution.W
             should_stop = loop.report_and_check_stop(is_last=len(solutions) == len(radii))
             if should_stop:
                 break
@@ -299,11 +313,15 @@ def _minimize_in_ball(
     radius: Array,
     is_nuclear: bool,
 ) -> _BallSolution:
-    """Minimize the attention loss of W / `row_scales` over a ball, until no trial step lowers it.
+    """Minimize the attention loss of W / `row_scales` subject to ‖W‖ ≤ `radius`, by the Frank–Wolfe method.
 
-    The ball has the given `radius` in the nuclear norm if `is_nuclear`, and else in the Frobenius norm. `data` holds
-    the tokens, the queries, the labels and the head. Each iteration tries Frank–Wolfe steps of many lengths. If the
-    standard `deviations` of the tokens' coordinates are given, it also tries gradient steps preconditioned by them.
+    Each iteration tries steps of many lengths. The method stops when no trial step lowers the loss.
+
+    **Arguments:**
+    - `data`: the tokens, the queries, the labels and the head.
+    - `deviations`: the standard deviations of the tokens' coordinates, or None. If they are given, gradient steps that
+      are preconditioned by them are tried too.
+    - `is_nuclear`: whether the norm is the nuclear norm instead of the Frobenius norm.
     """
     _, queries, _, _ = data
 
@@ -316,9 +334,8 @@ def _minimize_in_ball(
         gradient = jax.grad(loss)(W)
 
         # A Frank–Wolfe step goes a fraction of the way to the point of the ball where the linearized loss is least.
-        trials = W + _FRANK_WOLFE_STEP_FRACTIONS[:, None, None] * (
-            _minimize_linear_over_ball(gradient, radius, is_nuclear) - W
-        )
+        direction = _minimize_linear_over_ball(gradient, radius, is_nuclear) - W
+        trials = W + _FRANK_WOLFE_STEP_FRACTIONS[:, None, None] * direction
         if deviations is not None:
             trials = jnp.concatenate([trials, _preconditioned_trials(W, gradient, deviations, queries, radius)])
 
@@ -333,10 +350,11 @@ def _minimize_in_ball(
 
     initial_carry = (start, loss(start), jnp.bool_(True), jnp.int32(0))
     W, value, _, steps = jax.lax.while_loop(should_continue, step, initial_carry)
-    gradient = jax.grad(loss)(W)
+
     # The Frank–Wolfe gap is 0 exactly at a stationary point.
+    gradient = jax.grad(loss)(W)
     gap = jnp.vdot(gradient, W - _minimize_linear_over_ball(gradient, radius, is_nuclear))
-    return _BallSolution(W, value, gap, steps)
+    return _BallSolution(W=W, loss=value, gap=gap, steps=steps)
 
 
 def _minimize_linear_over_ball(gradient: Array, radius: Array, is_nuclear: bool) -> Array:

@@ -242,8 +242,13 @@ def _move_toward_other_class(task: RobustTask, x: Array, y: Array, radius: float
 def moment_gap(nodes: int, order: int) -> float:
     """Compute by how much the two classes differ in one moment, along a hidden direction and without noise.
 
-    It is the difference of the means of the Hermite polynomial of that order, relative to its standard deviation over
-    N(0, 1): 0 below the order 2q, and there q!/√(2q)!. Anyone who knows the direction sees it in some 1/gap² examples.
+    The two classes lie on the nodes of the Gauss–Hermite rules with q and q + 1 nodes. For the Hermite polynomial h of
+    the given order, scaled to variance 1 under N(0, 1),
+
+        gap = |mean of h in class 0 − mean of h in class 1|.
+
+    The gap is 0 below the order 2q, and q!/√(2q)! at the order 2q. If the direction is known, about 1/gap² examples
+    are enough to detect the gap.
 
     **Arguments:** `nodes` is the number q of nodes of class 0, and `order` is the order of the moment.
     """
@@ -254,8 +259,8 @@ def moment_gap(nodes: int, order: int) -> float:
 
     def hermite_mean(node_count: int) -> float:
         points, weights = _gauss_hermite(node_count)
-        *_, polynomial = orthonormal_hermite(points, int(order))
-        return np.sum(weights * polynomial)
+        *_lower_orders, hermite_values = orthonormal_hermite(points, int(order))
+        return np.sum(weights * hermite_values)
 
     return float(abs(hermite_mean(nodes) - hermite_mean(nodes + 1)))
 
@@ -275,12 +280,16 @@ class Advantage(NamedTuple):
 
 
 def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Array], ArrayLike]) -> Advantage:
-    """Test whether any of the statistics has different means in two classes, as learning from averages requires.
+    """Test whether any of the statistics has different means in the two classes.
+
+    A statistical query (SQ) learner sees only means of statistics, so it needs such a difference to learn.
 
     **Arguments:**
     - `sample`: a pair of examples and their labels, which have two different values.
     - `statistics`: a function from the examples to an array with a row for each example and a column for each
       statistic, such as `lambda x: x**4`.
+
+    **Returns:** an `Advantage` with the largest standardized difference, and the threshold for its significance.
 
     **Raises:** `InputError` for data of another kind, and for a function that fails.
     """
@@ -298,7 +307,7 @@ def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Arra
             expected="two, one for each example",
         )
 
-    # Compare the class means of each statistic, in its standard deviations. A constant statistic counts as 0.
+    # Divide each difference of means by the statistic's standard deviation. A constant statistic gets the difference 0.
     values = _evaluate_statistics(statistics, examples)
     in_second_class = np.asarray(labels) == classes[1]
     deviations = np.std(values, axis=0)

@@ -171,8 +171,9 @@ class UnitMatch:
 
         **Raises:** `InputError` for a `k` below 2 or above the number of units that are not constant.
         """
-        # `_joint_covariance` is the covariance of all units with themselves, those of the first network first.
-        is_varying = self._joint_covariance.deviations[0] > 0
+        # The joint covariance covers the units of the first network, followed by the units of the second network.
+        deviations, _ = self._joint_covariance.deviations
+        is_varying = deviations > 0
         varying_count = int(np.sum(is_varying))
         if k is None:
             k = max(2, varying_count // _UNITS_PER_CLUSTER)
@@ -183,8 +184,8 @@ class UnitMatch:
         similarity = np.abs(self._joint_covariance.correlation[np.ix_(is_varying, is_varying)])
         labels = np.full(len(is_varying), -1)
         labels[is_varying] = cluster_units(similarity, int(k))
-        first_count = self.layers[0].num_units
-        return UnitClusters(labels[:first_count], labels[first_count:])
+        first_layer, _ = self.layers
+        return UnitClusters(first=labels[: first_layer.num_units], second=labels[first_layer.num_units :])
 
     def hierarchy(self) -> Float[np.ndarray, "m 4"]:
         """Cluster the units of both networks hierarchically, by average linkage of the distance 1 − |correlation|.

@@ -11,24 +11,24 @@ __all__ = ["falling_ray"]
 
 
 def falling_ray(matrix: Float[np.ndarray, "r r"], zero: float) -> tuple[Float[np.ndarray, " r"] | None, float]:
-    """Search for a unit vector t ≥ 0 that minimizes tᵀAt for the `matrix` A. Return it with that value.
+    """Minimize the quadratic form tᵀAt over the unit vectors t ≥ 0, for the `matrix` A.
 
-    A is copositive exactly if no principal submatrix has a positive eigenvector with a negative eigenvalue (W. Kaplan,
-    *A test for copositive matrices*, Linear Algebra and its Applications 313, 2000). All 2^r − 1 of them are tried.
+    The minimizer is a positive eigenvector of a principal submatrix of A, padded with zeros (W. Kaplan, *A test for
+    copositive matrices*, Linear Algebra and its Applications 313, 2000). All 2^r − 1 principal submatrices are tried.
 
     **Arguments:** `zero` is a tolerance: an eigenvector's entries above −`zero` count as positive.
+
+    **Returns:** the minimizer and the minimum, or None and infinity if no eigenvector is positive.
     """
     size = len(matrix)
     best_ray = None
     best_value = np.inf
 
-    # The minimizer is an eigenvector of the principal submatrix on its support, so try every support.
     for support_size in range(1, size + 1):
         for support in itertools.combinations(range(size), support_size):
             eigenvalues, eigenvectors = np.linalg.eigh(matrix[np.ix_(support, support)])
             for eigenvalue, eigenvector in zip(eigenvalues, eigenvectors.T, strict=True):
-                # The sign of an eigenvector is arbitrary. `zero` is the tolerance below which a negative entry counts
-                # as 0.
+                # The sign of an eigenvector is arbitrary, so choose the sign that can make all entries positive.
                 candidate = eigenvector if eigenvector.sum() > 0 else -eigenvector
                 if eigenvalue < best_value and (candidate > -zero).all():
                     best_value = float(eigenvalue)

@@ -212,7 +212,11 @@ def _effective_steps(X: ArrayLike, depth: int, d_out: int, step_size: float) -> 
 def required_width(
     depth: int, rank: int, kappa: float, d_out: int, phi_norm: float, delta: float, C: float = 1.0
 ) -> float:
-    """Compute the width that the theorem requires: C L max{r κ³ d_out (1 + ‖Φ*‖²), r κ³ log(r/δ), log L}.
+    """Compute the width at which gradient descent provably trains a deep linear network to a global minimum.
+
+    For inputs X, the width is
+
+        C L max{r κ³ d_out (1 + ‖Φ*‖²), r κ³ log(r/δ), log L}.
 
     **Arguments:**
     - `depth`: L; `d_out`: the number of outputs.
@@ -234,8 +238,6 @@ def required_width(
     check_positive("C", C)
     check_fraction("delta", delta)
 
-    # `kappa` is the condition number κ of XᵀX, `phi_norm` the norm of the best linear map Φ*, and `delta` the
-    # probability δ with which the theorem may fail.
     conditioning = rank * kappa**3
     target_term = conditioning * d_out * (1 + phi_norm**2)
     confidence_term = conditioning * math.log(rank / delta)
@@ -308,12 +310,14 @@ def deep_linear_width(
     steps: int = 300,
     step_scale: float = 1.0,
 ) -> WidthSweep:
-    """Run gradient descent on `DeepLinear(X, Y)` at every depth and width, from the weights of every seed.
+    """Train deep linear networks by gradient descent for each combination of depth, width and random seed.
+
+    The loss ℓ is that of `DeepLinear(X, Y)`, and OPT is its global minimum.
 
     **Arguments:**
     - `X` of shape (d_in, n), `Y` of shape (d_out, n); the runs are in X's precision.
     - `depths`, `widths`, `seeds`: the grid; `steps`: the number of steps of each run.
-    - `step_scale`: a factor for the theorem's η.
+    - `step_scale`: a factor for the step size η of the convergence theorem.
 
     All seeds of one depth and width run in one compiled loop. The runs use the least-squares fit instead of Y. That
     does not change the gradients, because the residual of the fit is orthogonal to all outputs of a network, and it
@@ -361,16 +365,25 @@ def deep_linear_width(
         runs = [_descend_from_each_seed(problem, depth, width, seeds, steps, learning_rate) for width in widths]
         gaps.append([run_gaps for run_gaps, _ in runs])
         drifts.append([run_drifts for _, run_drifts in runs])
-    return WidthSweep(depths, widths, seeds, optimum, np.array(gaps), np.array(drifts), rate, infinite_width_rate)
+    return WidthSweep(
+        depths=depths,
+        widths=widths,
+        seeds=seeds,
+        optimum=optimum,
+        gaps=np.array(gaps),
+        drift=np.array(drifts),
+        rate=rate,
+        limit=infinite_width_rate,
+    )
 
 
 def _descend_from_each_seed(
     problem: DeepLinear, depth: int, width: int, seeds: tuple[int, ...], steps: int, learning_rate: float
 ) -> tuple[Float[np.ndarray, "seeds times"], Float[np.ndarray, " seeds"]]:
-    """Run gradient descent from each seed's initial weights, at one depth and width.
+    """Train a deep linear network of one depth and width by gradient descent, once for each seed.
 
-    Return each run's losses, before the first step and after each, and its drift: the largest relative change of a
-    layer in the spectral norm. Both are infinite after a divergence.
+    Return the loss curves and the drifts of the runs. A run's drift is the largest relative change of any layer, in the
+    spectral norm. The losses and the drift are infinite after a run has diverged.
     """
 
     def initialize(key: Array) -> list[Float[Array, "rows columns"]]:
@@ -383,23 +396,33 @@ def _descend_from_each_seed(
         raise KeyboardInterrupt
     has_diverged = endings == Ending.DIVERGED
 
-    # A very long run has fewer records than steps. Between two records, repeat the earlier one.
-    records = np.asarray(runs.history["value"])
-    record_steps = np.asarray(runs.history["step"])
-    recorded_length = record_steps[-1] + 1
-    losses = np.full((len(seeds), steps + 1), np.nan, records.dtype)
-    losses[:, :recorded_length] = np.repeat(records, np.diff(record_steps, append=recorded_length), axis=1)
+    recorded_losses = _expand_records(np.asarray(runs.history["value"]), np.asarray(runs.history["step"]), steps)
 
-    # A run that ended early has diverged, or its point does not change any more.
+    # A run that ended early keeps its final loss for the remaining steps.
     final_losses = np.where(has_diverged, np.inf, np.asarray(runs.value))
-    losses = np.where(np.isnan(losses), final_losses[:, None], losses)
+    losses = np.where(np.isnan(recorded_losses), final_losses[:, None], recorded_losses)
 
-    # Draw each run's initial weights again. `runs.x` has the final layers, each with a leading axis of runs.
     drifts = np.full(len(seeds), np.inf)
     for run in np.flatnonzero(~has_diverged):
-        layers = zip(runs.x, initialize(jax.random.key(seeds[run])), strict=True)
-        drifts[run] = max(_spectral_norm(final[run] - initial) / _spectral_norm(initial) for final, initial in layers)
+        initial_layers = initialize(jax.random.key(seeds[run]))
+        final_layers = [layer_of_all_runs[run] for layer_of_all_runs in runs.x]
+        layer_pairs = zip(final_layers, initial_layers, strict=True)
+        drifts[run] = max(_spectral_norm(final - initial) / _spectral_norm(initial) for final, initial in layer_pairs)
     return losses, drifts
+
+
+def _expand_records(
+    records: Float[np.ndarray, "runs records"], record_steps: np.ndarray, steps: int
+) -> Float[np.ndarray, "runs times"]:
+    """Expand values that were recorded only at `record_steps` to one value for each of the steps 0, …, `steps`.
+
+    Each record is repeated until the next record. The steps after the last record get NaN.
+    """
+    recorded_length = record_steps[-1] + 1
+    repetitions = np.diff(record_steps, append=recorded_length)
+    values = np.full((len(records), steps + 1), np.nan, records.dtype)
+    values[:, :recorded_length] = np.repeat(records, repetitions, axis=1)
+    return values
 
 
 def _spectral_norm(matrix: ArrayLike) -> float:

@@ -142,9 +142,10 @@ def diversity(
 
 
 def kernel_limit(inputs: ArrayLike) -> float:
-    """Compute the limit of λ_min(JJᵀ)/n for many random ReLU units, with J the Jacobian in their n input weights.
+    """Compute the smallest eigenvalue of the tangent kernel of an infinitely wide layer of random ReLU units.
 
-    The units have output weights of ±1.
+    Let J be the Jacobian of the predictions in the input weights of n units, whose output weights are ±1. The result
+    is the limit of λ_min(JJᵀ)/n for n → ∞.
 
     **Arguments:** `inputs` has one row for each example.
     """
@@ -152,13 +153,14 @@ def kernel_limit(inputs: ArrayLike) -> float:
     with jax.enable_x64(True):
         kernel = np.asarray(arc_cosine_kernel(jnp.asarray(x), jnp.asarray(x), 0))
     eigenvalues = np.linalg.eigvalsh(kernel * (x @ x.T))
+    smallest, largest = eigenvalues[0], eigenvalues[-1]
 
-    # Rows far from the origin are nearly parallel, and the angle between them has only half of the digits.
+    # Inputs far from the origin are nearly parallel, so the angles between them lose half of their digits.
     deviation = np.max(x.std(axis=0))
     is_far_from_origin = deviation > 0 and np.max(np.abs(x.mean(axis=0))) > _MAX_INPUT_OFFSET * deviation
-    if is_far_from_origin and eigenvalues[0] < _MIN_RESOLVED_EIGENVALUE * eigenvalues[-1]:
+    if is_far_from_origin and smallest < _MIN_RESOLVED_EIGENVALUE * largest:
         warn_user("inputs: they are so far from the origin that the result is lost in rounding; center them")
-    return max(float(eigenvalues[0]), 0.0)
+    return max(float(smallest), 0.0)
 
 
 # ---- the discrepancy of the units ----------------------------------------------------------------------
@@ -202,12 +204,15 @@ def diversify(
     steps: int = _DEFAULT_STEPS,
     where: Callable[[PyTree], Array] | None = None,
 ) -> Array | optax.GradientTransformation:
-    """Spread out the directions of hidden units, either of given weights now, or during a training.
+    """Spread out the directions of hidden units, either in given weights or during a training.
 
-    - `diversify(weights)`: the same n units, one a row, with the same norms, after `steps` steps toward a smaller
-      discrepancy: an initial point.
-    - `diversify(strength=0.1, where=lambda x: x["w"])`: an Optax transformation that adds the gradient of `strength`
-      times the discrepancy. `where` picks the weights among the parameters; chain it before the optimizer.
+    Both uses lower the `discrepancy`, which measures how unevenly the directions cover the sphere.
+
+    - `diversify(weights)` takes `steps` steps on a matrix with one unit in each row, and returns the new matrix. The
+      rows keep their norms. Use the result as an initial point.
+    - `diversify(strength=0.1, where=lambda x: x["w"])` returns an Optax transformation that adds the gradient of
+      `strength` times the discrepancy. `where` picks the weights among the parameters. Chain the transformation before
+      the optimizer.
 
     **Raises:** `InputError` for a unit whose weights are all 0.
     """
@@ -237,19 +242,18 @@ def _spread_directions(units: Array, steps: Array) -> Array:
     norms = jnp.linalg.norm(units, axis=1, keepdims=True)
     directions = units / norms
 
-    # Units with the same direction have the same gradient, and would never part without a nudge.
-    nudge = jnp.where(steps > 0, _REPEATED_UNIT_ANGLE, 0) * jax.random.normal(
-        jax.random.key(0), units.shape, units.dtype
-    )
+    # Units with the same direction have the same gradient, so only a random nudge can separate them.
+    nudge_size = jnp.where(steps > 0, _REPEATED_UNIT_ANGLE, 0)
+    nudge = nudge_size * jax.random.normal(jax.random.key(0), units.shape, units.dtype)
+    are_parallel = directions @ directions.T > 1 - _REPEATED_UNIT_ANGLE**2
+    is_repeated = jnp.sum(are_parallel, axis=1, keepdims=True) > 1  # Each direction is also parallel to itself.
+    start = directions + is_repeated * nudge
 
-    # Every direction is parallel to itself, so a repeated one is parallel to more than one.
-    is_repeated = jnp.sum(directions @ directions.T > 1 - _REPEATED_UNIT_ANGLE**2, axis=1, keepdims=True) > 1
-
-    def step(_index: Array, directions: Array) -> Array:
-        moved = directions - len(units) * jax.grad(discrepancy)(directions)
+    def step(_index: Array, current: Array) -> Array:
+        moved = current - len(units) * jax.grad(discrepancy)(current)
         return moved / jnp.linalg.norm(moved, axis=1, keepdims=True)
 
-    return norms * jax.lax.fori_loop(0, steps, step, directions + is_repeated * nudge)
+    return norms * jax.lax.fori_loop(0, steps, step, start)
 
 
 def _discrepancy_penalty(strength: float, where: Callable[[PyTree], Array]) -> optax.GradientTransformation:

@@ -169,11 +169,16 @@ def dynamical_stability(
 ) -> Stability:
     """Test whether (S)GD is linearly stable at the minimum `params` (Wu and Su 2023). It can be used inside `jit`.
 
+    Let gᵢ be the gradient of the prediction for example i. At a minimum that interpolates the n examples, the Hessian
+    of the squared loss is H = (1/n) Σ gᵢgᵢᵀ.
+
     **Arguments:**
     - `predict`: `predict(params, inputs) -> outputs` of shape `(n,)`, one real number for each example; `params`: any
       pytree of real arrays (for a model, its array part); `inputs`: with a leading axis of n examples; `targets`: shape
       `(n,)`.
-    - `step_size` η; `batch_size` B, None for gradient descent; `replacement`: whether the batch is drawn with it.
+    - `step_size`: η.
+    - `batch_size`: B, or None for gradient descent.
+    - `replacement`: whether a batch is drawn with replacement.
     - `key`, `probes`, `lanczos_steps`: for Hutchinson's estimates and Lanczos' method, if `exact` is False.
     - `exact`: store the n × p per-example gradients and compute everything exactly; the default is True if they have at
       most 2²⁴ entries. Otherwise `trace` and `squared_frobenius` are estimates with standard errors, `largest` comes
@@ -207,10 +212,7 @@ def dynamical_stability(
     inputs = as_arrays(inputs)
     targets = as_arrays(targets)
     example_count = _check_model_and_data(predict, params, inputs, targets)
-    if batch_size is not None:
-        check_count("batch_size", batch_size, 1)
-        if batch_size > example_count and not replacement:
-            raise InputError("batch_size", got=batch_size, expected=f"at most the number of examples, {example_count}")
+    _check_batch_size(batch_size, example_count, replacement=replacement)
     check_count("probes", probes, 2)
     check_count("lanczos_steps", lanczos_steps, 1)
 
@@ -228,8 +230,8 @@ def dynamical_stability(
             lanczos_steps=differs_from_default(lanczos_steps, _DEFAULT_LANCZOS_STEPS),
         )
 
-    # The noise weight is the variance of a batch's mean gradient, relative to that of one example's gradient. It and
-    # the step size are passed as arrays, so that other values do not compile again.
+    # The noise weight is the variance of a batch's mean gradient, relative to the variance of one example's gradient.
+    # The weight and the step size are passed as arrays, so that new values need no new compilation.
     noise_weight = jnp.asarray(_noise_weight(example_count, batch_size, replacement))
     step_size = jnp.asarray(step_size)
     lanczos_steps = min(lanczos_steps, parameter_count)
@@ -244,6 +246,15 @@ def dynamical_stability(
             "conditions of dynamical stability hold at interpolating minima"
         )
     return stability
+
+
+def _check_batch_size(batch_size: int | None, example_count: int, *, replacement: bool) -> None:
+    """Raise an `InputError` unless `batch_size` is None, or a batch of that size can be drawn from the examples."""
+    if batch_size is None:
+        return
+    check_count("batch_size", batch_size, 1)
+    if batch_size > example_count and not replacement:
+        raise InputError("batch_size", got=batch_size, expected=f"at most the number of examples, {example_count}")
 
 
 class _HessianProperties(NamedTuple):
@@ -299,15 +310,7 @@ def _check_model_and_data(predict: Predict, params: PyTree, inputs: PyTree, targ
     """Check that the model predicts one real number for each example, and return the number of examples."""
     targets = as_floats("targets", targets, "real numbers, one for each of at least one example", requires_finite=False)
 
-    # The inputs and the targets must share their leading axis. A scalar counts as having length 0.
-    arrays = [*jax.tree.leaves(inputs), targets]
-    lengths = {jnp.shape(array)[0] if jnp.ndim(array) > 0 else 0 for array in arrays}
-    if len(lengths) != 1 or 0 in lengths:
-        shapes = ", ".join(trees.describe_array(array) for array in arrays)
-        raise InputError(
-            "inputs and targets", got=shapes, expected="arrays that share one leading axis of at least one example"
-        )
-    example_count = lengths.pop()
+    example_count = _count_examples([*jax.tree.leaves(inputs), targets])
 
     for path, leaf in jax.tree_util.tree_leaves_with_path(params):
         if not trees.is_floating(leaf) or jnp.iscomplexobj(leaf):
@@ -319,8 +322,7 @@ def _check_model_and_data(predict: Predict, params: PyTree, inputs: PyTree, targ
         raise InputError("predict", got=repr(predict), expected="a function of params and inputs")
     function_name = getattr(predict, "__name__", "a function")
 
-    # Trace the model without running it. `call_or_raise_input_error` reports an exception in it as an error of the
-    # argument `predict`.
+    # Trace the model to get the shape of its output without running it.
     output = call_or_raise_input_error("predict", function_name, lambda: jax.eval_shape(predict, params, inputs))
     if getattr(output, "shape", None) != (example_count,) or jnp.shape(targets) != (example_count,):
         shapes = f"{jax.tree.map(trees.describe_array, output)} for targets {trees.describe_array(targets)}"
@@ -330,6 +332,17 @@ def _check_model_and_data(predict: Predict, params: PyTree, inputs: PyTree, targ
             expected=f"one real number for each of the {example_count} examples: shape ({example_count},)",
         )
     return example_count
+
+
+def _count_examples(arrays: list[PyTree]) -> int:
+    """Return the common length of the inputs and the targets. Raise an `InputError` if it is 0 or does not exist."""
+    lengths = {jnp.shape(array)[0] if jnp.ndim(array) > 0 else 0 for array in arrays}
+    if len(lengths) != 1 or 0 in lengths:
+        shapes = ", ".join(trees.describe_array(array) for array in arrays)
+        raise InputError(
+            "inputs and targets", got=shapes, expected="arrays that share one leading axis of at least one example"
+        )
+    return lengths.pop()
 
 
 def _noise_weight(n: int, batch_size: int | None, replacement: bool) -> float:
@@ -359,14 +372,9 @@ def _compute_hessian_properties(
     """
     gradients = jax.vmap(trees.flatten)(example_gradients(predict, params, inputs))
     n, parameter_count = gradients.shape
-    gram = gradients @ gradients.T / n  # it has the nonzero eigenvalues of H
+    gram = gradients @ gradients.T / n  # The Gram matrix has the same nonzero eigenvalues as H.
     squared_frobenius = jnp.sum(gram**2)
-
-    # The alignment is tr(ΣH) / (mean squared residual · ‖H‖²_F), for the covariance Σ of the losses' gradients rᵢgᵢ.
-    second_moment_term = jnp.mean(residuals**2 * jnp.sum(gram**2, axis=1)) * n  # (1/n) Σ rᵢ² gᵢᵀHgᵢ
-    mean_gradient_products = gram @ residuals  # gᵢᵀḡ, for the mean gradient ḡ = (1/n) Σ rⱼgⱼ
-    noise_trace = second_moment_term - mean_gradient_products @ mean_gradient_products / n  # minus ḡᵀHḡ
-    alignment = noise_trace / (jnp.mean(residuals**2) * squared_frobenius)
+    alignment = _compute_noise_alignment(gram, residuals, squared_frobenius)
 
     # The eigenvalues are in ascending order, and only the last `rank` of them can be nonzero.
     eigenvalues, eigenvectors = jnp.linalg.eigh(gram)
@@ -386,6 +394,23 @@ def _compute_hessian_properties(
         largest_step=largest_step,
         alignment=alignment,
     )
+
+
+def _compute_noise_alignment(gram: Float[Array, "n n"], residuals: Array, squared_frobenius: Array) -> Array:
+    """Measure how strongly the gradient noise of SGD is aligned with the sharp directions of the Hessian H.
+
+    Example i has the residual rᵢ, and its prediction has the gradient gᵢ. `gram` has the entries gᵢᵀgⱼ / n, and
+    `squared_frobenius` is ‖H‖²_F. For the covariance Σ of the loss gradients rᵢgᵢ,
+
+        alignment = tr(ΣH) / (mean rᵢ² · ‖H‖²_F).
+    """
+    n = len(gram)
+
+    # With the mean ḡ of the loss gradients, tr(ΣH) = mean rᵢ² gᵢᵀHgᵢ − ḡᵀHḡ.
+    second_moment_term = jnp.mean(residuals**2 * jnp.sum(gram**2, axis=1)) * n
+    products_with_mean = gram @ residuals  # gᵢᵀḡ
+    mean_term = products_with_mean @ products_with_mean / n
+    return (second_moment_term - mean_term) / (jnp.mean(residuals**2) * squared_frobenius)
 
 
 def _estimate_hessian_properties(
@@ -421,11 +446,16 @@ def _estimate_hessian_properties(
 def _list_stability_conditions(
     properties: _HessianProperties, fourth_moment: Array, step_size: Array, batch_size: int | None, noise_weight: Array
 ) -> dict[str, Condition]:
-    """List the necessary conditions for linear stability of SGD by name, each as `Condition(value, limit, error)`.
+    """List the necessary conditions for the linear stability of SGD, by name.
 
-    A condition holds if value ≤ limit, and `error` is the standard error of their difference. `properties` describes
-    the Hessian H. `fourth_moment` is the mean of ‖gᵢ‖⁴ over the predictions' gradients. `noise_weight` is the variance
-    c of a batch's mean gradient, relative to that of one example's. Full-batch descent has `batch_size` None.
+    Each condition has the form value ≤ limit, with a standard error for the difference of the two sides.
+
+    **Arguments:**
+    - `properties`: the trace, the norm and the other properties of the Hessian H.
+    - `fourth_moment`: the mean of ‖gᵢ‖⁴ over the gradients gᵢ of the predictions.
+    - `step_size`: η.
+    - `batch_size`: None for full-batch gradient descent.
+    - `noise_weight`: the variance c of a batch's mean gradient, relative to the variance of one example's gradient.
     """
     trace = properties.trace
     squared_frobenius = properties.squared_frobenius
@@ -435,8 +465,8 @@ def _list_stability_conditions(
     if batch_size is not None:
         conditions["trace"] = Condition(trace.value, 2 / (noise_weight * step_size), trace.error)
 
-    # A step must not enlarge a deviation whose second moment is the identity: η ((1 − c) ‖H‖²_F + c mean ‖gᵢ‖⁴) ≤ 2 tr
-    # H.
+    # A step must not enlarge a random perturbation whose covariance is the identity:
+    #     η ((1 − c) ‖H‖²_F + c mean ‖gᵢ‖⁴) ≤ 2 tr H.
     growth = step_size * ((1 - noise_weight) * squared_frobenius.value + noise_weight * fourth_moment)
     error = jnp.hypot(step_size * (1 - noise_weight) * squared_frobenius.error, 2 * trace.error)
     conditions["identity"] = Condition(growth, 2 * trace.value, error)

@@ -329,16 +329,22 @@ def exponential_linear_nets(
         runs = sweep(problem, initializer(depth), solver, replica_keys(depth), stop=stop, steps=max_steps, record=())
         rows.append(_summarize_runs(runs, depth, max_steps, tolerance))
 
-    # Repeat the median run of the last depth, this time with records.
+    # Repeat the median run of the last depth, and this time record its history.
     last_row = rows[-1]
-    median_index = int(np.argsort(last_row.steps, kind="stable")[(len(last_row.steps) - 1) // 2])
+    median_index = _find_median_index(last_row.steps)
     median_key = replica_keys(last_row.depth)[median_index : median_index + 1]
     median_steps = min(int(last_row.steps[median_index]), max_steps)
     record_interval = max(1, math.ceil(median_steps / _MAX_PATH_RECORDS))
     median_run = sweep(
         problem, initializer(last_row.depth), solver, median_key, stop=stop, steps=median_steps, every=record_interval
     )
-    return DepthSweep(tuple(rows), _history_of_first_run(median_run))
+    return DepthSweep(rows=tuple(rows), path=_history_of_first_run(median_run))
+
+
+def _find_median_index(values: np.ndarray) -> int:
+    """Return the index of the median. With an even number of values, choose the lower of the two middle values."""
+    order = np.argsort(values, kind="stable")
+    return int(order[(len(values) - 1) // 2])
 
 
 def _make_problem(target: float, width: int) -> LinearNet:

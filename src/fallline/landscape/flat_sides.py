@@ -26,31 +26,28 @@ _SIGN_TOLERANCE = 1e-4  # an entry of a unit eigenvector that is negative by les
 def find_flat_side_min_curvature(
     problem: Problem, x: PyTree, conditions: KinkConditions
 ) -> tuple[Float[np.ndarray, " n"], float]:
-    """Find the direction of least curvature that leaves kinks only toward sides where the loss is flat to first order.
+    """Find the direction of least curvature among the directions in which a piecewise smooth loss has slope 0.
 
-    `conditions` has the first-order conditions at `x`. Its `normals` has one row for each kink at `x`, and `flat` lists
-    the pairs (kink, is the positive side) along which the loss does not change to first order. The direction stays on
-    all other kinks, and is orthogonal to the rows of `conditions.asleep`. Return it as a unit vector over the flattened
-    parameters, with its curvature. The curvature is infinite if no direction was found.
+    The point `x` lies on several kinks. A side of a kink is flat if the loss has slope 0 toward that side. A direction
+    may leave a kink only toward a flat side, and must stay on all other kinks.
+
+    **Arguments:** `conditions` holds the first-order conditions at `x`. Its field `flat` lists the flat sides as pairs
+    (kink, whether the side is positive). The direction must also be orthogonal to the rows of its field `asleep`.
+
+    **Returns:** a unit vector over the flattened parameters, and its curvature. The curvature is infinite if no
+    direction was found.
     """
     flat_kinks = sorted({kink for kink, _ in conditions.flat})
     side_options = [[side for kink, side in conditions.flat if kink == flat_kink] for flat_kink in flat_kinks]
     fixed_normals = np.concatenate([np.delete(conditions.normals, flat_kinks, axis=0), conditions.asleep])
     free_basis = _orthogonal_complement(fixed_normals)
 
-    # `piece` is a smooth piece of the loss at `x`. Its `sides` has the side of every switch, `places` the indices of
-    # the kinks in `sides`, and `multipliers` their Lagrange multipliers, which vanish for kinks that may be left.
-    piece = conditions.piece
-    multipliers = np.array(piece.multipliers)
-    multipliers[flat_kinks] = 0
     best_direction: np.ndarray = np.zeros(conditions.normals.shape[1])
     best_curvature = np.inf
 
     # Each choice of sides selects a smooth piece of the loss, and a cone of directions that lead into that piece.
     for is_positive in itertools.product(*side_options):
-        sides = np.array(piece.sides)
-        sides[np.asarray(piece.places)[flat_kinks]] = is_positive
-        hessian = np.asarray(_compute_lagrangian_hessian(problem, x, sides, piece.places, multipliers), np.float64)
+        hessian = _compute_hessian_on_sides(problem, x, conditions.piece, flat_kinks, is_positive)
 
         # Minimize the curvature over the non-negative combinations of the cone's rays: a test of copositivity.
         signed_normals = np.where(is_positive, 1, -1)[:, None] * conditions.normals[flat_kinks]
@@ -63,6 +60,23 @@ def find_flat_side_min_curvature(
             best_direction = direction / length
             best_curvature = curvature / length**2
     return best_direction, float(best_curvature)
+
+
+def _compute_hessian_on_sides(
+    problem: Problem, x: PyTree, piece: Piece, flat_kinks: list[int], is_positive: tuple[bool, ...]
+) -> Float[np.ndarray, "n n"]:
+    """Compute the Hessian of the Lagrangian for directions that leave the `flat_kinks` toward the chosen sides.
+
+    `piece` is the Lagrangian of a smooth piece of the loss at `x`. `is_positive` chooses a side for each flat kink.
+    """
+    # The flat kinks are no constraints any more, so their multipliers vanish.
+    multipliers = np.array(piece.multipliers)
+    multipliers[flat_kinks] = 0
+
+    # `piece.sides` covers all kinks of the loss, and `piece.places` has the indices of the kinks through `x`.
+    sides = np.array(piece.sides)
+    sides[np.asarray(piece.places)[flat_kinks]] = is_positive
+    return np.asarray(_compute_lagrangian_hessian(problem, x, sides, piece.places, multipliers), np.float64)
 
 
 def _cone_generators(hessian: np.ndarray, normals: np.ndarray, basis: np.ndarray) -> Float[np.ndarray, "n kinks"]:

@@ -93,31 +93,39 @@ def activation_spectrum(
     check_count("degrees", degrees, 0)
     dimension = int(dimension)
 
-    # Evaluate the activation at the nodes of a fine and of a coarse quadrature rule, in one call.
     cosines, weights = _make_sphere_quadrature(dimension, _QUADRATURE_NODES)
-    coarse_cosines, coarse_weights = _make_sphere_quadrature(dimension, _QUADRATURE_NODES // 2)
-    with jax.enable_x64(True):
-        all_values = apply_activation(activation, np.append(coarse_cosines, cosines))
-    coarse_values, values = np.split(all_values, [len(coarse_cosines)])
+    values = _evaluate_if_integrable(activation, cosines, weights, dimension)
 
-    # The integral of a function with a pole changes with the number of nodes.
+    # The coefficient a_k is the mean of the activation times the Legendre polynomial P_k.
+    polynomials = evaluate_legendre_polynomials(cosines, dimension, int(degrees))
+    terms = np.stack([values * polynomial * weights for polynomial in polynomials])
+    coefficients = terms.sum(axis=1)
+
+    # A coefficient that is smaller than its rounding error counts as 0.
+    rounding_error = 100 * np.finfo(values.dtype).eps * np.abs(terms).sum(axis=1)
+    return np.where(np.abs(coefficients) > rounding_error, coefficients, 0.0)
+
+
+def _evaluate_if_integrable(
+    activation: Activation, nodes: np.ndarray, weights: np.ndarray, dimension: int
+) -> np.ndarray:
+    """Evaluate the activation at the nodes of a quadrature rule for the sphere, and check that it is integrable.
+
+    The quadrature of a function with a pole changes with the number of nodes. So an `InputError` is raised if a rule
+    with half as many nodes gives a clearly different integral.
+    """
+    coarse_nodes, coarse_weights = _make_sphere_quadrature(dimension, _QUADRATURE_NODES // 2)
+    with jax.enable_x64(True):
+        all_values = apply_activation(activation, np.append(coarse_nodes, nodes))
+    coarse_values, values = np.split(all_values, [len(coarse_nodes)])
+
     integral = np.abs(values) @ weights
     coarse_integral = np.abs(coarse_values) @ coarse_weights
     if abs(coarse_integral - integral) > _MAX_QUADRATURE_CHANGE * integral:
         raise InputError(
             "activation", got=_function_name(activation), expected="a function that is integrable between −1 and 1"
         )
-
-    # a_k is the mean of the activation times the Legendre polynomial P_k. A sum within its rounding error is 0.
-    terms = np.stack(
-        [
-            values * polynomial * weights
-            for polynomial in evaluate_legendre_polynomials(cosines, dimension, int(degrees))
-        ]
-    )
-    coefficients = terms.sum(1)
-    rounding_error = 100 * np.finfo(values.dtype).eps * np.abs(terms).sum(1)
-    return np.where(np.abs(coefficients) > rounding_error, coefficients, 0.0)
+    return values
 
 
 @functools.cache
@@ -254,11 +262,11 @@ class HarmonicSpectrum:
 def harmonic_spectrum(
     residual: ArrayLike, inputs: ArrayLike, activation: Activation = jax.nn.relu, degrees: int | None = None
 ) -> HarmonicSpectrum:
-    """Split a network's residual by the degree of spherical harmonics, to see what it has not learned, or cannot.
+    """Decompose a network's residual into spherical harmonics, to see which degrees the network has not learned.
 
     **Arguments:**
-    - `residual`: targets minus predictions, a number or a row for each example. Take examples that the network was not
-      trained on: those it has memorized look learned.
+    - `residual`: targets minus predictions, a number or a row for each example. Use examples that the network was not
+      trained on, because memorized examples look learned.
     - `inputs`: a row for each example, centered; ten times as many examples as features or more.
     - `activation`: the activation function of the hidden units.
     - `degrees`: the highest degree K; by default as many as these examples can tell from noise, up to 6.
@@ -286,16 +294,18 @@ def harmonic_spectrum(
     # Units without biases can learn only the degrees in which the activation has a nonzero coefficient.
     reachable = activation_spectrum(activation, dimension, degrees) != 0
 
-    # Scale the residuals to a mean square of 1, in two steps so that no square overflows.
-    largest_residual = float(np.max(np.abs(residuals))) or 1.0
-    residuals = residuals.reshape(example_count, -1) / largest_residual
-    mean_square = float(np.mean(np.sum(residuals**2, axis=1)))
-    residuals = residuals / np.sqrt(mean_square or 1.0)
+    unit_residuals, mean_square = _normalize_residuals(residuals.reshape(example_count, -1))
+    energy, error = _fit_energies(directions, unit_residuals, int(degrees))
+    return HarmonicSpectrum(energy=energy, error=error, reachable=reachable, mean_square=mean_square)
 
-    energy, error = _fit_energies(directions, residuals, int(degrees))
-    return HarmonicSpectrum(
-        energy=energy, error=error, reachable=reachable, mean_square=mean_square * largest_residual**2
-    )
+
+def _normalize_residuals(residuals: Float[np.ndarray, "examples outputs"]) -> tuple[np.ndarray, float]:
+    """Scale the rows to a mean squared norm of 1. Return the scaled rows and their original mean squared norm."""
+    # Divide by the largest entry first, so that no square overflows.
+    largest_entry = float(np.max(np.abs(residuals))) or 1.0
+    bounded = residuals / largest_entry
+    mean_square = float(np.mean(np.sum(bounded**2, axis=1)))
+    return bounded / np.sqrt(mean_square or 1.0), mean_square * largest_entry**2
 
 
 def _fit_energies(
@@ -308,29 +318,28 @@ def _fit_energies(
     """
     example_count, dimension = directions.shape
 
-    # For each example i, these are the means over j ≠ i of r_i·r_j P_k(x_i·x_j) and of P_m(x_i·x_j).
+    # For each example i, average r_i·r_j P_k(x_i·x_j) and P_m(x_i·x_j) over j ≠ i.
     with jax.enable_x64(True):
-        right_sides, polynomial_means = map(
-            np.asarray, _average_over_pairs(directions, residuals, float(dimension), degrees)
-        )
+        pair_means = _average_over_pairs(directions, residuals, float(dimension), degrees)
+        right_sides, polynomial_means = map(np.asarray, pair_means)
 
-    # The normal equations have the Gram matrix mean P_k P_l. Expanding each product in the P_m gives every example's
-    # term of that matrix, with the axes (k, example, l).
-    example_grams = polynomial_means @ _product_coefficients(dimension, degrees)
-    scale = np.sqrt(
-        count_harmonics_by_degree(dimension, degrees)
-    )  # makes the Gram matrix the identity for uniform directions
-    inverse_gram = (
-        np.linalg.pinv(example_grams.mean(1) * scale * scale[:, None], hermitian=True) * scale * scale[:, None]
-    )
-    energies = inverse_gram @ right_sides.mean(0)
+    # The normal equations need the means of P_k P_l, and each such product is a linear combination of the P_m.
+    example_grams = polynomial_means @ _product_coefficients(dimension, degrees)  # axes (k, example, l)
+    gram = example_grams.mean(axis=1)
+
+    # For uniformly distributed directions, this scaling turns the Gram matrix into the identity.
+    scale = np.sqrt(count_harmonics_by_degree(dimension, degrees))
+    scaled_gram = gram * scale * scale[:, None]
+    inverse_gram = np.linalg.pinv(scaled_gram, hermitian=True) * scale * scale[:, None]
+    energies = inverse_gram @ right_sides.mean(axis=0)
 
     # A mean over pairs (a U-statistic) has twice the standard error of the mean of the examples' influences.
     influences = (right_sides - np.einsum("kil,l->ik", example_grams, energies)) @ inverse_gram
+    standard_error = 2 * influences.std(axis=0) / np.sqrt(example_count)
 
-    # The reported error is at least the one that independent residuals would have.
+    # Report at least the standard error that independent residuals would have.
     error_of_pure_noise = np.sqrt(2 * np.diag(inverse_gram) / example_count / (example_count - 1))
-    return energies, np.maximum(2 * influences.std(0) / np.sqrt(example_count), error_of_pure_noise)
+    return energies, np.maximum(standard_error, error_of_pure_noise)
 
 
 def _whitened_directions(features: np.ndarray) -> Float[np.ndarray, "examples rank"]:
@@ -371,27 +380,31 @@ def _average_over_pairs(directions: Array, residuals: Array, dimension: Array, d
     """
     count = len(directions)
     block_size = max(1, min(count, _MAX_BLOCK_ENTRIES // count))
-    columns = jnp.column_stack([residuals, jnp.ones(count)])  # the ones give the sums of the polynomials themselves
 
     def split_into_blocks(rows: Array) -> Array:
         """Pad with rows of zeros to a multiple of the block size, and reshape to (blocks, block size, columns)."""
         return jnp.pad(rows, ((0, -count % block_size), (0, 0))).reshape(-1, block_size, rows.shape[1])
 
+    # One matrix product with this array gives the sums with the residuals and, in the last column, the plain sums.
+    residuals_and_ones = jnp.column_stack([residuals, jnp.ones(count)])
+
     def sum_over_others(block: tuple[Array, Array]) -> Array:
         """Compute both sums over j ≠ i for a block of examples i, with the axes (example, degree, which sum)."""
-        block_directions, block_columns = block
+        block_directions, own_terms = block
+        cosines = block_directions @ directions.T
         sums_by_degree = []
-        for polynomial in evaluate_legendre_polynomials(block_directions @ directions.T, dimension, 2 * degrees):
-            sums = polynomial @ columns - block_columns  # without j = i, where the polynomial is 1
-            residual_products = jnp.sum(sums[:, :-1] * block_columns[:, :-1], axis=1)
+        for polynomial in evaluate_legendre_polynomials(cosines, dimension, 2 * degrees):
+            # Subtract the terms j = i, in which the polynomial is 1.
+            sums = polynomial @ residuals_and_ones - own_terms
+            residual_products = jnp.sum(sums[:, :-1] * own_terms[:, :-1], axis=1)
             sums_by_degree.append(jnp.column_stack([residual_products, sums[:, -1]]))
-        return jnp.stack(sums_by_degree, 1)
+        return jnp.stack(sums_by_degree, axis=1)
 
-    sums = jax.lax.map(sum_over_others, (split_into_blocks(directions), split_into_blocks(columns)))
-
-    # Drop the padding. On the last axis, entry 0 is the sum with the residuals and entry 1 the sum without.
-    sums = sums.reshape(-1, 2 * degrees + 1, 2)[:count]
-    return sums[:, : degrees + 1, 0] / (count - 1), sums[..., 1] / (count - 1)
+    block_sums = jax.lax.map(sum_over_others, (split_into_blocks(directions), split_into_blocks(residuals_and_ones)))
+    example_sums = block_sums.reshape(-1, 2 * degrees + 1, 2)[:count]  # without the padding
+    residual_means = example_sums[:, : degrees + 1, 0] / (count - 1)
+    polynomial_means = example_sums[..., 1] / (count - 1)
+    return residual_means, polynomial_means
 
 
 serve_old_names(__name__)

@@ -110,8 +110,8 @@ def implicit_bias(
 
     **Arguments:**
     - `X` of shape (n, d), `y` of shape (n,): one example in each row, with fewer independent rows than columns.
-    - `mirror`: a mirror map; the default is `Euclidean()`, which is gradient descent.
-    - `x0`: w₀, of shape (d,), or a number for all; by default the minimizer of ψ.
+    - `mirror`: a mirror map ψ; the default is `Euclidean()`, which is gradient descent.
+    - `x0`: the initial point, of shape (d,), or one number for all entries; by default the minimizer of ψ.
 
     **Returns:** an `Interpolation`, whose `x` are the weights.
 
@@ -146,21 +146,32 @@ def implicit_bias(
         solution, steps = _bregman_projection(mirror, np.asarray(start, float), orthonormal_rows, right_side)
     x = np.asarray(solution).astype(dtype)
 
-    # The solution is exact if its residual is only rounding error. Large entries of x may cancel in the predictions and
-    # leave their rounding errors, so the tolerance also grows with ‖|X| |x|‖.
+    misfit, is_exact, warnings = _assess_interpolation(features, targets, x)
+    divergence = float(mirror.divergence(x, start))
+    return Interpolation(x=x, divergence=divergence, misfit=misfit, exact=is_exact, steps=int(steps), warnings=warnings)
+
+
+def _assess_interpolation(
+    features: np.ndarray, targets: np.ndarray, x: np.ndarray
+) -> tuple[float, bool, tuple[str, ...]]:
+    """Measure how well the weights `x` solve features @ x = targets.
+
+    Return the relative residual, whether the residual is only rounding error, and a tuple with any warning.
+    """
     target_norm = float(np.linalg.norm(targets))
     residual_norm = float(np.linalg.norm(features @ x - targets))
-    uncancelled_norm = float(np.linalg.norm(np.abs(features) @ np.abs(x)))
-    is_exact = residual_norm <= float(jnp.finfo(dtype).eps) * max(1e3 * target_norm, 16 * uncancelled_norm)
     misfit = residual_norm / (target_norm or 1)
 
-    # Warn if even that rounding error is a visible part of the variation of the targets.
+    # Large terms may cancel in the predictions and leave their rounding errors, so the tolerance grows with the terms.
+    term_norm = float(np.linalg.norm(np.abs(features) @ np.abs(x)))
+    is_exact = residual_norm <= float(jnp.finfo(x.dtype).eps) * max(1e3 * target_norm, 16 * term_norm)
+
+    # Warn if even the rounding error is a visible part of the variation of the targets.
     warnings = ()
     target_variation = float(np.linalg.norm(targets - targets.mean()) or target_norm)
     if is_exact and residual_norm > _MAX_RESIDUAL_WITHOUT_WARNING * target_variation:
         warnings = (f"X: in these units the precision of the weights leaves a misfit of {misfit:.2g}",)
-    divergence = float(mirror.divergence(x, start))
-    return Interpolation(x=x, divergence=divergence, misfit=misfit, exact=is_exact, steps=int(steps), warnings=warnings)
+    return misfit, is_exact, warnings
 
 
 def _orthonormalize_system(X: np.ndarray, y: np.ndarray) -> tuple[Float[np.ndarray, "r d"], Float[np.ndarray, " r"]]:
@@ -266,15 +277,18 @@ class Margin:
 
 
 def largest_margin(X: ArrayLike, labels: ArrayLike, norm: str = "l2") -> Margin:
-    """Find the direction in which steepest descent on a logistic or exponential loss ends, for separable classes.
+    """Find the hyperplane through 0 that separates two classes with the largest margin in a given norm.
 
-    `largest_margin(X, labels).share(w)` says how near trained weights have come to it.
+    Steepest descent on a logistic or exponential loss converges to the direction of this hyperplane's normal.
+    `largest_margin(X, labels).share(w)` says how near trained weights `w` have come to that direction.
 
-    **Arguments:** `X` of shape (n, d), a column of ones in it where the model has an intercept; `labels` of shape (n,),
-    with two different values; `norm`: "l2", "l1" or "linf".
+    **Arguments:**
+    - `X`: of shape (n, d). Include a column of ones if the model has an intercept.
+    - `labels`: of shape (n,), with two different values.
+    - `norm`: "l2", "l1" or "linf".
 
-    **Raises:** `InputError` for data of another kind, and for classes that no hyperplane through 0 separates. Also
-    where one does, but the columns are too uneven to find the best in float64.
+    **Raises:** `InputError` for data of another kind, and for classes that no hyperplane through 0 separates. Also if
+    the scales of the columns are too uneven to find the best hyperplane in float64.
     """
     check_choice("norm", norm, _NORM_ORDERS)
     features, signs = _read_examples(X, _labels_as_signs(labels), "labels")
@@ -284,14 +298,7 @@ def largest_margin(X: ArrayLike, labels: ArrayLike, norm: str = "l2") -> Margin:
     # non-negative least squares first, which is fast but returns None for a very narrow margin.
     w = _minimize_l2_norm_by_nnls(signed_features) if norm == "l2" else None
     if w is None:
-        # The general method finds any feasible w, and from there the shortest one in the Euclidean norm.
-        bounds = np.ones(len(features))
-        is_equality = np.zeros(len(features), bool)
-        w = find_feasible_point(signed_features, bounds, is_equality)
-        if w is None:
-            expected = "classes on two sides of a hyperplane through 0"
-            raise InputError("labels", got="classes that are not separable", expected=expected)
-        w = find_min_norm_point("X", signed_features, bounds, is_equality, w)
+        w = _minimize_l2_norm_by_active_set(signed_features)
 
     # The other norms need a linear program, which is scaled by the Euclidean solution.
     if norm != "l2":
@@ -299,6 +306,17 @@ def largest_margin(X: ArrayLike, labels: ArrayLike, norm: str = "l2") -> Margin:
 
     length = np.linalg.norm(w, _NORM_ORDERS[norm])
     return Margin(x=w / length, margin=float(np.min(signed_features @ w) / length), norm=norm, signed=signed_features)
+
+
+def _minimize_l2_norm_by_active_set(signed_features: Float[np.ndarray, "n d"]) -> Float[np.ndarray, " d"]:
+    """Find the shortest w with signed_features @ w ≥ 1. Raise an `InputError` if the classes are not separable."""
+    bounds = np.ones(len(signed_features))
+    is_equality = np.zeros(len(signed_features), bool)
+    feasible_point = find_feasible_point(signed_features, bounds, is_equality)
+    if feasible_point is None:
+        expected = "classes on two sides of a hyperplane through 0"
+        raise InputError("labels", got="classes that are not separable", expected=expected)
+    return find_min_norm_point("X", signed_features, bounds, is_equality, feasible_point)
 
 
 def _labels_as_signs(labels: ArrayLike) -> np.ndarray:

@@ -73,7 +73,7 @@ class BilinearConstraints(NamedTuple):
 
 
 def find_min_norm_matrix(constraints: BilinearConstraints, norm: str) -> Matrix | None:
-    """Find the matrix W of least "frobenius" or "nuclear" norm that meets the `constraints` constraints.
+    """Find the matrix W of least "frobenius" or "nuclear" norm that meets the `constraints`.
 
     The constraints are dₖᵀ W zₖ ≥ cₖ or = cₖ, for the rows dₖ, the queries zₖ and the bounds cₖ. Return None if they
     are infeasible. If all bounds are 0, the solution is W = 0.
@@ -107,10 +107,12 @@ def _orthonormal_span(vectors: Float[np.ndarray, "m d"]) -> Float[np.ndarray, "d
 def _solve_by_working_set(
     constraints: BilinearConstraints, solvers: Sequence[Callable[[BilinearConstraints], Matrix | None]]
 ) -> Matrix | None:
-    """Solve with a subset of the constraints, and add the most violated others until the solution meets them all.
+    """Solve a least-norm problem with many constraints by constraint generation.
 
-    The `solvers` do this in turn, each beginning with the subset of the one before. Return the last one's solution, or
-    None if the constraints are infeasible.
+    A solver sees only a working set of the constraints. The most violated constraints are added until the solution
+    meets all constraints. The `solvers` run in turn, and each solver inherits the working set of the previous solver.
+
+    Return the last solver's solution, or None if the constraints are infeasible.
     """
     _, _, bounds, is_equality = constraints
     largest_bound = np.max(np.abs(bounds))
@@ -119,12 +121,13 @@ def _solve_by_working_set(
     in_working_set = is_equality.copy()
 
     def add_tightest(slacks: np.ndarray) -> None:
-        """Add the constraints with the least slack to `in_working_set`, in place, enlarging it by half or more."""
+        """Enlarge the working set by half or more, with the constraints that have the least slack."""
         outside = np.flatnonzero(~in_working_set)
         count = max(_MIN_ADDED_CONSTRAINTS, int(np.sum(in_working_set)) // 2)
-        in_working_set[outside[np.argsort(slacks[outside])[:count]]] = True
+        tightest = outside[np.argsort(slacks[outside])[:count]]
+        in_working_set[tightest] = True
 
-    # Choose the first inequalities by their slacks at the matrix whose multipliers are all 1.
+    # The sum of the constraints' coefficient matrices serves as a guess to choose the first inequalities.
     first_guess = constraints.apply_adjoint(np.ones(len(in_working_set)))
     add_tightest(constraints.evaluate_left_sides(first_guess) - bounds)
 
@@ -138,7 +141,9 @@ def _solve_by_working_set(
             has_violation = np.min(slacks[~in_working_set], initial=0) < -_FEASIBILITY_TOLERANCE * largest_bound
             if not has_violation:
                 break
-            in_working_set &= is_equality | (slacks < largest_bound)  # those with much slack leave, and may return
+
+            # Inequalities with much slack leave the working set. They can be added again later.
+            in_working_set &= is_equality | (slacks < largest_bound)
             add_tightest(slacks)
     return solution
 
@@ -146,30 +151,39 @@ def _solve_by_working_set(
 def _minimize_frobenius(constraints: BilinearConstraints) -> Matrix | None:
     """Find the matrix W of least Frobenius norm with dₖᵀ W zₖ ≥ cₖ or = cₖ, or return None if there is none.
 
-    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution is W = Σ uₖdₖzₖᵀ (`apply_adjoint`), and
-    the multipliers u solve a quadratic program with the Gram matrix of the dₖzₖᵀ. If its solver fails, two slower and
-    more robust methods are tried in turn.
+    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution has the form
+
+        W = Σ uₖdₖzₖᵀ.
+
+    The multipliers u solve a quadratic program with the Gram matrix of the dₖzₖᵀ. If the fast solver for that program
+    fails, two slower and more robust methods are tried in turn.
     """
     rows, queries, bounds, is_equality = constraints
     gram = (rows @ rows.T) * (queries @ queries.T)
     tolerance = _MAX_SOLVER_VIOLATION * np.max(np.abs(bounds))
 
     # The multiplier of an inequality is at least 0, and that of an equality is free.
-    multipliers, violation = bounded_quadratic(gram, bounds, np.where(is_equality, -np.inf, 0.0))
-    if not violation > tolerance:
+    min_multipliers = np.where(is_equality, -np.inf, 0.0)
+    multipliers, solver_violation = bounded_quadratic(gram, bounds, min_multipliers)
+    has_failed = solver_violation > tolerance
+    if not has_failed:
         return constraints.apply_adjoint(multipliers)
 
-    # The constraints are linearly dependent, or infeasible.
+    # The constraints are linearly dependent or infeasible, so try non-negative least squares.
     W = constraints.apply_adjoint(_multipliers_by_nnls(gram, bounds, is_equality))
     slacks = constraints.evaluate_left_sides(W) - bounds
-    violation = np.max(np.where(is_equality, np.abs(slacks), -slacks))
-    if violation > tolerance:
+    nnls_violation = np.max(np.where(is_equality, np.abs(slacks), -slacks))
+    if nnls_violation > tolerance:
         return _minimize_without_gram(constraints)
     return W
 
 
 def _minimize_without_gram(constraints: BilinearConstraints) -> Matrix | None:
-    """Minimize the Frobenius norm with the products dₖzₖᵀ themselves, since a Gram matrix loses small coordinates."""
+    """Find the matrix W of least Frobenius norm that meets the constraints, or return None if there is none.
+
+    A constraint dᵀWz ≥ c is linear in the flattened W, with the flattened outer product dzᵀ as its coefficients. This
+    method stores those coefficients, because their Gram matrix would lose small coordinates to rounding.
+    """
     rows, queries, bounds, is_equality = constraints
     count = len(rows)
     entries = rows.shape[1] * queries.shape[1]

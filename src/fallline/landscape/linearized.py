@@ -48,7 +48,10 @@ class Linearization(NamedTuple):
 
 
 def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearization:
-    """Compute the predictions `predict(model, inputs)`, and the singular values and left vectors of their Jacobian J.
+    """Compute a model's predictions, and the singular values and left singular vectors of their Jacobian J.
+
+    The Jacobian is taken in the parameters of `model`. The singular values are in ascending order, and those that
+    rounding cannot tell from 0 are set to 0.
 
     **Raises:** `InputError` for more predictions than parameters, or more than 8,192, and where `predict` fails, is
     not finite, or lets the examples depend on each other.
@@ -66,33 +69,49 @@ def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearization:
         predictions, predictions_one_by_one, gram = map(np.asarray, _predictions_and_gram(*arguments))
     _check_predictions(predictions, predictions_one_by_one, gram)
 
-    # The singular values of J are the square roots of the eigenvalues of JJᵀ, in ascending order. Those below
-    # `resolution` cannot be told from 0.
-    prediction_count = len(predictions)
-    eps = np.finfo(float).eps
+    # The Gram matrix JJᵀ squares the condition number. So decompose an ill-conditioned J itself, if it fits in memory.
     eigenvalues, left_vectors = np.linalg.eigh(gram)
-    singular_values = np.sqrt(np.maximum(eigenvalues, 0))
-    resolution = np.sqrt(prediction_count * eps) * singular_values[-1]
-
-    # The Gram matrix JJᵀ squares the condition number. If that hides a singular value, decompose J itself if it fits.
     is_ill_conditioned = eigenvalues[0] < _MIN_RESOLVED_EIGENVALUE * eigenvalues[-1]
-    if is_ill_conditioned and prediction_count * trees.flat_size(parameters) <= _MAX_JACOBIAN_ENTRIES:
+    if is_ill_conditioned and len(predictions) * trees.flat_size(parameters) <= _MAX_JACOBIAN_ENTRIES:
         with jax.enable_x64(True):
             jacobian = np.asarray(_jacobian(*arguments))
-        left_vectors, singular_values = _decompose_jacobian(jacobian)
-        resolution = 4 * prediction_count * eps * singular_values[-1]
-        if singular_values[0] <= resolution and _has_full_rank_after_scaling(jacobian):
-            warn_user(
-                "inputs: the gradients are independent, but in these units float64 cannot show it; scale the columns"
-            )
-    elif singular_values[0] <= resolution:
+        left_vectors, singular_values = _compute_thresholded_svd(jacobian)
+    else:
+        singular_values = _compute_singular_values_from_gram(eigenvalues)
+    return Linearization(
+        point=parameters,
+        predictions=predictions,
+        left_singular_vectors=left_vectors,
+        singular_values=singular_values,
+        output_shape=output_shape,
+    )
+
+
+def _compute_thresholded_svd(jacobian: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the left singular vectors and the ascending singular values, with those lost in rounding set to 0.
+
+    Warn if the Jacobian loses its full rank only because it is badly scaled.
+    """
+    left_vectors, singular_values = _decompose_jacobian(jacobian)
+    resolution = 4 * len(jacobian) * np.finfo(float).eps * singular_values[-1]
+    if singular_values[0] <= resolution and _has_full_rank_after_scaling(jacobian):
+        warn_user("inputs: the gradients are independent, but in these units float64 cannot show it; scale the columns")
+    return left_vectors, np.where(singular_values > resolution, singular_values, 0)
+
+
+def _compute_singular_values_from_gram(eigenvalues: np.ndarray) -> np.ndarray:
+    """Compute the singular values of J from the ascending eigenvalues of JJᵀ.
+
+    Singular values that are lost in rounding are set to 0, with a warning.
+    """
+    singular_values = np.sqrt(np.maximum(eigenvalues, 0))
+    resolution = np.sqrt(len(eigenvalues) * np.finfo(float).eps) * singular_values[-1]
+    if singular_values[0] <= resolution:
         warn_user(
             f"inputs: in so large a model, singular values below {resolution:.1e} are lost in the precision and count "
             "as 0"
         )
-
-    singular_values = np.where(singular_values > resolution, singular_values, 0)
-    return Linearization(parameters, predictions, left_vectors, singular_values, output_shape)
+    return np.where(singular_values > resolution, singular_values, 0)
 
 
 def _check_output_shape(predict: Predict, rebuild: _Rebuild, parameters: PyTree, examples: PyTree) -> tuple[int, ...]:

@@ -163,9 +163,8 @@ def local_minima_search(
     min_eigenvalues = np.linalg.eigvalsh(np.where(np.isfinite(hessians), hessians, 0))[:, 0]
 
     min_curvature = -_ZERO_CURVATURE_TOLERANCE if students > teachers else 0
-    is_minimum = (
-        np.isfinite(values) & (gradient_norms < _NEWTON_HANDOVER_GRADIENT_NORM**2) & (min_eigenvalues > min_curvature)
-    )
+    is_stationary = np.isfinite(values) & (gradient_norms < _NEWTON_HANDOVER_GRADIENT_NORM**2)
+    is_minimum = is_stationary & (min_eigenvalues > min_curvature)
     minima = _group_minima(
         points[is_minimum], values[is_minimum], gradient_norms[is_minimum], min_eigenvalues[is_minimum]
     )
@@ -268,10 +267,10 @@ def _descend_from_all_starts(starts: np.ndarray, step_size: float) -> np.ndarray
         points[search_in_lane] = np.asarray(new_points)
         chunks_taken[search_in_lane] += 1
 
-        is_steep = (
-            np.asarray(gradient_norms) > _NEWTON_HANDOVER_GRADIENT_NORM
-        )  # False for NaN, which also ends a search
-        is_finished = ~is_steep | (chunks_taken[search_in_lane] >= _MAX_CHUNKS)
+        # A gradient of NaN does not count as steep, so it also ends a search.
+        is_steep = np.asarray(gradient_norms) > _NEWTON_HANDOVER_GRADIENT_NORM
+        is_out_of_steps = chunks_taken[search_in_lane] >= _MAX_CHUNKS
+        is_finished = ~is_steep | is_out_of_steps
         if is_finished.all() and next_search == len(starts):
             return points
         for lane in np.flatnonzero(is_finished):
@@ -290,10 +289,11 @@ def _descend_chunk(weights: Array, step_size: float) -> tuple[Array, Array]:
 
 @jax.jit
 def _refine_by_newton(points: np.ndarray) -> tuple[Array, Array, Array, Array]:
-    """Take a few Newton steps on the teacher–student loss from each of the `points`, of shape (searches, units,
-    inputs).
+    """Take a few Newton steps on the teacher–student loss from each of the `points`.
 
-    Return the new points, their values, their gradient norms, and their Hessians in the flattened weights.
+    `points` has the shape (searches, units, inputs).
+
+    Return the new points, their losses, their gradient norms, and their Hessians in the flattened weights.
     """
     shape = points.shape[1:]
 
@@ -338,7 +338,9 @@ def linear_floor(features: ArrayLike, targets: ArrayLike, predictions: ArrayLike
     **Arguments:**
     - `features`: an array with one row for each example.
     - `targets`: one number, or one row, for each example.
-    - `predictions`: those of the network that is judged, of the same shape.
+    - `predictions`: the network's predictions, of the same shape as the targets.
+
+    **Returns:** a `LinearFloor` with the linear model and the mean squared errors of both models.
     """
     inputs = as_float64("features", features, "an array with one row for each example", ndim=2)
     outputs = _as_rows("targets", targets, len(inputs))
@@ -351,13 +353,13 @@ def linear_floor(features: ArrayLike, targets: ArrayLike, predictions: ArrayLike
             )
         network_error = float(np.mean((predicted - outputs) ** 2))
 
-    # Divide each column by its range, or `lstsq` would take those in small units for 0. Constant ones drop out.
-    input_mean = inputs.mean(0)
-    output_mean = outputs.mean(0)
+    # Divide each column by its range, because `lstsq` would treat a column in small units as 0. A constant column gets
+    # an infinite range, and so a coefficient of 0.
+    input_mean = inputs.mean(axis=0)
+    output_mean = outputs.mean(axis=0)
     ranges = np.where(np.ptp(inputs, axis=0) > 0, np.ptp(inputs, axis=0), np.inf)
-    coefficients = (
-        np.linalg.lstsq((inputs - input_mean) / ranges, outputs - output_mean, rcond=None)[0] / ranges[:, None]
-    )
+    scaled_coefficients, *_ = np.linalg.lstsq((inputs - input_mean) / ranges, outputs - output_mean, rcond=None)
+    coefficients = scaled_coefficients / ranges[:, None]
     intercept = output_mean - input_mean @ coefficients
     error = float(np.mean((inputs @ coefficients + intercept - outputs) ** 2))
     return LinearFloor(error=error, coefficients=coefficients, intercept=intercept, own=network_error)

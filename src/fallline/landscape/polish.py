@@ -172,40 +172,46 @@ class Polish(Solver):
             expected = f"at most {_MAX_COORDINATES}: each step computes a dense Hessian"
             raise InputError("x0", got=f"{size} coordinates", expected=expected)
 
-        # Tracing the objective makes `kinks` record its nonsmooth operations: their `operation_names`, whether a side
-        # of each can be chosen (`has_sides`), and the operations that it cannot analyze (`unlocated_kinks`).
-        kinks = Pieces()
-        objective = Kinked.of(problem).objective
-        jax.eval_shape(lambda x: kinks.gaps(objective, x), x)
-        unsupported = {
-            name for name, has_sides in zip(kinks.operation_names, kinks.has_sides, strict=True) if not has_sides
-        }
-        unsupported |= set(kinks.unlocated_kinks)
-        unsupported -= {"comparison"}  # a test such as x == 0 matters at single points only
+        unsupported = self._find_unsupported_kinks(problem, x)
         if unsupported:
             expected = "kinks of relu, leaky_relu, abs, clip, maximum or where; write max pooling with jnp.maximum"
             raise InputError(
                 "problem", got=f"an objective with kinks of {', '.join(sorted(unsupported))}", expected=expected
             )
 
-    def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolishState:
-        """Evaluate the loss and the pre-activations z of its kinks z = 0 (`gaps`) at `x`, with no kink active (`held`).
+    @staticmethod
+    def _find_unsupported_kinks(problem: Problem, x: PyTree) -> set[str]:
+        """Name the objective's nonsmooth operations for which the smooth piece on a given side cannot be evaluated."""
+        # Tracing the objective makes `kinks` record the nonsmooth operations.
+        kinks = Pieces()
+        objective = Kinked.of(problem).objective
+        jax.eval_shape(lambda x: kinks.gaps(objective, x), x)
 
-        `twins` maps each kink to the one that stands for all its copies, which repeated examples produce. `near` is the
-        size of z up to which a later point counts as resting on that kink.
+        operations = zip(kinks.operation_names, kinks.has_sides, strict=True)
+        without_sides = {name for name, has_sides in operations if not has_sides}
+
+        # A comparison such as x == 0 matters at single points only, so it is allowed.
+        return (without_sides | set(kinks.unlocated_kinks)) - {"comparison"}
+
+    def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolishState:
+        """Build the initial state, in which no kink is active.
+
+        A kink is a surface z = 0 of a pre-activation z. Repeated examples produce several copies of the same kink, and
+        one copy represents them all.
         """
         value, gradient = problem.value_and_gradient(x)
-        gaps, twins = Kinked.of(problem).with_twins(x)
+        preactivations, representatives = Kinked.of(problem).with_twins(x)
+        no_active_kinks = jnp.zeros(preactivations.shape, bool)
         return PolishState(
             x=x,
             calls=Calls(gradient=1, value=1, hvp=0),
-            gaps=gaps,
-            sides=gaps > 0,
-            held=jnp.zeros(gaps.shape, bool),
-            multipliers=jnp.zeros_like(gaps),
-            twins=twins,
-            radius=jnp.full_like(value, jnp.inf, gaps.dtype),  # the first step chooses it
-            near=_rounding_error(gaps),
+            gaps=preactivations,
+            sides=preactivations > 0,
+            held=no_active_kinks,
+            multipliers=jnp.zeros_like(preactivations),
+            twins=representatives,
+            radius=jnp.full_like(value, jnp.inf, preactivations.dtype),  # The first step chooses the trust radius.
+            near=_rounding_error(preactivations),  # A point counts as lying on a kink if |z| is at most this.
             value=value,
             gradient_norm=trees.norm(gradient),
             done=jnp.bool_(False),
@@ -235,14 +241,11 @@ class Polish(Solver):
 
         # Move to the lowest point along the Newton step, unless the loss there is noticeably higher.
         newton = _solve_trust_region(model, radius)
-
         line_minimum = _search_line(kinked, state, model.coordinate_scales * newton.step, negligible_decrease)
         is_accepted = line_minimum.value <= state.value + negligible_decrease
         stops_on_kink = is_accepted & (line_minimum.kink_index < no_kink)
-        x = trees.unflatten(
-            flat_x + jnp.where(is_accepted, line_minimum.step_fraction, 0) * model.coordinate_scales * newton.step,
-            state.x,
-        )
+        step_fraction = jnp.where(is_accepted, line_minimum.step_fraction, 0)
+        x = trees.unflatten(flat_x + step_fraction * model.coordinate_scales * newton.step, state.x)
         gaps, twins = kinked.with_twins(x)
         radius = _update_radius(radius, newton, line_minimum, is_accepted, stops_on_kink)
 
@@ -255,11 +258,10 @@ class Polish(Solver):
         released_kink = jnp.where(releases_kink, kink_test.steepest_kink, no_kink)
 
         # Activate the kink that stopped the step. A released kink and its copies go to the side where the loss falls.
-        held = _update_active_set(
-            state.held, model, jnp.where(is_accepted, line_minimum.kink_index, no_kink), released_kink
-        )
-
-        sides = jnp.where(is_accepted & (line_minimum.step_fraction > 0), gaps > 0, state.sides)
+        activated_kink = jnp.where(is_accepted, line_minimum.kink_index, no_kink)
+        held = _update_active_set(state.held, model, activated_kink, released_kink)
+        has_moved = is_accepted & (line_minimum.step_fraction > 0)
+        sides = jnp.where(has_moved, gaps > 0, state.sides)
         sides = jnp.where(state.twins == released_kink, kink_test.falls_on_positive_side, sides)
 
         # The point may rest on kinks that no step has met: those with |z| ≤ `near`. Only their multipliers tell whether
@@ -271,15 +273,14 @@ class Polish(Solver):
         is_untested &= jnp.cumsum(is_untested) <= n - jnp.sum(held)  # at most n kinks can be active
         resets_radius = jnp.any(is_untested) | (releases_kink & radius_has_collapsed)
 
+        multipliers = jnp.zeros_like(state.multipliers).at[model.active_indices].set(kink_test.multipliers, mode="drop")
         return PolishState(
             x=x,
             calls=state.calls + Calls(gradient=1 + n, hvp=n, value=2 + _MAX_CROSSED_KINKS + len(_STEP_FRACTIONS)),
             gaps=gaps,
             sides=sides,
             held=held | is_untested,
-            multipliers=jnp.zeros_like(state.multipliers)
-            .at[model.active_indices]
-            .set(kink_test.multipliers, mode="drop"),
+            multipliers=multipliers,
             twins=twins,
             radius=jnp.where(resets_radius, jnp.inf, radius),
             near=jnp.where(is_untested, -1, near),
@@ -290,36 +291,40 @@ class Polish(Solver):
 
 
 def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalModel:
-    """Expand the loss's smooth piece to second order and the active kinks to first order, in scaled coordinates.
+    """Expand the loss to second order and the active kinks to first order, in scaled coordinates.
 
-    `piecewise_loss` gives access to the smooth pieces of the loss. In the state, `gaps` are the pre-activations z of
-    the kinks z = 0, `held` marks the active kinks, and `twins` maps each kink to the one that stands for all its
-    copies.
+    A kink is a surface z = 0 of a pre-activation z, and an active kink is treated as an equality constraint. The loss
+    is replaced by its smooth piece F on the negative side of the active kinks. With the multipliers λ_b, the Hessian of
+    the model is the Hessian of the Lagrangian
+
+        F + Σ λ_b z_b.
     """
     # Gather the active kinks into arrays of a fixed length, the number of coordinates. The padding has an index out of
     # range, and a pre-activation and a multiplier of 0.
     kink_count = state.gaps.size
     (indices,) = jnp.nonzero(state.held, size=trees.flat_size(state.x), fill_value=kink_count)
-    gaps = jnp.take(state.gaps, indices, mode="fill", fill_value=0)
+    preactivations = jnp.take(state.gaps, indices, mode="fill", fill_value=0)
     multipliers = jnp.take(state.multipliers, indices, mode="fill", fill_value=0)
 
-    # Differentiate the Lagrangian F + Σ λ_b z_b, for the smooth piece F on the negative side of the active kinks. The
-    # normals are the gradients ∇z_b.
-    sides = state.sides & ~state.held[state.twins]
+    # All copies of an active kink, which repeated examples produce, go to the negative side too.
+    is_active_or_copy = state.held[state.twins]
+    is_on_positive_side = state.sides & ~is_active_or_copy
 
-    lagrangian_gradient, hessian, normals = piecewise_loss.piece(sides, indices, multipliers).second_order(state.x)
+    # The normals of the kinks are the gradients ∇z_b.
+    lagrangian = piecewise_loss.piece(is_on_positive_side, indices, multipliers)
+    lagrangian_gradient, hessian, normals = lagrangian.second_order(state.x)
     gradient = lagrangian_gradient - multipliers @ normals
 
     # Rescale the coordinates so that the largest entry in each row of the Hessian is about 1.
-    units = _compute_equilibration_scales(hessian)
-    scaled_normals = normals * units
+    scales = _compute_equilibration_scales(hessian)
+    scaled_normals = normals * scales
     return _LocalModel(
         active_indices=indices,
-        is_on_positive_side=sides,
-        preactivations=gaps,
-        coordinate_scales=units,
-        gradient=gradient * units,
-        hessian=hessian * jnp.outer(units, units),
+        is_on_positive_side=is_on_positive_side,
+        preactivations=preactivations,
+        coordinate_scales=scales,
+        gradient=gradient * scales,
+        hessian=hessian * jnp.outer(scales, scales),
         normals=scaled_normals,
         unscaled_normal_lengths=jnp.linalg.norm(normals, axis=1),
         normal_space=_NormalSpace.factorize(scaled_normals, indices < kink_count),
@@ -361,29 +366,21 @@ def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
 
 
 def _search_line(piecewise_loss: Kinked, state: PolishState, step: Array, negligible_decrease: Scalar) -> _LineMinimum:
-    """Find the lowest loss along a step, among the first kinks that it crosses and a few fixed fractions of it.
+    """Find the lowest loss along a step, among the first kinks that the step crosses and a few fixed fractions.
 
-    `step` is a flat vector in the original coordinates. Return the fraction of the step, the loss there, and the index
-    of the kink at that point. An index equal to the number of kinks means none.
+    `step` is a flat vector in the original coordinates.
+
+    Return the best fraction of the step, the loss there, and the index of the kink at that point. The index equals the
+    number of kinks if the point is on no kink.
     """
-    gaps = state.gaps  # the pre-activations, which are 0 on their kinks
-    no_kink = gaps.size
-    _, gap_changes = jax.jvp(piecewise_loss.gaps, (state.x,), (trees.unflatten(step, state.x),))
+    no_kink = state.gaps.size
+    crossings = _estimate_crossings(piecewise_loss, state, step)
 
-    # Select the inactive kinks that the step approaches from the point's side. A pre-activation that changes only by
-    # rounding errors depends on the active ones, and is ignored.
-    gap_scale = jnp.max(jnp.maximum(jnp.abs(gap_changes), jnp.abs(gaps)), initial=0)
-    rounding_error = _PREACTIVATION_ERROR_IN_EPS * jnp.finfo(step.dtype).eps * gap_scale
-    approaches = jnp.where(state.sides, gap_changes < -rounding_error, gap_changes > rounding_error) & ~state.held
-    approaches &= state.twins == jnp.arange(no_kink)  # of a kink's copies, test only the representative
-
-    # Estimate linearly at which fraction of the step each kink is crossed, and keep the earliest crossings. The padding
-    # lets `top_k` work with few kinks too.
-    crossings = jnp.where(approaches, jnp.abs(gaps) / jnp.where(approaches, jnp.abs(gap_changes), 1), jnp.inf)
-    crossings = jnp.concatenate([crossings, jnp.full(_MAX_CROSSED_KINKS, jnp.inf, crossings.dtype)])
-    negated_crossings, crossed_kinks = jax.lax.top_k(-crossings, _MAX_CROSSED_KINKS)
+    # Keep the earliest crossings. The padding lets `top_k` work with few kinks too.
+    padded_crossings = jnp.concatenate([crossings, jnp.full(_MAX_CROSSED_KINKS, jnp.inf, crossings.dtype)])
+    negated_crossings, first_kinks = jax.lax.top_k(-padded_crossings, _MAX_CROSSED_KINKS)
     first_crossings = -negated_crossings
-    crossed_kinks = jnp.where(first_crossings < 1, crossed_kinks, no_kink)
+    crossed_kinks = jnp.where(first_crossings < 1, first_kinks, no_kink)
 
     fractions = jnp.concatenate([jnp.minimum(first_crossings, 1), jnp.asarray(_STEP_FRACTIONS, step.dtype)])
     kink_at_fraction = jnp.concatenate([crossed_kinks, jnp.full(len(_STEP_FRACTIONS), no_kink)])
@@ -394,6 +391,27 @@ def _search_line(piecewise_loss: Kinked, state: PolishState, step: Array, neglig
     return _LineMinimum(
         step_fraction=fractions[best], value=values[best], kink_index=jnp.minimum(kink_at_fraction[best], no_kink)
     )
+
+
+def _estimate_crossings(piecewise_loss: Kinked, state: PolishState, step: Array) -> Array:
+    """Estimate for each kink z = 0 at which fraction of the `step` it is crossed, by linearizing z.
+
+    The fraction is infinite for active kinks, and for kinks that the step does not approach.
+    """
+    preactivations = state.gaps
+    _, changes = jax.jvp(piecewise_loss.gaps, (state.x,), (trees.unflatten(step, state.x),))
+
+    # A pre-activation that changes only by rounding errors depends on the active kinks, and is ignored.
+    scale = jnp.max(jnp.maximum(jnp.abs(changes), jnp.abs(preactivations)), initial=0)
+    rounding_error = _PREACTIVATION_ERROR_IN_EPS * jnp.finfo(step.dtype).eps * scale
+    is_on_positive_side = state.sides
+    is_approached = jnp.where(is_on_positive_side, changes < -rounding_error, changes > rounding_error)
+
+    # Repeated examples produce copies of a kink. Only the copy that represents them all is tested.
+    is_inactive = ~state.held
+    is_representative = state.twins == jnp.arange(preactivations.size)
+    is_candidate = is_approached & is_inactive & is_representative
+    return jnp.where(is_candidate, jnp.abs(preactivations) / jnp.where(is_candidate, jnp.abs(changes), 1), jnp.inf)
 
 
 def _update_radius(
@@ -409,25 +427,30 @@ def _update_radius(
 def _test_active_kinks(piecewise_loss: Kinked, state: PolishState, model: _LocalModel, step: Array) -> _KinkTest:
     """Estimate the active kinks' multipliers after a step, and find the kink across which the loss falls fastest.
 
-    A kink has a normal ∇z and a multiplier λ, and the gradient jumps by μ∇z across it; μ is called its limit. The slope
-    of the loss is −λ‖∇z‖ downhill on the negative side and (λ − μ)‖∇z‖ downhill on the positive side, so the loss rises
-    on both if 0 < λ < μ. `model` and `step` are in coordinates divided by `model.coordinate_scales`.
+    A kink z = 0 has the normal ∇z and a multiplier λ. Across the kink, the gradient of the loss jumps by μ∇z. The loss
+    falls at the rate
+
+        −λ ‖∇z‖ on the negative side,    (λ − μ) ‖∇z‖ on the positive side.
+
+    So the loss rises on both sides if 0 < λ < μ, and μ is the upper limit of the multiplier. `model` and `step` are in
+    coordinates that are divided by `model.coordinate_scales`.
     """
     multipliers = model.normal_space.solve_multipliers(model.gradient + model.hessian @ step)
     tangent_gradient = model.gradient + multipliers @ model.normals
 
     # Switch each kink to its positive side, and measure the gradient's jump along the kink's normal.
-    switched_gradients = piecewise_loss.piece(model.is_on_positive_side, model.active_indices, multipliers).switched(
-        state.x, state.twins
-    )
+    lagrangian = piecewise_loss.piece(model.is_on_positive_side, model.active_indices, multipliers)
+    switched_gradients = lagrangian.switched(state.x, state.twins)
     jumps = model.coordinate_scales * switched_gradients - tangent_gradient
     normal_lengths = jnp.linalg.norm(model.normals, axis=1)
     safe_lengths = jnp.where(normal_lengths > 0, normal_lengths, 1)
     limits = jnp.sum(jumps * model.normals, axis=1) / safe_lengths**2
 
-    # Take the steeper of the two sides of each kink. For `stationarity`, convert back to the original coordinates.
+    # Take the steeper of the two sides of each kink.
     fall_rates = jnp.maximum(-multipliers, multipliers - limits) * normal_lengths
     steepest = jnp.argmax(fall_rates)
+
+    # The stationarity combines the slopes along and across the kinks, in the original coordinates.
     unscaled_fall = jnp.max(jnp.maximum(fall_rates, 0) * model.unscaled_normal_lengths / safe_lengths)
     return _KinkTest(
         multipliers=multipliers,

@@ -119,18 +119,22 @@ class QuadraticNetwork(Problem):
     def gap(self, x: Float[Array, "units d"]) -> Float[Array, ""]:
         """Bound how far the objective at the weights `x` is above the global optimum for any number of units.
 
-        The objective g is convex in M = WᵀW ⪰ 0, so g(M) − g* ≤ ⟨∇g, M⟩ + max(0, −λ_min(∇g)) tr M*.
+        For the weights W, the objective g is a convex function of M = WᵀW ⪰ 0. So its minimizer M* satisfies
+
+            g(M) − g(M*) ≤ ⟨∇g(M), M⟩ + max(0, −λ_min(∇g(M))) tr M*.
         """
         gradient = self.slope(x)
         value = self.value(x)
         inner_product = jnp.maximum(jnp.sum(jnp.matmul(x, gradient, precision="highest") * x), 0)
-        negative_eigenvalue = jnp.maximum(-jnp.linalg.eigvalsh(gradient)[0], 0)
+        negative_curvature = jnp.maximum(-jnp.linalg.eigvalsh(gradient)[0], 0)
 
-        # The optimum's weight decay alone cannot exceed the current value, which bounds its trace.
+        # The penalty (decay / 2) tr M* cannot exceed the current value, which bounds tr M*.
         decay = jnp.asarray(self.weight_decay, value.dtype)
         max_trace = jnp.where(decay > 0, 2 * value / jnp.where(decay > 0, decay, 1), jnp.inf)
-        bound = inner_product + jnp.where(negative_eigenvalue > 0, negative_eigenvalue * max_trace, 0)
-        return jnp.minimum(bound, value)  # the loss is not negative, so neither is the optimum
+        bound = inner_product + jnp.where(negative_curvature > 0, negative_curvature * max_trace, 0)
+
+        # The optimum is at least 0, so the value itself bounds the gap too.
+        return jnp.minimum(bound, value)
 
 
 def predict(weights: Float[Array, "units d"], inputs: Float[Array, "n d"]) -> Float[Array, " n"]:
@@ -201,12 +205,12 @@ def quadratic_network(
 
     **Arguments:**
     - `X`, `y`, `loss`: see `QuadraticNetwork`. Predictions are never negative.
-    - `units`: by default ⌈√(2n)⌉, or d where that is less: enough for the guarantee.
+    - `units`: by default min(⌈√(2n)⌉, d) for `X` of shape (n, d), which is enough to reach the global optimum.
     - `weight_decay`: λ; by default a hundredth of the least λ for which all weights vanish.
     - `steps`: the maximum number of steps of L-BFGS; `key`: a key or a seed, for the initial point.
-    - `standardize`: whether the decay is that of the weights of whitened inputs, with the identity as their second
-      moment. By default it is, if no `weight_decay` is given and units or means would set it. Otherwise there is a
-      warning where they decide the answer. The weights are in the units of `X` either way.
+    - `standardize`: whether to whiten the inputs, so that the decay acts on the weights of inputs whose second moment
+      is the identity. The default is True if no `weight_decay` is given and the inputs have uneven scales or large
+      means. If False, there is a warning when those decide the answer. The weights are in the units of `X` either way.
     - `progress`: as for `minimize`.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
@@ -230,15 +234,9 @@ def quadratic_network(
 
     # Train on inputs of size 1, and map the weights back at the end. Without a decay, whitening changes no solution.
     inputs = as_float64("X", X, "a real array of shape (n, d), an example a row")
-    if standardize or weight_decay == 0:
-        transform = _whitening_matrix(inputs)
-        decay = unscaled_problem.weight_decay
-        warnings = ()
-    else:
-        input_scale = math.sqrt(float(np.mean(inputs**2))) or 1.0
-        transform = np.eye(d) / input_scale
-        decay = unscaled_problem.weight_decay / input_scale**2
-        warnings = warn_if_unscaled("X", X)
+    should_whiten = standardize or weight_decay == 0
+    transform, decay = _choose_input_transform(inputs, unscaled_problem.weight_decay, whiten=should_whiten)
+    warnings = () if should_whiten else warn_if_unscaled("X", X)
     scaled_inputs = (inputs @ transform).astype(unscaled_problem.inputs.dtype)
     if weight_decay is None:
         decay = _default_decay(QuadraticNetwork(scaled_inputs, y, 0.0, loss))
@@ -251,6 +249,18 @@ def quadratic_network(
         warnings = _check_default_decay(problem, jnp.asarray(fit.weights))
     weights = (fit.weights @ transform.T).astype(scaled_inputs.dtype)
     return dataclasses.replace(fit, weights=weights, warnings=warnings)
+
+
+def _choose_input_transform(inputs: np.ndarray, weight_decay: float, *, whiten: bool) -> tuple[np.ndarray, float]:
+    """Return a matrix T such that inputs @ T has entries of size about 1, and the weight decay for these new inputs.
+
+    With `whiten`, T whitens the inputs and the decay stays the same. Otherwise T divides all inputs by one number, and
+    the decay is rescaled so that the problem stays equivalent.
+    """
+    if whiten:
+        return _whitening_matrix(inputs), weight_decay
+    input_scale = math.sqrt(float(np.mean(inputs**2))) or 1.0
+    return np.eye(inputs.shape[1]) / input_scale, weight_decay / input_scale**2
 
 
 def _default_decay(problem: QuadraticNetwork) -> float:
@@ -273,20 +283,22 @@ def _train_by_lbfgs(
     weight_scale = math.sqrt(target_scale / input_size / units)
     initial_weights = weight_scale * jax.random.normal(key, (units, input_size), problem.inputs.dtype)
 
-    # The objective over the norm of the weights is a typical slope. Stop at a gradient that is about as small, relative
-    # to that slope, as the precision allows.
+    # Stop when the gradient, relative to a typical slope, is about as small as the precision allows.
+    typical_slope = float(problem.value(initial_weights) / jnp.linalg.norm(initial_weights))
     relative_tolerance = 1e-9 if initial_weights.dtype == np.float64 else 1e-5
-    stop = gradient_norm(relative_tolerance * float(problem.value(initial_weights) / jnp.linalg.norm(initial_weights)))
+    stop = gradient_norm(relative_tolerance * typical_slope)
     run = loop.run(problem, initial_weights, optimizer(optax.lbfgs), steps=steps, stop=stop, progress=progress)
 
     singular_values = np.linalg.svd(np.asarray(run.x, float), compute_uv=False)
+    rank_tolerance = _RANK_TOLERANCE * max(singular_values[0], weight_scale)
+    zero_weights = 0 * initial_weights
     return QuadraticFit(
         weights=np.asarray(run.x),
         value=float(run.value),
         gap=float(problem.gap(run.x)),
-        rank=int(np.sum(singular_values > _RANK_TOLERANCE * max(singular_values[0], weight_scale))),
+        rank=int(np.sum(singular_values > rank_tolerance)),
         status=run.status,
-        baseline=float(problem.value(0 * initial_weights)),
+        baseline=float(problem.value(zero_weights)),
     )
 
 

@@ -107,17 +107,19 @@ class SparseNetwork(Result):
 
 
 def path_variation(model: PyTree, bound: ArrayLike) -> Float[Array, ""]:
-    """Compute V, the sum over all paths of the absolute product of their weights. Add it to a loss as a penalty.
+    """Compute the path norm V of a ReLU network: the sum over all paths of the absolute product of their weights.
 
-    **Arguments:** `model` — an Equinox or Flax NNX model with ReLUs, or a list of `(weights, bias)`; `bound` — an input
-    with the largest absolute value of each entry, such as `jnp.ones(64)`.
+    V can be added to a loss as a penalty.
+
+    **Arguments:**
+    - `model`: an Equinox or Flax NNX model with ReLUs, or a list of `(weights, bias)`.
+    - `bound`: an input with the largest absolute value of each entry, such as `jnp.ones(64)`.
 
     **Raises:** `InputError` for other networks.
     """
     network = as_network(model)
 
-    # `bound` is an input whose entries bound those of all inputs. The last layer is not checked for a ReLU, which is
-    # why "identity" is appended to the activations.
+    # The check exempts the last activation, so append "identity" to have all activations checked.
     largest_input = jnp.abs(_as_input("bound", bound))
     _check_relus((*activations(network, largest_input), "identity"))
 
@@ -134,8 +136,9 @@ def path_variation(model: PyTree, bound: ArrayLike) -> Float[Array, ""]:
             return [cast(Array, sum(magnitudes))], True  # without signs, a difference becomes a sum
         return operation.apply(magnitudes), True
 
-    # `follow` replays the network with this rule for the operations that depend on the input, which it marks True.
-    outputs = follow(network, largest_input, True, apply_without_signs)[0]
+    # Replay the network, and use `apply_without_signs` for every operation that depends on the input.
+    input_mark = True
+    outputs = follow(network, largest_input, input_mark, apply_without_signs)[0]
     return jnp.sum(outputs)
 
 
@@ -166,12 +169,13 @@ def sample_sparse(
     key: PRNGKeyArray | int = 0,
     progress: bool | str = "auto",
 ) -> SparseNetwork:
-    """Draw a sparse network that does nearly the same as a trained one.
+    """Approximate a trained ReLU network by a sparse network, by sampling paths from its outputs to its inputs.
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model with ReLUs that takes one example, or a list of `(weights, bias)`.
-    - `paths`: M, the most weights that a layer keeps.
-    - `data`: inputs, one example in each row. Of `repeats` samples the one with the smallest error there is kept.
+    - `paths`: the number M of sampled paths. Each layer keeps at most M weights.
+    - `data`: inputs, one example in each row.
+    - `repeats`: the number of sparse networks to draw. The network with the smallest error on `data` is returned.
     - `systematic`: False draws independent paths, as the paper does.
     - `key`: a JAX PRNG key or an integer seed.
     - `progress`: as for `minimize`.
@@ -202,12 +206,10 @@ def sample_sparse(
         raise InputError("data", got=trees.describe_array(examples), expected="an array with one example in each row")
     rng = np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "sample_sparse"))).tolist())
 
-    # Errors are measured relative to the variation of the outputs, or to their size if they are constant.
     first_example = jnp.asarray(examples[0])
     layers, has_bias = _read_layers(model, first_example)
     flat_examples, outputs = _evaluate_on_data(layers, examples)
-    centered_outputs = outputs - outputs.mean(axis=0) if np.ptp(outputs, axis=0).any() else outputs
-    output_scale = float(np.linalg.norm(centered_outputs))
+    output_scale = _measure_output_scale(outputs)
 
     # Large means of the inputs and the outputs would attract all paths, so they are moved into the biases.
     features = np.asarray(flat_examples, np.float64)
@@ -237,6 +239,12 @@ def sample_sparse(
         error=min(errors),
         repeats=int(repeats),
     )
+
+
+def _measure_output_scale(outputs: Float[np.ndarray, "examples outputs"]) -> float:
+    """Return the scale for relative errors: the norm of the centered outputs, or of constant outputs."""
+    do_outputs_vary = np.ptp(outputs, axis=0).any()
+    return float(np.linalg.norm(outputs - outputs.mean(axis=0) if do_outputs_vary else outputs))
 
 
 def _read_layers(model: PyTree, example: Array) -> tuple[DenseNetwork, Sequence[bool]]:
@@ -339,20 +347,28 @@ def _split_totals_randomly(
 def _network_from_counts(
     matrices: list[_Matrix], counts: list[_Matrix], input_bound: np.ndarray, dense_network: DenseNetwork
 ) -> DenseNetwork:
-    """Build the sparse network, in which a weight is the signed fraction of its unit's paths that go through it.
+    """Build a sparse network from the numbers of sampled paths through each weight.
 
-    `matrices` are the normalized layers, with their biases as last columns, and `counts` has the number of sampled
-    paths through each of their entries. The output layer gets its row norms back, and the first layer is divided by
-    `input_bound`, so that it takes the original inputs. The dense network supplies the dtypes and the activations.
+    A weight of a hidden unit becomes
+
+        sign(weight) · (paths through the weight) / (paths through the unit).
+
+    **Arguments:**
+    - `matrices`: the normalized layers, each with its bias as the last column.
+    - `counts`: the number of paths through each entry of these matrices.
+    - `input_bound`: the largest absolute value of each input. The normalized network takes inputs divided by it, but
+      the result takes the original inputs.
+    - `dense_network`: the original network, which supplies the dtypes and the activations.
     """
     weights = []
     biases = []
     column_scales = np.append(np.where(input_bound > 0, input_bound, 1), 1.0)
     for index, (matrix, path_counts) in enumerate(zip(matrices, counts, strict=True)):
+        # Only the rows of the output layer have norms other than 1.
         is_output = index == len(matrices) - 1
-        row_scales = np.sum(np.abs(matrix), axis=1, keepdims=True) if is_output else 1.0
-        visits = np.maximum(np.sum(path_counts, axis=1, keepdims=True), 1)
-        sparse_matrix = row_scales * np.sign(matrix) * path_counts / visits / column_scales
+        row_norms = np.sum(np.abs(matrix), axis=1, keepdims=True) if is_output else 1.0
+        paths_by_unit = np.maximum(np.sum(path_counts, axis=1, keepdims=True), 1)
+        sparse_matrix = row_norms * np.sign(matrix) * path_counts / paths_by_unit / column_scales
 
         dtype = dense_network.weights[index].dtype
         weights.append(jnp.asarray(sparse_matrix[:, :-1], dtype))

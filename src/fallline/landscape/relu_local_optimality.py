@@ -221,31 +221,31 @@ class _ActiveKinks:
 
 
 def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray, zero: float) -> KinkConditions:
-    """Compute and test the first-order conditions at the kinks with the indices `kink_indices`.
+    """Compute and test the first-order conditions for a minimum at a point `x` that lies on kinks.
 
-    The multipliers λ make the gradient plus Σ λ_b ∇z_b as small as possible, for the kinks' pre-activations z_b. The
-    loss rises across a kink if λ_b lies between 0 and a limit, which is the jump of the slope there. Slopes up to
-    `zero` count as 0.
+    A kink is a surface z_b = 0 of a pre-activation z_b. Let g be the gradient of the smooth piece of the loss on which
+    all z_b ≤ 0. The multipliers λ minimize
+
+        ‖g + Σ λ_b ∇z_b‖.
+
+    Across a kink, the gradient jumps by μ_b ∇z_b. The loss rises on both sides if λ_b lies between 0 and the limit μ_b.
+
+    **Arguments:** `kink_indices` lists the kinks through `x`. Slopes up to the tolerance `zero` count as 0.
 
     **Raises:** `FloatingPointError` where a piece has no finite gradient, as beside the guard of a square root.
     """
-    # `kinks.normals` has the ∇z_b as rows, and `kinks.gradient` is that of the smooth piece where all z_b ≤ 0.
     kinks = _ActiveKinks(problem, x, kink_indices)
     multipliers = np.zeros(0)
     if len(kink_indices) > 0:
-        multipliers = np.linalg.lstsq(kinks.normals.T, -kinks.gradient, rcond=None)[0]
+        multipliers, *_ = np.linalg.lstsq(kinks.normals.T, -kinks.gradient, rcond=None)
     residual_gradient = kinks.gradient + multipliers @ kinks.normals
     jumps = kinks.compute_gradient_jumps(multipliers)
 
-    # A unit without any weights has linearly dependent kinks, with no jump of the gradient and no multiplier.
     rank = len(row_basis(kinks.normals, _RANK_TOLERANCE))
-    is_dead = np.zeros(len(kink_indices), bool)
-    if rank < len(kink_indices):
-        has_no_jump = np.linalg.norm(jumps, axis=1) <= _NEGLIGIBLE_JUMP * zero
-        is_dead = has_no_jump & (np.abs(multipliers) * kinks.normal_lengths <= zero)
+    is_dead = _find_dead_kinks(kinks, multipliers, jumps, rank, zero)
     dead_basis = row_basis(kinks.normals[is_dead], _RANK_TOLERANCE)
 
-    # Set these dead kinks aside, and count the rank that the other normals add to theirs.
+    # Set the kinks of units without weights aside. The rank then counts only the directions that the others add.
     if is_dead.any():
         kinks.restrict_to(~is_dead)
         jumps = jumps[~is_dead]
@@ -272,6 +272,22 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
     )
 
 
+def _find_dead_kinks(
+    kinks: _ActiveKinks, multipliers: np.ndarray, jumps: np.ndarray, rank: int, tolerance: float
+) -> np.ndarray:
+    """Mark the kinks that belong to units without any weights.
+
+    Such kinks have linearly dependent normals, no jump of the gradient, and a multiplier of 0. `rank` is the rank of
+    all normals. Slopes up to `tolerance` count as 0.
+    """
+    kink_count = len(multipliers)
+    if rank >= kink_count:
+        return np.zeros(kink_count, bool)
+    has_no_jump = np.linalg.norm(jumps, axis=1) <= _NEGLIGIBLE_JUMP * tolerance
+    has_no_multiplier = np.abs(multipliers) * kinks.normal_lengths <= tolerance
+    return has_no_jump & has_no_multiplier
+
+
 class _FirstOrderVerdict(NamedTuple):
     """Why nothing is decided, or a descent direction, or else the sides on which the loss is flat to first order."""
 
@@ -289,14 +305,17 @@ def _judge_first_order(
     is_balanced: bool,
     tolerance: float,
 ) -> _FirstOrderVerdict:
-    """Decide whether the loss falls to first order along the kinks or across one, and if not find its flat sides.
+    """Decide whether the loss has a descent direction to first order, along the kinks or across one of them.
 
-    `jumps` are the gradient's jumps across the kinks, `residual_gradient` is the gradient along them, and `rank` is the
-    rank of their normals. A kink's limit is its jump as a multiple of its normal. `is_balanced` says that dependent
-    kinks have multipliers strictly between 0 and their limits. Slopes up to `tolerance` count as 0.
+    **Arguments:**
+    - `jumps`: the jump of the gradient across each kink. A jump μ · normal gives the multiplier its upper limit μ.
+    - `residual_gradient`: the gradient along the kinks.
+    - `rank`: the rank of the kinks' normals.
+    - `is_balanced`: whether multipliers strictly between 0 and their limits were found for dependent normals.
+    - `tolerance`: slopes up to this size count as 0.
 
-    The verdict has a unit descent direction, or a reason why nothing can be decided (`undecided_reason`), or the sides
-    of kinks on which the loss is flat to first order.
+    The verdict holds a unit descent direction, or a reason why nothing can be decided, or the sides of kinks on which
+    the loss is flat to first order.
     """
     slope_along_kinks = float(np.linalg.norm(residual_gradient))
     if slope_along_kinks > tolerance:
@@ -389,22 +408,25 @@ def _most_interior_multipliers(
     """
     kink_count = len(multiplier_limits)
 
-    # Project the equations for the sum on a basis of the normals, which makes them independent. The last column is t's.
+    # The equations keep the sum fixed. Projecting them on a basis of the normals makes them independent.
     basis = row_basis(normals, _RANK_TOLERANCE)
-    equations = np.column_stack([basis @ normals.T, np.zeros(len(basis))])
+    equations = np.column_stack([basis @ normals.T, np.zeros(len(basis))])  # The last column belongs to t.
+
+    # The inequalities are −λ + t · limits ≤ 0 and λ + t · limits ≤ limits.
+    identity = np.eye(kink_count)
+    limit_column = multiplier_limits[:, None]
     solution = linprog(
         c=-np.eye(kink_count + 1)[-1],  # minimize −t
-        A_ub=np.block(
-            [[-np.eye(kink_count), multiplier_limits[:, None]], [np.eye(kink_count), multiplier_limits[:, None]]]
-        ),
+        A_ub=np.block([[-identity, limit_column], [identity, limit_column]]),
         b_ub=np.concatenate([np.zeros(kink_count), multiplier_limits]),
         A_eq=equations,
         b_eq=equations[:, :-1] @ multipliers,
         bounds=[(None, None)] * kink_count + [(0, 0.5)],
     )
-    if solution.status == 0 and solution.x[-1] > _FLAT_TOLERANCE:
-        return solution.x[:-1]
-    return None
+    if solution.status != 0:
+        return None
+    interior_multipliers, t = solution.x[:-1], solution.x[-1]
+    return interior_multipliers if t > _FLAT_TOLERANCE else None
 
 
 @jit_with_problem

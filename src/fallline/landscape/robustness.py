@@ -85,9 +85,9 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
     """Measure a model's accuracy when attacks may move each input by `eps` in the Euclidean norm.
 
     **Arguments:**
-    - `model`: a function that JAX can differentiate, from inputs, one a row, to a score for each class; or to one
-      score a row, above 0 for the second class: subtract ½ from a probability. For a model of single inputs give
-      `jax.vmap(model)`.
+    - `model`: a function that JAX can differentiate. It maps inputs, one in each row, to a score for each class. For
+      two classes it may return one score for each row, which is positive for the second class, so subtract ½ from a
+      probability. For a model of single inputs give `jax.vmap(model)`.
     - `task`: a pair of inputs and labels 0, 1, 2, … (two classes may be −1 and 1); or a `RobustTask`, of which 2,000
       new examples are drawn, and whose own attacks are tried too.
 
@@ -104,16 +104,13 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
     survivors = {"ascent": is_correct & survives_ascent}
     has_zero_gradient = is_correct & ~has_moved & (radius > 0)
 
-    # Compare with the best that any rule could do: a task's hidden rule, or else the nearest neighbor. A task also has
-    # two attacks of its own, which both the model and the hidden rule must survive.
+    # Find out which examples any classifier could keep correct. A `RobustTask` knows a robust classifier, and has two
+    # attacks of its own.
     if isinstance(task, RobustTask):
         attacked = {"leak": task.attack_leak(x, y, radius), "hidden directions": task.attack_hidden(x, y, radius)}
-        oracle_loss, could_be_robust = _make_margin_loss("task", task.oracle, x, y)
-        oracle_survives_ascent, _ = _attack_by_ascent(oracle_loss, x, radius)
-        could_be_robust = could_be_robust & oracle_survives_ascent
+        could_be_robust = _attack_oracle(task, x, y, radius, attacked)
         for name, attacked_x in attacked.items():
             survivors[name] = _is_correct(loss, attacked_x)
-            could_be_robust = could_be_robust & _is_correct(oracle_loss, attacked_x)
     else:
         could_be_robust = _is_far_from_other_classes(np.asarray(x), np.asarray(y), 2 * radius)
 
@@ -127,6 +124,19 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
         unseen=float(np.mean(has_zero_gradient)),
         is_task=isinstance(task, RobustTask),
     )
+
+
+def _attack_oracle(task: RobustTask, x: Array, y: Array, radius: float, attacked: Mapping[str, Array]) -> np.ndarray:
+    """Mark the examples that the task's robust classifier, its oracle, keeps correct under all attacks.
+
+    One attack is gradient ascent within `radius`. `attacked` holds the inputs after each other attack, by its name.
+    """
+    loss, is_correct = _make_margin_loss("task", task.oracle, x, y)
+    survives_ascent, _ = _attack_by_ascent(loss, x, radius)
+    is_robust = is_correct & survives_ascent
+    for attacked_x in attacked.values():
+        is_robust = is_robust & _is_correct(loss, attacked_x)
+    return is_robust
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -159,14 +169,15 @@ class RobustChoice:
 def select_robust(
     candidates: Sequence[Classifier], data: LabeledData, eps: ArrayLike | None = None, *, progress: bool | str = "auto"
 ) -> RobustChoice:
-    """Choose the most robust of several models. The number of examples needed grows with the logarithm of theirs.
+    """Choose the classifier with the highest accuracy under adversarial attacks, among several candidates.
 
-    An example where the gradient of a model's scores is 0 does not count as robust for that model.
+    The number of examples that are needed grows with the logarithm of the number of candidates. An example at which
+    the gradient of a model's scores is 0 does not count as robust for that model.
 
     **Arguments:**
     - `candidates`: models as for `robustness_report`.
-    - `data`: examples that they were not trained on, as for its argument `task`.
-    - `eps`: the radius, or several. By default there are eight, each half of the one before, beginning with half of the
+    - `data`: examples that the candidates were not trained on, like the argument `task` of `robustness_report`.
+    - `eps`: the radius of the attacks, or several radii. By default there are eight radii, which are ½, ¼, … of the
       inputs' typical distance from their mean.
     - `progress`: as for `minimize`.
 
@@ -184,11 +195,12 @@ def select_robust(
         for j, radius in enumerate(radii):
             # The radii grow, so an example that was broken once stays broken.
             survives, has_moved = _attack_by_ascent(loss, x, radius)
-            is_robust = is_robust & survives & (has_moved | (radius == 0))
+            was_tested = has_moved | (radius == 0)
+            is_robust = is_robust & survives & was_tested
             accuracies[i, j] = np.mean(is_robust)
     best = int(np.argmax(accuracies.mean(axis=1)))
 
-    # By Hoeffding's inequality and a union bound, no candidate's accuracy is off by more than half of this.
+    # By Hoeffding's inequality and a union bound, each accuracy is within slack / 2 of its true value.
     slack = 2 * np.sqrt(np.log(2 * len(candidates) / _FAILURE_PROBABILITY) / (2 * len(x)))
     return RobustChoice(index=best, model=candidates[best], radii=radii, robust=accuracies, slack=float(min(slack, 1)))
 

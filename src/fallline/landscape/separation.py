@@ -98,25 +98,42 @@ def find_min_norm_point(
         # The multipliers of equalities may have any sign. Setting them to 0 keeps these from being released.
         multipliers = np.where(is_equality[is_active], 0, solve_triangular(triangle, coordinates))
 
-        # An inactive constraint blocks the way if the target violates it by more than the errors of the computation.
-        slack = np.maximum(rows @ w - lower_bounds, 0)
-        target_slack = rows @ target - lower_bounds
-        solve_error = np.max(np.abs(target_slack[is_active]), initial=0)
-        rounding_error = 16 * _EPS * np.abs(rows) @ np.abs(target) + 4 * solve_error
-        blocking = np.flatnonzero(
-            ~is_active & (target_slack < -rounding_error - _FEASIBILITY_TOLERANCE * np.max(lower_bounds))
-        )
-
-        if len(blocking) > 0:  # go as far as the first constraint in the way, and activate it
-            step_sizes = slack[blocking] / (slack[blocking] - target_slack[blocking])
-            w = w + np.min(step_sizes) * (target - w)
-            is_active[blocking[np.argmin(step_sizes)]] = True
-        elif np.min(multipliers, initial=0) < 0:  # release the constraint with the most negative multiplier
+        blocking_row, step_size = _find_blocking_constraint(rows, lower_bounds, is_active, w, target)
+        if blocking_row is not None:
+            # Go as far as the first constraint in the way, and activate that constraint.
+            w = w + step_size * (target - w)
+            is_active[blocking_row] = True
+        elif np.min(multipliers, initial=0) < 0:
+            # Go to the target, and release the constraint with the most negative multiplier.
             w = target
-            is_active[np.flatnonzero(is_active)[np.argmin(multipliers)]] = False
-        else:  # the target is optimal; restore the order of the columns
+            active_rows = np.flatnonzero(is_active)
+            is_active[active_rows[np.argmin(multipliers)]] = False
+        else:
+            # The target is optimal. Restore the original order of the columns.
             return target[np.argsort(column_order)]
     raise make_bad_scaling_error(argument_name)
+
+
+def _find_blocking_constraint(
+    rows: Rows, lower_bounds: Float[np.ndarray, " n"], is_active: Bool[np.ndarray, " n"], w: Vector, target: Vector
+) -> tuple[int | None, float]:
+    """Find the first inactive constraint of rows @ w ≥ `lower_bounds` that blocks the way from `w` to `target`.
+
+    Return the constraint's index and the fraction of the way at which it is met, or None and 1 if the way is free.
+    """
+    slack = np.maximum(rows @ w - lower_bounds, 0)
+    target_slack = rows @ target - lower_bounds
+
+    # A constraint blocks the way only if the target violates it by more than the errors of the computation.
+    solve_error = np.max(np.abs(target_slack[is_active]), initial=0)
+    rounding_error = 16 * _EPS * np.abs(rows) @ np.abs(target) + 4 * solve_error
+    is_violated = target_slack < -rounding_error - _FEASIBILITY_TOLERANCE * np.max(lower_bounds)
+    blocking = np.flatnonzero(~is_active & is_violated)
+    if len(blocking) == 0:
+        return None, 1.0
+
+    step_sizes = slack[blocking] / (slack[blocking] - target_slack[blocking])
+    return int(blocking[np.argmin(step_sizes)]), np.min(step_sizes)
 
 
 def make_bad_scaling_error(argument_name: str) -> InputError:

@@ -64,38 +64,67 @@ def predict_units_by_lasso(
     penalties: Sequence[float],
     one_to_one: float,
 ) -> SparsePrediction:
-    """Predict the later units from the first `num_predictors` by a lasso for each penalty, and measure held-out errors.
+    """Predict one layer's units from another layer's units by the lasso, and measure the errors on held-out examples.
 
-    `full_covariance` is the covariance of all units on all examples, and `training_covariance` that on the training
-    examples, which are the fraction `training_fraction` of them. `one_to_one` is an error to compare with, which is
-    only passed on.
+    **Arguments:**
+    - `full_covariance`: the covariance of the units of both layers with themselves, on all examples.
+    - `training_covariance`: the same on the training examples, which are the `training_fraction` of all examples.
+    - `num_predictors`: the number of units that are predictors. These units come first, and the targets follow.
+    - `penalties`: the penalties of the lasso. There is one fit for each penalty.
+    - `one_to_one`: the error of a baseline, which is only stored in the result.
     """
-    # Second moments of the standardized units. Those of the held-out examples follow by subtraction.
-    deviations = np.where(full_covariance.deviations[0] > 0, full_covariance.deviations[0], np.inf)
-    mean_shift = training_covariance.means[0] - full_covariance.means[0]
-    train = (training_covariance.covariance + np.outer(mean_shift, mean_shift)) / np.outer(deviations, deviations)
-    test = (full_covariance.covariance / np.outer(deviations, deviations) - training_fraction * train) / (
-        1 - training_fraction
+    training_moments, test_moments = _split_second_moments(full_covariance, training_covariance, training_fraction)
+    predictors = slice(None, num_predictors)
+    targets = slice(num_predictors, None)
+    weights = solve_lasso_path(
+        training_moments[predictors, predictors], training_moments[predictors, targets], penalties
     )
 
-    weights = solve_lasso_path(
-        train[:num_predictors, :num_predictors], train[:num_predictors, num_predictors:], penalties
+    # For a target y and predictors x, the error is E (y − wᵀx)² = E y² − wᵀ(2 E xy − E xxᵀ w).
+    test_gram = test_moments[predictors, predictors]
+    explained = np.sum(weights * (2 * test_moments[predictors, targets] - test_gram @ weights), axis=1)
+
+    # A constant target gets the error 1.
+    deviations, _ = full_covariance.deviations
+    errors = np.where(deviations[targets] > 0, np.diagonal(test_moments)[targets] - explained, 1.0)
+    return SparsePrediction(
+        penalties=np.asarray(penalties, float), errors=errors, weights=weights, one_to_one=one_to_one
     )
-    explained = np.sum(
-        weights * (2 * test[:num_predictors, num_predictors:] - test[:num_predictors, :num_predictors] @ weights),
-        axis=1,
-    )
-    errors = np.where(deviations[num_predictors:] < np.inf, np.diagonal(test)[num_predictors:] - explained, 1.0)
-    return SparsePrediction(np.asarray(penalties, float), errors, weights, one_to_one)
+
+
+def _split_second_moments(
+    full: Covariance, training: Covariance, training_fraction: float
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the second moments of the standardized units on the training examples and on the held-out examples.
+
+    The units are standardized with their means and deviations on all examples. Constant units become 0.
+    """
+    full_means, _ = full.means
+    training_means, _ = training.means
+    deviations, _ = full.deviations
+    scales = np.where(deviations > 0, deviations, np.inf)
+    scale_products = np.outer(scales, scales)
+
+    mean_shift = training_means - full_means
+    training_moments = (training.covariance + np.outer(mean_shift, mean_shift)) / scale_products
+
+    # The moments on all examples are a weighted mean of the training moments and the held-out moments.
+    full_moments = full.covariance / scale_products
+    test_moments = (full_moments - training_fraction * training_moments) / (1 - training_fraction)
+    return training_moments, test_moments
 
 
 def solve_lasso_path(
     gram: Float[np.ndarray, "p p"], cross_moments: Float[np.ndarray, "p q"], penalties: Sequence[float]
 ) -> Float[np.ndarray, "l p q"]:
-    """Solve the lasso min_W ½ tr(Wᵀ gram W) − tr(Wᵀ products) + λ ‖W‖₁ for each penalty λ, and stack the solutions.
+    """Solve the lasso for each of the penalties λ, and stack the solutions.
 
-    `gram` has the second moments of the predictors, and `cross_moments` their mean products with the targets. For λ = 0
-    the solution is that of least squares, by the pseudoinverse of `gram`.
+    `gram` has the second moments of the predictors, and `cross_moments` has their mean products with the targets. The
+    weights W minimize
+
+        ½ tr(Wᵀ gram W) − tr(Wᵀ cross_moments) + λ ‖W‖₁.
+
+    For λ = 0 the weights are the least-squares solution, which is computed with the pseudoinverse of `gram`.
     """
     eigenvalues, eigenvectors = np.linalg.eigh(gram)
     lipschitz = max(float(eigenvalues[-1]), np.finfo(float).tiny)
@@ -172,25 +201,30 @@ def cluster_units(similarity: Float[np.ndarray, "m m"], k: int) -> Int[np.ndarra
     """
     inverse_root_degrees = 1 / np.sqrt(np.sum(similarity, axis=1))
     _, eigenvectors = np.linalg.eigh(similarity * inverse_root_degrees[:, None] * inverse_root_degrees)
-    embedding = eigenvectors[:, -k:]
-    embedding = embedding / np.linalg.norm(embedding, axis=1, keepdims=True)
-    embedding = embedding.astype(jax.dtypes.canonicalize_dtype(float))
+    leading_vectors = eigenvectors[:, -k:]
+    unit_rows = leading_vectors / np.linalg.norm(leading_vectors, axis=1, keepdims=True)
+    embedding = unit_rows.astype(jax.dtypes.canonicalize_dtype(float))
 
-    # Each run of k-means starts from rows that are as orthogonal to each other as possible.
     problem = KMeans(embedding)
     runs = []
     for first_row in np.linspace(0, len(embedding) - 1, _KMEANS_STARTS).astype(int):
-        center_rows = [first_row]
-        while len(center_rows) < k:
-            largest_cosines = np.max(np.abs(embedding @ embedding[center_rows].T), axis=1)
-            center_rows.append(np.argmin(largest_cosines))
-        runs.append(loop.run(problem, embedding[center_rows], lloyd(), steps=_MAX_KMEANS_STEPS))
+        centers = _choose_orthogonal_rows(embedding, first_row, k)
+        runs.append(loop.run(problem, centers, lloyd(), steps=_MAX_KMEANS_STEPS))
 
     best_run = min(runs, key=lambda run: float(run.value))
 
     # Number the clusters from 0 without gaps, in case one is empty.
     _, consecutive_labels = np.unique(np.asarray(best_run.state.labels), return_inverse=True)
     return consecutive_labels
+
+
+def _choose_orthogonal_rows(unit_rows: np.ndarray, first_index: int, count: int) -> np.ndarray:
+    """Greedily choose `count` rows that are as orthogonal to each other as possible, beginning with a given row."""
+    chosen = [first_index]
+    while len(chosen) < count:
+        largest_cosines = np.max(np.abs(unit_rows @ unit_rows[chosen].T), axis=1)
+        chosen.append(int(np.argmin(largest_cosines)))
+    return unit_rows[chosen]
 
 
 serve_old_names(__name__)

@@ -89,18 +89,20 @@ class TrainingPath:
     def inequalities(self) -> dict[str, tuple[float, float]]:
         """The theory's inequalities by name, each as a pair (left, right) that should satisfy left ≤ right.
 
-        r₀ is the first misfit, and α (`least`) and β (`most`) bound the Jacobian's singular values. The corridor of
-        allowed misfits is tested at the checkpoint that comes closest to leaving it.
+        The misfit is the norm of the residual, and r₀ is the initial misfit. The singular values of the Jacobian lie
+        between α and β. The theory gives a lower and an upper bound on the misfit at each checkpoint, which form a
+        corridor. Each of these bounds is tested at its worst checkpoint.
         """
         lower, upper = self.corridor
-        highest = int(np.argmax(self.misfits - upper))
-        lowest = int(np.argmax(lower - self.misfits))
-        max_length = 4 * self.first_misfit / self.least if self.least > 0 else np.inf
+        worst_above = int(np.argmax(self.misfits - upper))
+        worst_below = int(np.argmax(lower - self.misfits))
+        alpha, beta = self.least, self.most
+        max_length = 4 * self.first_misfit / alpha if alpha > 0 else np.inf
         return {
-            "misfit within the corridor, from above": (float(self.misfits[highest]), float(upper[highest])),
-            "misfit within the corridor, from below": (float(lower[lowest]), float(self.misfits[lowest])),
+            "misfit within the corridor, from above": (float(self.misfits[worst_above]), float(upper[worst_above])),
+            "misfit within the corridor, from below": (float(lower[worst_below]), float(self.misfits[worst_below])),
             "length of the path at most 4r₀/α": (self.length, max_length),
-            "every solution at least r₀/β away": (self.first_misfit / self.most, self.nearest),
+            "every solution at least r₀/β away": (self.first_misfit / beta, self.nearest),
         }
 
     @property
@@ -120,8 +122,7 @@ class TrainingPath:
         return 1 - step_size * self.least**2 / (2 * (examples or 1))
 
     def __str__(self) -> str:
-        """Say how far the training went compared with the nearest solution, and which of the theory's inequalities
-        hold.
+        """Compare the distance traveled with the distance to the nearest solution, and list the theory's inequalities.
 
         `nearest` is the distance from the initial point to the nearest solution of the linearized model. `least` and
         `most` bound the singular values of the Jacobian.
@@ -194,14 +195,10 @@ def shortest_path(
     if constants is not None:
         _check_constants(constants)
 
-    # Flatten the parameters of each model along the training into one row of `path`.
     models = [start, *checkpoints, trained]
-    points = [np.asarray(trees.flatten(split_parameters(model, name="model")[0]), np.float64) for model in models]
-    if len({point.shape for point in points}) > 1:
-        raise InputError("trained", got=f"{points[-1].size} parameters", expected=f"{points[0].size}, as the start has")
-    path = np.stack(points)
+    path = _stack_parameters(models)
 
-    # Each linearization has the predictions and the Jacobian's SVD. Without targets, the last predictions serve.
+    # A linearization holds the predictions and the SVD of the Jacobian. The default targets are the last predictions.
     linearizations = [linearize(predict, model, inputs) for model in models]
     initial = linearizations[0]
     target_values = linearizations[-1].predictions if targets is None else as_targets(targets, initial)
@@ -209,11 +206,8 @@ def shortest_path(
 
     # The nearest solution of the linearized model is ‖J⁺r‖ = ‖S⁺Uᵀr‖ away, for the initial Jacobian J = USVᵀ.
     residual = initial.predictions - target_values
-    distance_to_solution = np.linalg.norm(
-        residual
-        @ initial.left_singular_vectors
-        / np.where(initial.singular_values > 0, initial.singular_values, np.inf)
-    )
+    nonzero_singular_values = np.where(initial.singular_values > 0, initial.singular_values, np.inf)
+    distance_to_solution = np.linalg.norm(residual @ initial.left_singular_vectors / nonzero_singular_values)
     return TrainingPath(
         misfits=np.array([np.linalg.norm(point.predictions - target_values) for point in linearizations]),
         distances=np.linalg.norm(path - path[0], axis=1),
@@ -223,6 +217,17 @@ def shortest_path(
         most=float(beta),
         proved=constants is not None,
     )
+
+
+def _stack_parameters(models: Sequence[PyTree]) -> Float[np.ndarray, "models parameters"]:
+    """Flatten each model's parameters into one row of a matrix. Raise an `InputError` if their numbers differ."""
+    points = []
+    for model in models:
+        parameters, _ = split_parameters(model, name="model")
+        points.append(np.asarray(trees.flatten(parameters), np.float64))
+    if len({point.shape for point in points}) > 1:
+        raise InputError("trained", got=f"{points[-1].size} parameters", expected=f"{points[0].size}, as the start has")
+    return np.stack(points)
 
 
 def _singular_value_bounds(

@@ -113,14 +113,17 @@ def training_complexity(
     step_size: float | None = None,
     key: PRNGKeyArray | int = 0,
 ) -> LearningCurves:
-    """Train the output weights of random units on a target with one harmonic of each degree, and compare with theory.
+    """Measure how fast gradient descent learns spherical harmonics of each degree, and compare with the theory.
+
+    The model is a layer of fixed random units, and only its output weights are trained. The target is a sum of one
+    harmonic of each degree.
 
     **Arguments:**
     - `dimension`: the dimension of the inputs; `degrees`: the highest degree of the target.
     - `activation`: the units' activation function.
     - `steps`: the numbers of steps after which the residual is measured.
-    - `units`, `examples`: their numbers. The prediction is for infinitely many, so give many more than a degree has
-      harmonics.
+    - `units`, `examples`: the numbers of hidden units and of training examples. The theory assumes infinitely many, so
+      both should far exceed the number of harmonics of a degree.
     - `step_size`: as for `predict_learning_curve`; `key`: a JAX PRNG key or an integer seed.
 
     **Returns:** a `LearningCurves` with the predicted and the measured curves.
@@ -152,10 +155,8 @@ def training_complexity(
     unit_weights = _random_directions(unit_key, units, dimension)
     features = jnp.asarray(apply_activation(activation, inputs @ unit_weights.T))
 
-    # The target is the sum of the Legendre polynomials of the first coordinate, each scaled to a mean square of 1.
-    harmonics = np.stack(evaluate_legendre_polynomials(np.asarray(inputs[:, 0], float), dimension, degrees)[1:], 1)
-    harmonics *= np.sqrt(count_harmonics_by_degree(dimension, degrees)[1:])
-    target = jnp.asarray(harmonics.sum(1), features.dtype)
+    harmonics = _evaluate_zonal_harmonics(inputs, degrees)
+    target = jnp.asarray(harmonics.sum(axis=1), features.dtype)
 
     # Train from checkpoint to checkpoint, and regress each residual on the harmonics to see how much of each is left.
     residuals = np.asarray(_descend_in_stages(features, target, step_size, np.diff(checkpoints, prepend=0)), float)
@@ -168,6 +169,18 @@ def training_complexity(
         predicted=compute_residual_decay(checkpoints, coefficients, step_size)[:, 1:],
         measured=np.where(np.isfinite(measured), measured, np.inf),
     )
+
+
+def _evaluate_zonal_harmonics(inputs: Array, degrees: int) -> Float[np.ndarray, "examples degrees"]:
+    """Evaluate one spherical harmonic of each degree 1, …, `degrees` at unit vectors, which are the rows of `inputs`.
+
+    Each harmonic is a Legendre polynomial of the first coordinate, scaled to a mean square of 1.
+    """
+    dimension = inputs.shape[1]
+    polynomials = evaluate_legendre_polynomials(np.asarray(inputs[:, 0], float), dimension, degrees)
+    harmonics = np.stack(polynomials[1:], axis=1)
+    harmonics *= np.sqrt(count_harmonics_by_degree(dimension, degrees)[1:])
+    return harmonics
 
 
 def _random_directions(key: Array, count: int, dimension: int) -> Float[Array, "count dimension"]:
@@ -357,6 +370,7 @@ def gradient_signal(
     **Arguments:**
     - `predict`: `predict(model, inputs)` returns one number for each row of inputs.
     - `model`: a pytree of arrays, an Equinox or a Flax NNX model.
+    - `targets`, `examples`: the numbers of random targets and of random inputs.
     - `key`: a JAX PRNG key or an integer seed.
     """
     check_count("targets", targets, 2)
@@ -384,15 +398,32 @@ def gradient_signal(
         )
         return gradients - gradients.mean(0)
 
-    # The two halves have independent noise, so their inner product is an unbiased estimate of the squared signal.
     first_half = centered_gradients(slice(half))
     second_half = centered_gradients(slice(half, 2 * half))
-    bessel_correction = len(first_half) / (len(first_half) - 1)
+    return _estimate_signal(first_half, second_half, example_count=2 * half)
+
+
+def _estimate_signal(
+    first_half: Float[np.ndarray, "targets parameters"],
+    second_half: Float[np.ndarray, "targets parameters"],
+    example_count: int,
+) -> GradientSignal:
+    """Estimate the variance of the gradient over the targets, and the variance of its sampling noise.
+
+    The two arrays hold each target's centered gradient, as estimated from the two halves of the examples.
+    """
+    target_count = len(first_half)
+    bessel_correction = target_count / (target_count - 1)
+
+    # The halves have independent noise, so their inner product is an unbiased estimate of the squared gradient.
     signals = bessel_correction * np.sum(first_half * second_half, axis=1)
-    # The difference of two halves has four times the variance of the whole sample's mean.
+    error = np.std(signals, ddof=1) / np.sqrt(target_count)
+
+    # The difference of the halves has four times the variance of the mean over all examples.
     noise = bessel_correction * np.mean(np.sum((first_half - second_half) ** 2, axis=1)) / 4
-    error = np.std(signals, ddof=1) / np.sqrt(len(first_half))
-    return GradientSignal(signal=float(np.mean(signals)), error=float(error), noise=float(noise), examples=2 * half)
+    return GradientSignal(
+        signal=float(np.mean(signals)), error=float(error), noise=float(noise), examples=example_count
+    )
 
 
 @eqx.filter_jit

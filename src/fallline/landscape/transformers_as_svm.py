@@ -208,18 +208,21 @@ def _explain_inseparable_tokens(samples: AttentionSamples, selection: _Selection
 
 
 def _build_margin_constraints(samples: AttentionSamples, selection: _Selection) -> BilinearConstraints:
-    """Compare each sample's first selected token with its other tokens.
+    """Build the linear constraints on W under which attention selects the given tokens with a margin of 1.
 
-    Its score must equal that of another selected token, and exceed that of any other token by at least 1.
+    A token x has the score xᵀWz for the query z. Each sample's first selected token r is compared with every other
+    token x to which the query may attend:
+
+        (r − x)ᵀWz = 0 if x is selected too,    (r − x)ᵀWz ≥ 1 otherwise.
     """
-    tokens, queries, allowed, _ = samples
-    reference = np.argmax(selection, axis=1)
-    is_compared = allowed & (np.arange(tokens.shape[1]) != reference[:, None])
-    sample, token = np.nonzero(is_compared)
-    is_selected = selection[sample, token]
+    tokens, queries, may_attend, _ = samples
+    first_selected = np.argmax(selection, axis=1)
+    is_compared = may_attend & (np.arange(tokens.shape[1]) != first_selected[:, None])
+    sample_indices, token_indices = np.nonzero(is_compared)
+    is_selected = selection[sample_indices, token_indices]
     return BilinearConstraints(
-        rows=tokens[sample, reference[sample]] - tokens[sample, token],
-        queries=queries[sample],
+        rows=tokens[sample_indices, first_selected[sample_indices]] - tokens[sample_indices, token_indices],
+        queries=queries[sample_indices],
         least=np.where(is_selected, 0.0, 1.0),
         is_equality=is_selected,
     )
@@ -235,7 +238,9 @@ def attention_margin(
     threshold: float | None = None,
     mask: ArrayLike | None = None,
 ) -> AttentionMargin:
-    """Find the tokens that attention selects, and how near their margin is to the largest (Tarzanagh et al. 2023).
+    """Find the tokens that attention selects, and compare their margin with the largest one (Tarzanagh et al. 2023).
+
+    The margin is the smallest lead in score of a selected token over an unselected token, relative to the norm of W.
 
     **Arguments:**
     - `tokens`, `queries`, `mask`: as for `transformers_as_svm`; the inputs of the layer.
@@ -246,7 +251,7 @@ def attention_margin(
     - `head`: the index of the head, if `W` is a layer.
     - `norm`: "frobenius" or "nuclear". A layer is trained as a product KQᵀ, whose `share` tends to 1 in the nuclear
       norm; that takes seconds for hundreds of pairs of a query and a token, and minutes for thousands.
-    - `threshold`: the least attention of a selected token, such as 1e-3; by default the one with the most is selected.
+    - `threshold`: the least attention of a selected token, such as 1e-3. By default, only the top token is selected.
 
     **Raises:** `InputError` for data of another kind, and where a selected token ties with another one.
     """
@@ -264,11 +269,7 @@ def attention_margin(
             "W", got=f"a matrix of shape {matrix.shape}", expected=f"{expected_shape}, for these tokens and queries"
         )
 
-    # Compute the softmax of the scores xᵀWz over the tokens to which each query may attend.
-    scores = np.einsum("ntd,nd->nt", samples.tokens, samples.queries @ matrix.T)
-    scores = np.where(samples.attention_mask, scores, -np.inf)
-    attention = np.exp(scores - np.max(scores, axis=1, keepdims=True))
-    attention /= np.sum(attention, axis=1, keepdims=True)
+    scores, attention = _compute_attention(samples, matrix)
 
     # A query selects its best token, and all others whose attention reaches the threshold.
     top_token = np.argmax(scores, axis=1)
@@ -295,6 +296,14 @@ def attention_margin(
     )
 
 
+def _compute_attention(samples: AttentionSamples, W: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the scores xᵀWz of each sample's tokens x for its query z, and their softmax. Masked tokens score −∞."""
+    all_scores = np.einsum("ntd,nd->nt", samples.tokens, samples.queries @ W.T)
+    scores = np.where(samples.attention_mask, all_scores, -np.inf)
+    exponentials = np.exp(scores - np.max(scores, axis=1, keepdims=True))
+    return scores, exponentials / np.sum(exponentials, axis=1, keepdims=True)
+
+
 def _split_off_bounded_part(
     matrix: Float[np.ndarray, "d e"],
     samples: AttentionSamples,
@@ -303,22 +312,22 @@ def _split_off_bounded_part(
     threshold: float | None,
     largest_score: float,
 ) -> tuple[Float[np.ndarray, "d e"], float]:
-    """Find the matrix of least norm that gives the selected tokens the same differences of scores as `matrix` does.
+    """Find the part of an attention matrix that tells the selected tokens apart from each other.
 
-    Return this bounded part, and the smallest lead in score that the rest of `matrix` gives a selected token over an
-    unselected one. Raise an `InputError` if that lead is negligible beside `largest_score`. The user's `threshold`,
-    which chose the selected tokens, is needed only for the messages.
+    This bounded part is the matrix of least norm that gives the selected tokens the same differences of scores as
+    `matrix` does. The rest of `matrix` must give each selected token a lead in score over the unselected tokens.
+
+    Return the bounded part and the smallest lead. Raise an `InputError` if that lead is negligible compared with
+    `largest_score`. `threshold` appears only in the error messages.
     """
-    # Each constraint compares a sample's first selected token with another token. `evaluate_left_sides` evaluates these
-    # differences for a matrix, and `least` holds the values that they must have.
+    # A constraint compares the scores of two tokens. It is an equality if both tokens are selected.
     constraints = _build_margin_constraints(samples, selection)
-    is_equality = constraints.is_equality  # these compare two selected tokens
+    is_equality = constraints.is_equality
     bounded_part = np.zeros_like(matrix)
     if np.any(is_equality):
         among_selected = constraints.select(is_equality)
-        bounded_part = find_min_norm_matrix(
-            among_selected._replace(least=among_selected.evaluate_left_sides(matrix)), norm
-        )
+        score_differences = among_selected.evaluate_left_sides(matrix)
+        bounded_part = find_min_norm_matrix(among_selected._replace(least=score_differences), norm)
         if bounded_part is None:
             raise InputError("threshold", got=threshold, expected="one at which the selected tokens are independent")
 

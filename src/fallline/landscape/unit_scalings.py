@@ -39,11 +39,16 @@ _TEST_ANGLES = np.array([-0.02, -0.01, 0.01, 0.02])  # small enough to cross no 
 
 
 def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Generator) -> Float[np.ndarray, "r n"]:
-    """Find the directions, as rows, in which units of the network at `x` can be rescaled without changing the loss f.
+    """Find the directions in which the units of a network can be rescaled without changing the loss f.
 
-    A rescaling x_i → α^(a_i) x_i preserves f if Σ a_i x_i ∂f/∂x_i = 0 everywhere, which is tested at random points in
-    64 bits. The exponents a_i are sums of one unknown for each slice (row or column) of each array. With more than
-    1,024 slices the result is empty.
+    A rescaling multiplies each parameter x_i by α^(a_i). It preserves f for all α > 0 if, at every point,
+
+        Σ a_i x_i ∂f/∂x_i = 0.
+
+    This equation is tested at random points, in float64. A slice is a row or a column of an array. Each slice has an
+    unknown exponent, and a_i is the sum of the exponents of the slices that contain x_i.
+
+    Return the directions as rows. With more than 1,024 slices the result is empty.
     """
     flat_x = np.asarray(trees.flatten(x), np.float64)
     slice_indicators = _slice_indicators(x)
@@ -51,25 +56,28 @@ def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Genera
         return np.zeros((0, flat_x.size))
 
     # Each random point gives one linear equation for the slices' exponents.
-    factors = np.exp(
-        _LOG_DEVIATION * rng.standard_normal((len(slice_indicators) + _NUM_EXTRA_TEST_POINTS, flat_x.size))
-    )
+    point_count = len(slice_indicators) + _NUM_EXTRA_TEST_POINTS
+    factors = np.exp(_LOG_DEVIATION * rng.standard_normal((point_count, flat_x.size)))
     log_gradients = _logarithmic_gradients(problem, x, factors.astype(trees.real_dtype(x)))
     equations = np.asarray(log_gradients, np.float64) @ slice_indicators.T
 
-    # The solutions are the null space of the equations, whose columns are normalized to make its dimension reliable.
-    column_norms = np.linalg.norm(equations, axis=0)
-    column_norms = np.where(column_norms > 0, column_norms, 1)
-
-    _, singular_values, right_vectors = np.linalg.svd(equations / column_norms, full_matrices=True)
-    rank = int(np.sum(singular_values > _NULL_TOLERANCE * singular_values[0]))
-    slice_exponents = right_vectors[rank:] / column_norms
-    exponents = slice_exponents / np.linalg.norm(slice_exponents, axis=1, keepdims=True) @ slice_indicators
+    exponents = _solve_homogeneous_system(equations) @ slice_indicators
 
     # Some solutions add to an array's rows what they take from its columns, and so change nothing. Drop them. The
     # direction of a rescaling is its derivative at α = 1, which is a_i x_i.
     _, singular_values, independent_exponents = np.linalg.svd(exponents, full_matrices=False)
     return independent_exponents[singular_values > _MIN_EXPONENT] * flat_x
+
+
+def _solve_homogeneous_system(equations: np.ndarray) -> np.ndarray:
+    """Return a basis of the solutions v of equations @ v = 0, as rows of length 1."""
+    # Normalize the columns, so that their scales do not affect the numerical rank.
+    column_norms = np.linalg.norm(equations, axis=0)
+    column_scales = np.where(column_norms > 0, column_norms, 1)
+    _, singular_values, right_vectors = np.linalg.svd(equations / column_scales, full_matrices=True)
+    rank = int(np.sum(singular_values > _NULL_TOLERANCE * singular_values[0]))
+    solutions = right_vectors[rank:] / column_scales
+    return solutions / np.linalg.norm(solutions, axis=1, keepdims=True)
 
 
 def _slice_indicators(x: PyTree) -> Float[np.ndarray, "slices n"]:
@@ -109,7 +117,6 @@ def name_unused_slices(x: PyTree, unused: np.ndarray) -> list[str]:
 
     **Arguments:** `unused` says for each flat coordinate whether the objective does not depend on it.
     """
-    # `unused` marks the flattened coordinates on which the objective does not depend.
     sizes_and_names = []
     offset = 0
     for path, leaf in jax.tree_util.tree_leaves_with_path(x):
@@ -124,7 +131,8 @@ def name_unused_slices(x: PyTree, unused: np.ndarray) -> list[str]:
                 if np.take(is_unused, index, axis).all():
                     subscripts = [":"] * len(shape)
                     subscripts[axis] = str(index)
-                    sizes_and_names.append((is_unused.size // length, f"{array_name}[{', '.join(subscripts)}]"))
+                    slice_size = is_unused.size // length
+                    sizes_and_names.append((slice_size, f"{array_name}[{', '.join(subscripts)}]"))
 
     sizes_and_names.sort(key=lambda entry: -entry[0])
     return [name for _, name in sizes_and_names]
@@ -159,13 +167,19 @@ def find_rotation_directions(
         # The group's flat directions have the singular value 1, and all others 0.
         _, singular_values, tangents = np.linalg.svd(free * in_group, full_matrices=False)
         for tangent in tangents[singular_values > 0.5]:
-            # Turn the group's coordinates by small angles toward the tangent, keeping their norm. `rises` tells for
-            # each of these displacements whether the objective increases.
-            sideways = np.outer(np.sin(_TEST_ANGLES) * np.linalg.norm(group_weights), tangent)
-            inward = np.outer(np.cos(_TEST_ANGLES) - 1, group_weights)
-            if not rises(sideways + inward).any():
+            if _is_constant_on_circle(group_weights, tangent, rises):
                 directions.append(tangent[None])
     return np.concatenate(directions)
+
+
+def _is_constant_on_circle(weights: np.ndarray, tangent: np.ndarray, rises: Callable[[np.ndarray], np.ndarray]) -> bool:
+    """Test that the objective does not rise when the `weights` are rotated by small angles toward the unit `tangent`.
+
+    `rises` maps rows of steps to the increase of the objective after each step.
+    """
+    sideways = np.outer(np.sin(_TEST_ANGLES) * np.linalg.norm(weights), tangent)
+    inward = np.outer(np.cos(_TEST_ANGLES) - 1, weights)
+    return not rises(sideways + inward).any()
 
 
 serve_old_names(__name__)

@@ -58,8 +58,8 @@ class Memory(NamedTuple):
             beta = pair.weights * jnp.vdot(pair.changes, vector)
             return vector + (alpha - beta) * pair.steps, None
 
-        # Scanning over the memory yields one pair at a time: its `steps` is s, `changes` is y, and `weights` is 1 /
-        # sᵀy. The first loop runs from the newest pair to the oldest, and the second one back.
+        # Scanning over the memory yields one pair at a time, with `steps` = s, `changes` = y and `weights` = 1 / sᵀy.
+        # The first loop runs from the newest pair to the oldest pair, and the second loop runs back.
         vector, alphas = jax.lax.scan(first_loop, g, self, reverse=True)
         vector = self._initial_scale(g) * vector if initial_inverse is None else initial_inverse(vector)
         vector, _ = jax.lax.scan(second_loop, vector, (self, alphas))

@@ -16,15 +16,17 @@ __all__ = ["power_iteration", "power_step"]
 def power_iteration(
     matvec: Callable[[PyTree], PyTree], start: PyTree, steps: int, shift: Array | float | None = None
 ) -> tuple[PyTree, Array]:
-    """Estimate the dominant eigenvector of A + `shift` I, and from below the magnitude of its eigenvalue.
+    """Estimate the dominant eigenpair of A + `shift` I by the power method.
 
-    `matvec` multiplies by the Hermitian matrix A. `start` is a pytree of JAX arrays, for which the loop is traced
-    once, or a flat vector of NumPy or PyTorch; the magnitude is a scalar of the same library. Both results are 0 if an
-    iterate is in the null space.
+    `matvec` multiplies by the Hermitian matrix A. `start` is a pytree of JAX arrays, or a flat vector of NumPy or
+    PyTorch.
+
+    **Returns:** the eigenvector, and a lower estimate of the eigenvalue's magnitude, in the array library of `start`.
+    Both results are 0 if an iterate is in the null space.
     """
 
     def step(_: int, estimate: tuple[PyTree, Array]) -> tuple[PyTree, Array]:
-        vector = estimate[0]
+        vector, _magnitude = estimate
         return power_step(vector, matvec(vector), shift)
 
     estimate = _normalize(start)

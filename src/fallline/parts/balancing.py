@@ -46,34 +46,43 @@ class Balance:
 def balance(rows: ArrayLike, standardize: bool | None = None) -> Balance:
     """Measure how to clip, center and stretch the columns of an (n, d) table so that they are comparable.
 
-    Only a column with an extreme outlier is clipped. With `standardize=True` each column is stretched to the standard
-    deviation of the widest one. With `None` that is done only if their units seem to differ. The result is a function
-    that applies all this to rows.
-    """
-    rows = np.asarray(rows, np.float64)
-    scales = column_scales(rows)  # a robust center and scale of each column
+    Only a column with an extreme outlier is clipped. With `standardize=True`, each column is stretched to the standard
+    deviation of the widest column. With None, the columns are stretched only if their units seem to differ.
 
-    # In a sparse column, most values equal the median. Measure the deviation of the others, which are set, so that a
-    # rare value does not count as an outlier.
-    fraction_set = np.mean(rows != np.median(rows, axis=0), axis=0)
-    typical_deviation = scales.scale / np.sqrt(np.where(fraction_set > 0, fraction_set, 1))
-    has_outlier = (np.abs(rows - scales.center) > _OUTLIER_DEVIATIONS * typical_deviation).any(axis=0)
-    max_distance = np.where(has_outlier, _CLIPPED_DEVIATIONS * typical_deviation, np.inf)
-    low = scales.center - max_distance
-    high = scales.center + max_distance
-    rows = np.clip(rows, low, high)
+    **Returns:** a function that applies this transformation to rows.
+    """
+    table = np.asarray(rows, np.float64)
+    scales = column_scales(table)
+    fraction_off_median = np.mean(table != np.median(table, axis=0), axis=0)
+    low, high = _find_clipping_bounds(table, scales.center, scales.scale, fraction_off_median)
+    clipped = np.clip(table, low, high)
 
     # The floor on the deviations keeps the rare values of a sparse column from becoming huge.
-    ranges = np.ptp(rows, axis=0)
-    deviations = np.maximum(rows.std(axis=0), ranges / _MAX_STANDARDIZED_RANGE)
-    varies = ranges > _ROUNDING_RANGE * np.abs(scales.center)  # by more than rounding errors
+    ranges = np.ptp(clipped, axis=0)
+    deviations = np.maximum(clipped.std(axis=0), ranges / _MAX_STANDARDIZED_RANGE)
+    varies = ranges > _ROUNDING_RANGE * np.abs(scales.center)  # Smaller ranges are rounding errors.
     if standardize is None and varies.any():
-        standardize = _have_different_units(scales.center, ranges, deviations, varies, is_dense=fraction_set > 0.5)
+        is_dense = fraction_off_median > 0.5
+        standardize = _have_different_units(scales.center, ranges, deviations, varies, is_dense=is_dense)
 
-    stretch = np.ones(rows.shape[1])
+    stretch = np.ones(clipped.shape[1])
     if standardize and varies.any():
         stretch[varies] = deviations.max() / deviations[varies]
-    return Balance(center=rows.mean(axis=0), stretch=stretch, low=low, high=high)
+    return Balance(center=clipped.mean(axis=0), stretch=stretch, low=low, high=high)
+
+
+def _find_clipping_bounds(
+    table: np.ndarray, center: np.ndarray, scale: np.ndarray, fraction_off_median: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return a lower and an upper bound for each column. They are infinite unless the column has an extreme outlier.
+
+    In a sparse column, most values equal the median. The column's `scale` is therefore converted to the deviation of
+    the remaining values, so that a rare value does not count as an outlier.
+    """
+    typical_deviation = scale / np.sqrt(np.where(fraction_off_median > 0, fraction_off_median, 1))
+    has_outlier = (np.abs(table - center) > _OUTLIER_DEVIATIONS * typical_deviation).any(axis=0)
+    max_distance = np.where(has_outlier, _CLIPPED_DEVIATIONS * typical_deviation, np.inf)
+    return center - max_distance, center + max_distance
 
 
 def _have_different_units(

@@ -51,44 +51,44 @@ class Kinks(NamedTuple):
 def nearest_kinks(
     problem: Problem, x: PyTree, random: np.random.Generator, size: float, rounding: float | None = None
 ) -> Kinks:
-    """Find the kinks that `x` lies on, up to rounding errors, and estimate the distance to the nearest other one.
+    """Find the kinks that `x` lies on, up to rounding errors, and estimate the distance to the nearest other kink.
 
-    Each kink has a *gap*, a number that is zero exactly there, such as the operand of `abs`.
+    Each kink has a *gap*, a number that is zero exactly on the kink, such as the operand of `abs`.
 
-    **Arguments:** `size` — the norm of `x`; `rounding` — its relative rounding error, if that is not the machine
-    epsilon of its arrays.
+    **Arguments:**
+    - `size`: the norm of `x`.
+    - `rounding`: the relative rounding error of `x`, by default the machine epsilon of its arrays.
     """
     layout = describe_gaps(problem, x)
 
-    # If the kinks of some operation cannot be located, one may be anywhere.
+    # If the kinks of some operation cannot be located, a kink may be anywhere.
     if layout.unlocated_kinks:
         return Kinks(radius=0.0, on={}, unknown=layout.unlocated_kinks)
-    if not layout.sizes:  # the objective has no kinks
+    if not layout.sizes:  # The objective has no kinks.
         return Kinks(places=np.zeros(0, int))
 
     dtype = np.dtype(trees.real_dtype(x))
     eps = float(np.finfo(dtype).eps)
     typical_size = float(np.clip(size, 1, _MAX_TYPICAL_SIZE))
+    on_kink_distance = max(_KINK_TOLERANCE * typical_size, 16 * (rounding or eps) * size)
 
-    # The gaps' gradients come from differences. These use the usual step ε^(1/3), but at least one that survives the
-    # rounding of x with three digits.
+    # Finite differences use the usual step ε^(1/3), but at least 1000 times the rounding error of x.
     probe_length = max(eps ** (1 / 3) * typical_size, 1e3 * eps * size)
-
-    # A kink within this distance counts as being at x.
-    tolerance = max(_KINK_TOLERANCE * typical_size, 16 * (rounding or eps) * size)
-
     seed = np.uint32(random.integers(2**32))
 
-    # An exact kink is a gap that is exactly 0 at x and changes nearby.
-    distances, is_exact_kink = map(np.asarray, _estimate_distances(problem, x, seed, dtype.type(probe_length)))
-    nearest_other = float(np.min(distances[distances > tolerance], initial=np.inf))
-    if is_exact_kink.any() and nearest_other < 4 * probe_length:
-        # A gap may be zero only because a unit is inactive, and change only beyond another kink. Then it is no kink
-        # here, which a shorter probe shows.
-        is_exact_kink = np.asarray(_estimate_distances(problem, x, seed, dtype.type(nearest_other / 4))[1])
+    def probe(length: float) -> tuple[np.ndarray, np.ndarray]:
+        """Return the distance to each kink, and the mask of the gaps that are exactly 0 at x and change nearby."""
+        distances, is_exact_kink = _estimate_distances(problem, x, seed, dtype.type(length))
+        return np.asarray(distances), np.asarray(is_exact_kink)
 
-    # Count the kinks at x by operation. Their indices are returned only if a side can be chosen for each of them.
-    is_on_kink = is_exact_kink | (distances <= tolerance)
+    distances, is_exact_kink = probe(probe_length)
+    nearest_other = float(np.min(distances[distances > on_kink_distance], initial=np.inf))
+    if is_exact_kink.any() and nearest_other < 4 * probe_length:
+        # The zero gap of an inactive unit may change only beyond another kink. A shorter probe rules this out.
+        _, is_exact_kink = probe(nearest_other / 4)
+
+    # The indices of the kinks at x are returned only if a smooth side can be selected for each kink.
+    is_on_kink = is_exact_kink | (distances <= on_kink_distance)
     counts, can_select_pieces = _count_by_operation(layout, is_on_kink)
     if not can_select_pieces:
         return Kinks(radius=0.0 if is_exact_kink.any() else nearest_other, on=counts, places=None)

@@ -131,9 +131,8 @@ def _check_affine(primitive: str, depends_on_input: list[bool]) -> None:
 def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> DenseNetwork:
     """Extract the weights and biases of a network that takes one input such as `x`, flattened in C order.
 
-    `cut` separates the network at its activations, which makes each layer's pre-activations (`before`) an affine
-    function of that layer's input. The weights are the Jacobian of that function, and the biases its value at 0. An
-    activation at the end is followed by an identity layer.
+    Between two activations, the network is an affine function. The weights are the Jacobian of this function, and the
+    biases are its value at 0. An activation at the end is followed by an identity layer.
 
     **Raises:** `InputError` as `cut`, for layers that are not one after the other, and for weights with more than 2²⁷
     entries, which convolutions of large images would have.
@@ -146,19 +145,29 @@ def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> De
         raise InputError("model", got="a network whose layers are not one after the other", expected=_EXPECTED_NETWORK)
 
     zero_inputs = [jnp.zeros_like(array) for array in (x, *forward_pass.before)]
-    input_sizes = [array.size for array in zero_inputs]
-    largest_layer = max(m * n for m, n in itertools.pairwise([*input_sizes, forward_pass.result.size]))
-    if largest_layer > _MAX_WEIGHTS:
-        got = f"a layer that is a matrix with {largest_layer:,} entries"
+    layer_sizes = [*(array.size for array in zero_inputs), forward_pass.result.size]
+    largest_matrix = max(m * n for m, n in itertools.pairwise(layer_sizes))
+    if largest_matrix > _MAX_WEIGHTS:
+        got = f"a layer that is a matrix with {largest_matrix:,} entries"
         raise InputError("model", got, expected=f"at most {_MAX_WEIGHTS:,}")
+
+    weights, biases = _linearize_layers(network, zero_inputs)
+    return DenseNetwork(weights=weights, biases=biases, activations=(*forward_pass.names, "identity"))
+
+
+def _linearize_layers(
+    network: Callable[[Array], Array], zero_inputs: list[Array]
+) -> tuple[tuple[Array, ...], tuple[Array, ...]]:
+    """Return the weight matrices and the biases of a sequential network, given a zero input for each layer."""
+    input_sizes = [array.size for array in zero_inputs]
 
     def apply_all_layers(layer_inputs: list[Array]) -> tuple[Array, ...]:
         """Return each layer's pre-activations, given the input of each layer."""
-        values = cut(network, layer_inputs[0], layer_inputs[1:])
+        values = cut(network, layer_inputs[0], after=layer_inputs[1:])
         return (*values.before, values.result)
 
     def extract_column(index: Array) -> tuple[Array, ...]:
-        # Each layer depends on its own input only, so that one pass gives a column of all weight matrices.
+        # Each layer depends on its own input only, so one pass gives a column of all weight matrices.
         unit_vectors = [(jnp.arange(a.size) == index).astype(a.dtype).reshape(a.shape) for a in zero_inputs]
         return apply_weights(unit_vectors)
 
@@ -166,9 +175,9 @@ def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> De
         biases, apply_weights = jax.linearize(apply_all_layers, zero_inputs)
         columns_by_layer = jax.vmap(extract_column)(jnp.arange(max(input_sizes)))
 
-    # A layer with n inputs has only n columns. The passes beyond them have given it zeros.
+    # A layer with n inputs has only n columns, so the remaining columns are dropped.
     weights = [columns[:n].reshape(n, -1).T for columns, n in zip(columns_by_layer, input_sizes, strict=True)]
-    return DenseNetwork(tuple(weights), tuple(map(jnp.ravel, biases)), (*forward_pass.names, "identity"))
+    return tuple(weights), tuple(map(jnp.ravel, biases))
 
 
 def has_biases(model: PyTree, x: Array | np.ndarray) -> tuple[bool, ...]:

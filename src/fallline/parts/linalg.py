@@ -70,23 +70,27 @@ def start_lanczos(start: Float[Array, " n"], capacity: int) -> Lanczos:
 
 
 def follow_lanczos(run: Lanczos, image: Float[Array, " n"]) -> Lanczos:
-    """Take one step of the Lanczos recurrence, given `image`, the product A q of the matrix with the current vector q.
+    """Take one step of the Lanczos recurrence, given the product `image` = A q with the current vector q.
 
-    The residual w = A q − α q − β q_previous, once normalized, is the next vector. α and its norm are the new diagonal
-    and off-diagonal entries of the tridiagonal matrix.
+    The step computes α = qᵀAq and the residual
+
+        w = A q − α q − β_previous q_previous.
+
+    α and β = ‖w‖ are the new diagonal and off-diagonal entries of the tridiagonal matrix. The next vector is w / β.
     """
     k = run.steps
     q = run.current
     previous_beta = jnp.where(k > 0, run.offdiagonal[k - 1], 0)
-    w = image - previous_beta * run.previous
-    alpha = jnp.vdot(q, w)
-    w = w - alpha * q
+    reduced_image = image - previous_beta * run.previous
+    rough_alpha = jnp.vdot(q, reduced_image)
+    rough_w = reduced_image - rough_alpha * q
 
-    # A second projection against the two last vectors keeps local orthogonality.
-    correction = jnp.vdot(q, w)
-    w = w - correction * q - jnp.vdot(run.previous, w) * run.previous
-    alpha = alpha + correction
+    # A second projection against the last two vectors keeps local orthogonality.
+    correction = jnp.vdot(q, rough_w)
+    w = rough_w - correction * q - jnp.vdot(run.previous, rough_w) * run.previous
+    alpha = rough_alpha + correction
 
+    # A β at the level of rounding errors means that the Krylov space is exhausted.
     beta = jnp.linalg.norm(w)
     can_continue = _is_above_rounding(beta, alpha, run)
     return Lanczos(
@@ -210,10 +214,10 @@ def tridiagonal_eigh(run: Lanczos) -> tuple[np.ndarray, np.ndarray, float]:
 def leading_eigenvector(
     product: _Product, start: Float[Array, " n"], steps: int
 ) -> tuple[Float[Array, ""], Float[Array, " n"]]:
-    """Estimate the largest eigenvalue (algebraically) and its unit vector, by `steps` Lanczos steps from a unit vector.
+    """Estimate the algebraically largest eigenvalue and its unit eigenvector by `steps` Lanczos steps.
 
-    `product` multiplies a vector by the symmetric matrix. It can be used inside `jit`. A small Lanczos basis is stored.
-    A large one is computed twice instead, to save memory.
+    `product` multiplies a vector by the symmetric matrix, and `start` is a unit vector. A small Lanczos basis is
+    stored. A large basis is computed twice instead, to save memory. The function can be used inside `jit`.
     """
     basis_bytes = steps * start.size * start.dtype.itemsize
     if basis_bytes <= _MAX_BASIS_BYTES:
@@ -222,19 +226,22 @@ def leading_eigenvector(
         basis = None
         run = extend_lanczos(product, start_lanczos(start, steps), steps)
 
-    # If the run ended early, the unused rows of the tridiagonal matrix get an eigenvalue below all others.
-    is_used = jnp.arange(steps) < run.steps
-    offdiagonal = jnp.where(is_used[1:], run.offdiagonal[:-1], 0)
-    gershgorin_bound = jnp.min(run.diagonal) - 2 * jnp.max(jnp.abs(run.offdiagonal))
-    padding = gershgorin_bound - jnp.max(jnp.abs(run.diagonal)) - 1
-    matrix = jnp.diag(jnp.where(is_used, run.diagonal, padding)) + jnp.diag(offdiagonal, 1) + jnp.diag(offdiagonal, -1)
-
     # The last eigenvector of the tridiagonal matrix holds the weights of the Lanczos vectors in the Ritz vector.
-    values, vectors = jnp.linalg.eigh(matrix)
+    values, vectors = jnp.linalg.eigh(_build_padded_tridiagonal(run, steps))
     if basis is None:
         return values[-1], ritz_vector(product, start, vectors[:, -1], run.steps)
     vector = vectors[:, -1] @ basis
     return values[-1], vector / jnp.linalg.norm(vector)
+
+
+def _build_padded_tridiagonal(run: Lanczos, size: int) -> Array:
+    """Build the tridiagonal matrix of a Lanczos run. Rows that the run has not reached get the lowest eigenvalue."""
+    is_used = jnp.arange(size) < run.steps
+    offdiagonal = jnp.where(is_used[1:], run.offdiagonal[:-1], 0)
+    gershgorin_bound = jnp.min(run.diagonal) - 2 * jnp.max(jnp.abs(run.offdiagonal))
+    padding = gershgorin_bound - jnp.max(jnp.abs(run.diagonal)) - 1
+    diagonal = jnp.where(is_used, run.diagonal, padding)
+    return jnp.diag(diagonal) + jnp.diag(offdiagonal, 1) + jnp.diag(offdiagonal, -1)
 
 
 def _orthonormalize(columns: Array) -> Array:
@@ -376,31 +383,32 @@ def minres(
 ) -> Float[Array, " n"]:
     """Solve A x = `right` by MINRES from `start`, for a symmetric A that may be indefinite (Paige and Saunders 1975).
 
-    `product` multiplies by A. It ends when the norm of the residual is at most `tolerance`, or after `most` steps, each
-    of which takes one product.
+    `product` multiplies by A, and each step takes one product. The iteration ends when the norm of the residual is at
+    most `tolerance`, or after `most` steps.
     """
     residual = right - product(start)
     residual_norm = jnp.linalg.norm(residual)
-    zeros = jnp.zeros_like(right)
+    zero_vector = jnp.zeros_like(right)
     one = jnp.ones((), right.dtype)
     tiny = jnp.finfo(right.dtype).tiny
 
     def should_continue(state: _MinresState) -> Array:
         return (jnp.abs(state.signed_residual_norm) > tolerance) & (state.steps < most)
 
-    # Each pair holds the previous and the current value: of the Lanczos vectors, of the directions along which x moves,
-    # and of the Givens rotations, which start as the identity.
+    # The Lanczos vectors, search directions and Givens rotations are stored as pairs (previous, current). Both
+    # rotations start as the identity.
     initial = _MinresState(
         x=start,
-        vectors=(zeros, residual / jnp.maximum(residual_norm, tiny)),
+        vectors=(zero_vector, residual / jnp.maximum(residual_norm, tiny)),
         beta=0 * one,
-        directions=(zeros, zeros),
+        directions=(zero_vector, zero_vector),
         cosines=(one, one),
         sines=(0 * one, 0 * one),
         signed_residual_norm=residual_norm,
         steps=jnp.int32(0),
     )
-    return jax.lax.while_loop(should_continue, lambda state: _minres_step(product, state, tiny), initial).x
+    final = jax.lax.while_loop(should_continue, lambda state: _minres_step(product, state, tiny), initial)
+    return final.x
 
 
 def _minres_step(product: _Product, state: _MinresState, tiny: ArrayLike) -> _MinresState:

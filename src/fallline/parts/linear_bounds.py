@@ -50,41 +50,53 @@ def linear_bounds(
 ) -> tuple[Array, Array]:
     """Compute lower and upper bounds on the network's outputs, for all inputs x + w with ‖w‖_p ≤ radius.
 
-    **Arguments:** `network` — affine layers, also convolutions, with ReLUs between them; `x` — one input: `jax.vmap`
-    takes many; `radius` — at least 0, a number or, for p = ∞, one for each entry of x; `p` — 1, 2 or infinity.
+    **Arguments:**
+    - `network`: affine layers, including convolutions, with ReLUs between them.
+    - `x`: one input. Use `jax.vmap` for many inputs.
+    - `radius`: a number of at least 0 or, for p = ∞, such a number for each entry of x.
+    - `p`: 1, 2 or infinity.
 
     **Raises:** `InputError` for other networks.
     """
     is_array = isinstance(radius, np.ndarray | jax.Array)
     check_nonnegative("radius", radius.min() if is_array and radius.ndim > 0 else radius)
 
-    # `cut` separates the network at its activations. `before` holds their inputs, and `result` the network's output.
     forward_pass = cut(network, x)
     other_activations = set(forward_pass.names) - {"relu"}
     if other_activations:
         got = f"a network with {', '.join(sorted(other_activations))}"
         raise InputError("model", got, expected="ReLUs between its layers")
 
-    # Each layer is an affine function of the input and of the ReLUs' outputs. Linearizing it at these zeros gives its
-    # offset and its transpose.
-    zeros = [jnp.zeros_like(array) for array in (x, *forward_pass.before)]
+    # Each layer is an affine function of the network's input and of the ReLUs' outputs, and is linearized at zero.
+    preactivations = forward_pass.before
+    zeros = [jnp.zeros_like(array) for array in (x, *preactivations)]
     layers: list[_AffineLayer] = []
     relaxations: list[_Relaxation] = []
-    lower = upper = forward_pass.result  # only a placeholder: the loop runs at least once
+    lower = upper = forward_pass.result  # The loop always overwrites these placeholders.
 
-    # The bounds of each layer give the relaxation of its ReLUs, which the bounds of later layers need.
+    # The bounds of each layer give the linear relaxation of its ReLUs, which the bounds of later layers need.
     with jax.default_matmul_precision("highest"):
-        for index, values in enumerate((*forward_pass.before, forward_pass.result)):
+        for index, layer_output in enumerate((*preactivations, forward_pass.result)):
             offset, transpose = jax.vjp(functools.partial(_evaluate_layer, network, index), zeros)
-            layers.append(_AffineLayer(offset, transpose))
-
-            # Bound each entry of the layer from below, with unit weights. An upper bound is minus the lower bound of
-            # its negative.
-            bound_below = jax.vmap(functools.partial(_bound_from_below, layers, relaxations, x, radius, p))
-            unit_vectors = jnp.eye(values.size, dtype=values.dtype).reshape(values.size, *values.shape)
-            lower, upper = (sign * bound_below(sign * unit_vectors).reshape(values.shape) for sign in (1, -1))
+            layers.append(_AffineLayer(offset=offset, transpose=transpose))
+            bound_below = functools.partial(_bound_from_below, layers, relaxations, x, radius, p)
+            lower, upper = _bound_each_entry(bound_below, like=layer_output)
             relaxations.append(_relax_relus(lower, upper))
     return lower, upper
+
+
+def _bound_each_entry(bound_below: Callable[[Array], Array], like: Array) -> tuple[Array, Array]:
+    """Bound each entry of an array z from both sides, given a lower bound `bound_below(w)` on ⟨w, z⟩ for any w.
+
+    z has the shape and the dtype of `like`. An upper bound on an entry is minus the lower bound on its negative.
+    """
+    bound_all = jax.vmap(bound_below)
+    unit_vectors = jnp.eye(like.size, dtype=like.dtype).reshape(like.size, *like.shape)
+
+    def bound(sign: int) -> Array:
+        return sign * bound_all(sign * unit_vectors).reshape(like.shape)
+
+    return bound(sign=1), bound(sign=-1)
 
 
 def _evaluate_layer(network: Callable[[Array], Array], index: int, arguments: list[Array]) -> Array:

@@ -88,39 +88,43 @@ def warn_if_unscaled(argument: str, table: ArrayLike, *, origin_matters: bool = 
 
 
 def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ...]:
-    """Describe the columns of a table that vary far less than others, and with `origin_matters` those far from 0.
+    """Return clauses for a warning about the badly scaled columns of a table.
 
-    Return a clause for a warning for each of these two findings that applies. A large table is judged by a random
-    sample of its rows.
+    One clause names the columns that vary far less than the widest column. With `origin_matters`, another clause names
+    the columns whose values are far from 0. A large table is judged by a random sample of its rows.
     """
-    rows = np.asarray(table)
-    rows = rows.reshape(len(rows), -1)
-    sample_length = max(_SAMPLE_ENTRIES // max(rows.shape[1], 1), _MIN_SAMPLE_ROWS)
-    if len(rows) > sample_length:
-        rows = rows[np.sort(np.random.default_rng(0).choice(len(rows), sample_length, replace=False))]
-    rows = np.asarray(rows, np.float64)
-
-    # `scales` has a robust center and standard deviation (`scale`) of each column.
+    rows = _sample_table(table)
     scales = column_scales(rows)
     names = column_names(table, scales.scale.size)
     varies = ~scales.constant
-    causes = []
+    clauses = []
 
-    # Find the columns whose scale is far below the largest one.
     is_small = varies & (_UNEVEN_SCALES * scales.scale < scales.scale.max(initial=0, where=varies))
     if is_small.any():
-        # A sparse column, such as a pixel at the edge, has a small deviation even in the common unit: use its range.
+        # A sparse column has a small standard deviation even in the common unit, so its range must be small too.
         ranges = np.ptp(rows, axis=0)
         is_sparse = np.mean(rows != np.median(rows, axis=0), axis=0) < 0.5
-        is_small &= ~is_sparse | (UNEVEN_RANGES * ranges < ranges.max())
+        has_small_range = UNEVEN_RANGES * ranges < ranges.max()
+        is_small &= ~is_sparse | has_small_range
     if is_small.any():
         widest = names[int(np.argmax(np.where(varies, scales.scale, 0)))]
-        causes.append(f"in these units {widest} varies far more than {_list_names(names, is_small)}")
+        clauses.append(f"in these units {widest} varies far more than {_list_names(names, is_small)}")
 
     is_far_from_origin = varies & (np.abs(scales.center) > _UNEVEN_SCALES * scales.scale)
     if origin_matters and is_far_from_origin.any():
-        causes.append(f"in these units the origin is far from the values of {_list_names(names, is_far_from_origin)}")
-    return tuple(causes)
+        clauses.append(f"in these units the origin is far from the values of {_list_names(names, is_far_from_origin)}")
+    return tuple(clauses)
+
+
+def _sample_table(table: ArrayLike) -> np.ndarray:
+    """Return the rows of a table as a float64 matrix. A large table is reduced to a fixed random sample of its rows."""
+    array = np.asarray(table)
+    rows = array.reshape(len(array), -1)
+    sample_length = max(_SAMPLE_ENTRIES // max(rows.shape[1], 1), _MIN_SAMPLE_ROWS)
+    if len(rows) <= sample_length:
+        return np.asarray(rows, np.float64)
+    indices = np.random.default_rng(0).choice(len(rows), sample_length, replace=False)
+    return np.asarray(rows[np.sort(indices)], np.float64)
 
 
 def _list_names(names: Sequence[str], mask: np.ndarray) -> str:

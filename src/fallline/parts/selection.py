@@ -35,39 +35,43 @@ def threshold_of_largest(a: Array, k: Array | int, axis: int) -> Array:
 
 
 def largest_of_all(arrays: Sequence[Float[Array, ...]], k: Array | int) -> list[Bool[Array, ...]]:
-    """Return a mask for each array, which together mark the k entries of largest magnitude among all arrays.
+    """Mark the k entries of largest magnitude among all arrays, and return a mask for each array.
 
-    The arrays have one dtype. Of equal entries the first ones are taken, so that there are exactly k. `k` may be
+    The arrays have one dtype. Among equal entries the first ones are taken, so that exactly k are marked. `k` may be
     traced, and may be 0. The masks are the only large arrays that are allocated.
 
-    Magnitudes are compared by their bit patterns (`bits`), which as integers have the same order. `_fold_blocks`
-    accumulates a function of these over all entries, block by block.
+    Magnitudes are compared by their bit patterns, which as integers have the same order.
     """
     dtype = arrays[0].dtype
     count_dtype = jnp.int64 if jax.config.read("jax_enable_x64") else jnp.int32
 
     def count_at_least(threshold: Array) -> Array:
-        """Count the entries of all arrays whose bit pattern is at least `threshold`."""
-
-        def add_block(count: Array, bits: Array, _: Array | int) -> Array:
-            # Floats are added twice as fast, and are exact within a block.
-            return count + jnp.sum(bits >= threshold, dtype=jnp.float32).astype(count_dtype)
-
-        return _fold_blocks(add_block, jnp.zeros((), count_dtype), arrays)
+        return _count_patterns_at_least(arrays, threshold, count_dtype)
 
     def update_maximum(maximum: Array, bits: Array, _: Array | int) -> Array:
         return jnp.maximum(maximum, jnp.max(bits))
 
-    # Search for the threshold between 0 and one more than the largest pattern. For k = 0, no entry may reach it.
+    # The threshold lies between 0 and a pattern above all entries. For k = 0, no entry may reach the threshold.
     zero_bits = _magnitude_bits(jnp.zeros((), dtype))
     total_size = jnp.asarray(sum(array.size for array in arrays), count_dtype)
     above_all = _fold_blocks(update_maximum, zero_bits, arrays) + 1
-    threshold = _magnitude_bits(_search_threshold(count_at_least, above_all, total_size, jnp.maximum(k, 1), dtype))
-    threshold = jnp.where(jnp.asarray(k) > 0, threshold, above_all)
+    magnitude = _search_threshold(count_at_least, above_all, total_size, jnp.maximum(k, 1), dtype)
+    found_bits = _magnitude_bits(magnitude)
+    threshold = jnp.where(jnp.asarray(k) > 0, found_bits, above_all)
 
-    # All entries strictly above the threshold are taken. Those equal to it fill up the rest.
+    # All entries strictly above the threshold are taken. Entries equal to the threshold fill the remaining places.
     ties_to_take = k - count_at_least(threshold + 1)
     return _mark_entries(arrays, threshold, ties_to_take, count_dtype)
+
+
+def _count_patterns_at_least(arrays: Sequence[Array], threshold: Array, count_dtype: DTypeLike) -> Array:
+    """Count the entries of all arrays whose magnitude has a bit pattern of at least `threshold`."""
+
+    def add_block(count: Array, bits: Array, _: Array | int) -> Array:
+        # Floats are added twice as fast as integers, and are exact within a block.
+        return count + jnp.sum(bits >= threshold, dtype=jnp.float32).astype(count_dtype)
+
+    return _fold_blocks(add_block, jnp.zeros((), count_dtype), arrays)
 
 
 def _mark_entries(

@@ -47,23 +47,29 @@ def boundary_step(
 ) -> tuple[Float[Array, " n"], Float[Array, ""]]:
     """Minimize the model cᵀs + ½ sᵀΛs over ‖s‖ ≤ `radius`, in the eigenbasis of the Hessian.
 
-    **Arguments:** `eigenvalues` — the diagonal of Λ, in ascending order; `slopes` — the gradient c in that basis;
-    `flat` > 0 — eigenvalues up to this size are rounding errors.
+    **Arguments:**
+    - `eigenvalues`: the diagonal of Λ, in ascending order.
+    - `slopes`: the gradient c in the eigenbasis.
+    - `flat`: a positive threshold. Eigenvalues up to this size count as rounding errors.
 
     **Returns:** the step s = −(Λ + μ)⁻¹ c, and the shift μ, which is 0 where Newton's step fits inside.
     """
     xp, select, _, _ = backend_of(eigenvalues, slopes, radius, flat)
+
+    # The shift must make Λ + μ safely positive.
     min_eigenvalue = eigenvalues[0]
-    min_shift = select(min_eigenvalue > flat, 0, xp.maximum(-min_eigenvalue, 0) + flat)  # makes Λ + μ safely positive
+    min_shift = select(min_eigenvalue > flat, 0, xp.maximum(-min_eigenvalue, 0) + flat)
     shift, fits_inside = _find_shift(eigenvalues, slopes, radius, min_shift)
     step = -slopes / (eigenvalues + shift)
 
     # In the "hard case" the step fits inside although the curvature is negative. The minimum is then on the boundary,
-    # which the step reaches along the first eigenvector.
+    # so the step is extended along the first eigenvector.
     distance_to_boundary = xp.sqrt(xp.maximum(radius**2 - xp.sum(step**2), 0))
     is_hard_case = fits_inside & (min_eigenvalue < -flat)
-    extension = select(is_hard_case, select(step[0] < 0, -distance_to_boundary, distance_to_boundary), 0)
-    return step + extension * xp.eye(1, step.size, dtype=step.dtype)[0], shift  # the first unit vector
+    signed_distance = select(step[0] < 0, -distance_to_boundary, distance_to_boundary)
+    extension = select(is_hard_case, signed_distance, 0)
+    first_eigenvector = xp.eye(1, step.size, dtype=step.dtype)[0]
+    return step + extension * first_eigenvector, shift
 
 
 def _find_shift(eigenvalues: Array, gradient: Array, radius: Array, min_shift: Array) -> tuple[Array, Array]:

@@ -101,8 +101,8 @@ def _find_named_columns(table: Table, ratings_option: str | Sequence[str]) -> tu
 def _guess_columns(table: Table, names: list[str]) -> tuple[str, ...] | None:
     """Guess which of the columns `names` hold users, items and ratings, and return their names in this order.
 
-    Users and items are two columns of repeated ids whose pairs are unique, or nearly so if no number is missing. The
-    ratings are one of the other numeric columns. Return None if no three columns qualify.
+    Users and items are two columns of repeated ids. Their pairs must be unique, or nearly unique if the table has no
+    missing number. The ratings are one of the other numeric columns. Return None if no three columns qualify.
     """
     if len(names) < 3:
         return None
@@ -128,19 +128,25 @@ def _guess_columns(table: Table, names: list[str]) -> tuple[str, ...] | None:
 
         # Encode each pair of ids as one integer, to count the distinct pairs.
         pair_codes = id_codes[first] * line_count + id_codes[second]
-        if len(np.unique(pair_codes)) < min_unique_pairs:
-            continue
-
-        # Prefer a column that is named like a rating, and then one that is not a serial number or a timestamp.
-        rating_column = min(
-            value_columns, key=lambda name: (not _RATING_NAMES.search(name), _is_serial_number_column(table, name))
-        )
-
-        # The users come first, unless the headings say otherwise.
-        if _USER_NAMES.search(second) and not _USER_NAMES.search(first):
-            return second, first, rating_column
-        return first, second, rating_column
+        if len(np.unique(pair_codes)) >= min_unique_pairs:
+            return _assign_column_roles(table, first, second, value_columns)
     return None
+
+
+def _assign_column_roles(table: Table, first: str, second: str, value_columns: list[str]) -> tuple[str, str, str]:
+    """Return the names of the columns of users, items and ratings, given two id columns and the numeric columns."""
+
+    def rank_as_rating(name: str) -> tuple[bool, bool]:
+        """Rank first a column that is named like a rating, and then a column that is no serial number or timestamp."""
+        has_other_name = not _RATING_NAMES.search(name)
+        return has_other_name, _is_serial_number_column(table, name)
+
+    rating_column = min(value_columns, key=rank_as_rating)
+
+    # The users are in the first id column, unless only the second one is named like a column of users.
+    if _USER_NAMES.search(second) and not _USER_NAMES.search(first):
+        return second, first, rating_column
+    return first, second, rating_column
 
 
 def _is_serial_number_column(table: Table, name: str) -> bool:
@@ -182,37 +188,54 @@ def read_ratings(table: Table, names: tuple[str, ...]) -> Ratings:
     `names` are the headings of these three columns. A pair that is rated several times gets its mean rating.
     """
     user_column, item_column, rating_column = names
-    columns, _, reading = table.select([rating_column], texts=[user_column, item_column])
+    columns, _, file_summary = table.select([rating_column], texts=[user_column, item_column])
 
-    # The distinct ids, and for each line the index of its id among them.
+    # `users` has the distinct ids, and `user_codes` has for each line the index of the line's id in `users`.
     users, user_codes = _factorize(columns[user_column])
     items, item_codes = _factorize(columns[item_column])
 
     # A pair is identified by its position in the flattened matrix of users by items.
     flat_positions, pair_of_line = np.unique(user_codes * len(items) + item_codes, return_inverse=True)
-    mean_ratings = np.bincount(pair_of_line, columns[rating_column]) / np.bincount(pair_of_line)
+    mean_ratings = np.bincount(pair_of_line, weights=columns[rating_column]) / np.bincount(pair_of_line)
     entries = KnownEntries(
-        flat_positions // len(items), flat_positions % len(items), mean_ratings, (len(users), len(items))
+        rows=flat_positions // len(items),
+        columns=flat_positions % len(items),
+        values=mean_ratings,
+        shape=(len(users), len(items)),
     )
 
-    # `reading` is the account of the file that is shown to the user.
+    summary = _summarize_ratings(file_summary, entries, names, line_count=len(pair_of_line))
+    has_names = table.header or table.options.columns
+    header = names if has_names else ("user", "item", "rating")
+    return Ratings(entries, summary, header, UserItemIds(users, items), table.layout.delimiter)
+
+
+def _summarize_ratings(
+    file_summary: ReadSummary, entries: KnownEntries, names: tuple[str, ...], line_count: int
+) -> ReadSummary:
+    """Extend the summary of a file by the number of ratings, the columns that were used, and any repeated pairs.
+
+    `entries` has one rating for each distinct (user, item) pair on the file's `line_count` lines. `names` are the
+    headings of the columns of users, items and ratings.
+    """
+    user_column, item_column, rating_column = names
+    user_count, item_count = entries.shape
+    pair_count = len(entries.values)
     content = (
-        f"{format_count(len(mean_ratings), 'rating')} of {format_count(len(items), 'item')} "
-        f"by {format_count(len(users), 'user')}"
+        f"{format_count(pair_count, 'rating')} of {format_count(item_count, 'item')} "
+        f"by {format_count(user_count, 'user')}"
     )
-    reading = dataclasses.replace(reading, content=content).with_notes(
+    summary = dataclasses.replace(file_summary, content=content).with_notes(
         f"the users are in {user_column}, the items in {item_column} and the ratings in {rating_column} "
         "(--option ratings=USER,ITEM,RATING names other columns, and ratings=false reads a matrix)"
     )
-    repeated_line_count = len(pair_of_line) - len(flat_positions)
-    if repeated_line_count:
-        reading = reading.with_notes(
-            f"{format_count(repeated_line_count, 'line')} with an earlier pair: such a pair has its mean rating"
-        )
 
-    has_names = table.header or table.options.columns
-    header = names if has_names else ("user", "item", "rating")
-    return Ratings(entries, reading, header, UserItemIds(users, items), table.layout.delimiter)
+    repeated_line_count = line_count - pair_count
+    if not repeated_line_count:
+        return summary
+    return summary.with_notes(
+        f"{format_count(repeated_line_count, 'line')} with an earlier pair: such a pair has its mean rating"
+    )
 
 
 def read_pairs(

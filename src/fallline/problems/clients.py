@@ -57,90 +57,58 @@ def clients(
     **Raises:** `InputError` for a file that cannot be used, an unknown column, or a single class.
     """
     if data is None:
-        inputs, row_classes, row_clients = watches()
+        table, row_classes, row_clients = watches()
         lines = np.arange(1, len(row_classes) + 1)
         readings = ()
     else:
-        inputs, row_classes, row_clients, lines, reading = _read_examples(data, str(client), str(label), features, read)
+        table, row_classes, row_clients, lines, reading = _read_examples(data, str(client), str(label), features, read)
         readings = (reading,)
 
-    # From here on, `labels` and `owners` hold each row's index into `classes` and `client_names`.
-    classes, labels = np.unique(row_classes, return_inverse=True)
-    client_names, owners = np.unique(row_clients, return_inverse=True)
-    if not 1 < len(classes) <= len(labels) / 2:
-        raise InputError(
-            "label", got=f"{label}, with {len(classes)} classes", expected="two or more, with several rows each"
-        )
+    class_names, class_ids = np.unique(row_classes, return_inverse=True)
+    client_names, client_ids = np.unique(row_clients, return_inverse=True)
+    if not 1 < len(class_names) <= len(class_ids) / 2:
+        got = f"{label}, with {len(class_names)} classes"
+        raise InputError("label", got=got, expected="two or more, with several rows each")
 
-    splits = [
-        split_held_out_rows(np.flatnonzero(owners == owner), _TEST_FRACTION, owner)
-        for owner in range(len(client_names))
-    ]
-    train_rows = np.concatenate([rows for rows, _ in splits])
-    test_rows = np.concatenate([rows for _, rows in splits])
+    train_rows_by_client, test_rows = _split_rows_by_client(client_ids, len(client_names))
     if not len(test_rows):
-        raise InputError(
-            "client", got=f"{client}, which differs in every row", expected="a column with several rows of each client"
-        )
+        got = f"{client}, which differs in every row"
+        raise InputError("client", got=got, expected="a column with several rows of each client")
 
-    inputs = as_default_float(inputs)
-    center = inputs[train_rows].mean(axis=0)
-    is_varying = np.ptp(inputs[train_rows], axis=0) > 0
-    scale = np.where(is_varying, inputs[train_rows].std(axis=0), 1)
-
-    def start(key: Array) -> PyTree:
-        """Draw the first layer by He's rule. The output layer starts at zero."""
-        return {
-            "center": center,
-            "scale": scale,
-            "in": jax.random.normal(key, (len(center), _HIDDEN_UNITS)) * (2 / len(center)) ** 0.5,
-            "in_bias": jnp.zeros(_HIDDEN_UNITS),
-            "out": jnp.zeros((_HIDDEN_UNITS, len(classes))),
-            "out_bias": jnp.zeros(len(classes)),
-        }
+    inputs = as_default_float(table)
+    center, scale = _measure_standardization(inputs[np.concatenate(train_rows_by_client)])
 
     def check_predictions(x: PyTree) -> np.ndarray:
         """Return for each test row whether the network `x` predicts its class."""
         scores = np.asarray(_compute_scores(x, inputs[test_rows]))
-        return np.argmax(scores, axis=1) == labels[test_rows]
-
-    def measure(x: PyTree) -> dict[str, float]:
-        """Return the test accuracy over all clients, and that of the worst client."""
-        is_right = check_predictions(x)
-        test_owners = owners[test_rows]
-        accuracies = [(is_right[test_owners == owner].mean(), client_names[owner]) for owner in np.unique(test_owners)]
-        worst_accuracy, worst_client = min(accuracies)
-        return {
-            f"share right of {len(test_rows)} held-out rows": is_right.mean(),
-            f"that of the worst client, {worst_client}": worst_accuracy,
-        }
-
-    def judge(solution: Solution) -> Solution:
-        """Call a converged run a poor fit unless it beats the most frequent class by two standard errors."""
-        accuracy = check_predictions(solution.x).mean()
-        baseline = np.bincount(labels).max() / len(labels)
-        standard_error = np.sqrt(baseline * (1 - baseline) / len(test_rows))
-        if not solution.status.converged or accuracy > baseline + 2 * standard_error:
-            return solution
-        cause = f"{accuracy:.0%} of the held-out rows are right, and {baseline:.0%} by one class for all"
-        return override_termination(solution, Ending.POOR_FIT, cause)
+        return np.argmax(scores, axis=1) == class_ids[test_rows]
 
     def outputs(x: PyTree) -> dict[str, OutputFile]:
         """Tabulate the predicted class of each row with its probability."""
         probabilities = np.asarray(jax.nn.softmax(_compute_scores(x, inputs)))
-        predicted = classes[probabilities.argmax(axis=1)]
-        is_held_out = np.isin(np.arange(len(labels)), test_rows)
+        predicted = class_names[probabilities.argmax(axis=1)]
+        confidence = probabilities.max(axis=1)
+        is_held_out = np.isin(np.arange(len(class_ids)), test_rows)
         header = ["line", str(client), str(label), "predicted", "probability", "held out"]
-        columns = [lines, client_names[owners], classes[labels], predicted, probabilities.max(axis=1), is_held_out]
+        columns = [lines, client_names[client_ids], class_names[class_ids], predicted, confidence, is_held_out]
         return {"predictions.csv": OutputFile("the predicted class of each row", OutputTable(header, columns))}
 
+    def start(key: Array) -> PyTree:
+        return _draw_network(key, center, scale, class_count=len(class_names))
+
+    def measure(x: PyTree) -> dict[str, float]:
+        return _measure_accuracy(check_predictions(x), client_ids[test_rows], client_names)
+
+    def judge(solution: Solution) -> Solution:
+        return _judge_against_majority_class(solution, check_predictions(solution.x), class_ids)
+
     source = "ten people's watches" if data is None else Path(data).name
-    sizes = f"{len(client_names)} clients, {len(labels)} rows, {len(center)} features"
+    sizes = f"{len(client_names)} clients, {len(class_ids)} rows, {len(center)} features"
     return Instance(
-        problem=Clients(_losses, [(inputs[rows], labels[rows]) for rows, _ in splits], _BATCH_SIZE),
+        problem=Clients(_losses, [(inputs[rows], class_ids[rows]) for rows in train_rows_by_client], _BATCH_SIZE),
         start=start,
         description=f"A classifier for {source}: {sizes}.",
-        answer=f"a network with a score for each class: {', '.join(map(str, classes))}",
+        answer=f"a network with a score for each class: {', '.join(map(str, class_names))}",
         measure=measure,
         solver=fed_speed(),
         stop=decrease(1e-3, 10),
@@ -148,6 +116,75 @@ def clients(
         readings=readings,
         outputs=outputs,
     )
+
+
+def _split_rows_by_client(client_ids: np.ndarray, client_count: int) -> tuple[list[np.ndarray], np.ndarray]:
+    """Hold out a fixed random fraction of each client's rows for testing.
+
+    `client_ids` has the number of each row's client. Return the indices of each client's training rows, and the indices
+    of all test rows together.
+    """
+    train_rows_by_client = []
+    test_rows_by_client = []
+    for client_id in range(client_count):
+        client_rows = np.flatnonzero(client_ids == client_id)
+        train_rows, test_rows = split_held_out_rows(client_rows, _TEST_FRACTION, client_id)
+        train_rows_by_client.append(train_rows)
+        test_rows_by_client.append(test_rows)
+    return train_rows_by_client, np.concatenate(test_rows_by_client)
+
+
+def _measure_standardization(inputs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the mean and the standard deviation of each column. A constant column gets the deviation 1."""
+    center = inputs.mean(axis=0)
+    is_varying = np.ptp(inputs, axis=0) > 0
+    return center, np.where(is_varying, inputs.std(axis=0), 1)
+
+
+def _draw_network(key: Array, center: np.ndarray, scale: np.ndarray, class_count: int) -> PyTree:
+    """Initialize a network with one hidden layer, which standardizes its inputs by `center` and `scale`.
+
+    The first layer is drawn by He's rule. The output layer starts at zero.
+    """
+    feature_count = len(center)
+    return {
+        "center": center,
+        "scale": scale,
+        "in": jax.random.normal(key, (feature_count, _HIDDEN_UNITS)) * (2 / feature_count) ** 0.5,
+        "in_bias": jnp.zeros(_HIDDEN_UNITS),
+        "out": jnp.zeros((_HIDDEN_UNITS, class_count)),
+        "out_bias": jnp.zeros(class_count),
+    }
+
+
+def _measure_accuracy(is_right: np.ndarray, client_ids: np.ndarray, client_names: np.ndarray) -> dict[str, float]:
+    """Return the test accuracy over all clients, and the test accuracy of the worst client.
+
+    For each test row, `is_right` says whether the prediction is correct, and `client_ids` has the index of the row's
+    client in `client_names`.
+    """
+    accuracies = []
+    for client_id in np.unique(client_ids):
+        accuracies.append((is_right[client_ids == client_id].mean(), client_names[client_id]))
+    worst_accuracy, worst_client = min(accuracies)
+    return {
+        f"share right of {len(is_right)} held-out rows": is_right.mean(),
+        f"that of the worst client, {worst_client}": worst_accuracy,
+    }
+
+
+def _judge_against_majority_class(solution: Solution, is_right: np.ndarray, class_ids: np.ndarray) -> Solution:
+    """Call a converged run a poor fit unless it beats the most frequent class by two standard errors.
+
+    `is_right` says for each test row whether the prediction is correct. `class_ids` has the classes of all rows.
+    """
+    accuracy = is_right.mean()
+    baseline = np.bincount(class_ids).max() / len(class_ids)
+    standard_error = np.sqrt(baseline * (1 - baseline) / len(is_right))
+    if not solution.status.converged or accuracy > baseline + 2 * standard_error:
+        return solution
+    cause = f"{accuracy:.0%} of the held-out rows are right, and {baseline:.0%} by one class for all"
+    return override_termination(solution, Ending.POOR_FIT, cause)
 
 
 def _compute_scores(x: PyTree, rows: Float[Array | np.ndarray, "rows features"]) -> Float[Array, "rows classes"]:

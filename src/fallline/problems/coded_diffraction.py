@@ -75,23 +75,9 @@ def coded_diffraction(
         check_positive("megapixels", megapixels)
 
     # The true image is known only if the patterns are simulated.
-    image: Float[np.ndarray, "height width"] | None = None
-    readings: list[ReadSummary] = []
     source = "china" if data is None else str(data)
-    suffix = Path(source).suffix.lower()
-    if source in PHOTOGRAPH_NAMES:
-        image = load_photograph(source)
-    elif suffix in IMAGE_SUFFIXES:
-        max_pixels = _MAX_MEASUREMENTS / patterns if megapixels is None else 1e6 * megapixels
-        image, reading = load_image(source, is_color=False, max_pixels=max_pixels)
-        readings.append(reading)
-    elif suffix != ".npz":
-        kinds = (
-            f"an image ({', '.join(IMAGE_SUFFIXES)}), a .npz file with masks and magnitudes, "
-            f"or {', '.join(PHOTOGRAPH_NAMES)}"
-        )
-        raise InputError("--data", got=source, expected=kinds)
-
+    max_pixels = _MAX_MEASUREMENTS / patterns if megapixels is None else 1e6 * megapixels
+    image, readings = _load_true_image(source, max_pixels)
     if image is None:
         masks, intensities = read_diffraction_patterns(source)
         readings.append(ReadSummary(Path(source).name, "NumPy", f"masks and patterns of shape {masks.shape}"))
@@ -147,6 +133,27 @@ def coded_diffraction(
         readings=readings,
         outputs=outputs,
     )
+
+
+def _load_true_image(source: str, max_pixels: float) -> tuple[np.ndarray | None, list[ReadSummary]]:
+    """Load a packaged photograph or an image file in gray, and return it with a summary of any file that was read.
+
+    An image file is reduced to `max_pixels`. For a `.npz` file, which holds measured patterns, the image is None.
+    """
+    suffix = Path(source).suffix.lower()
+    if source in PHOTOGRAPH_NAMES:
+        return load_photograph(source), []
+    if suffix in IMAGE_SUFFIXES:
+        image, reading = load_image(source, is_color=False, max_pixels=max_pixels)
+        return image, [reading]
+    if suffix == ".npz":
+        return None, []
+
+    kinds = (
+        f"an image ({', '.join(IMAGE_SUFFIXES)}), a .npz file with masks and magnitudes, "
+        f"or {', '.join(PHOTOGRAPH_NAMES)}"
+    )
+    raise InputError("--data", got=source, expected=kinds)
 
 
 def _resolve_sign(x: Array, true_image: np.ndarray | None) -> Float[np.ndarray, "height width"]:

@@ -112,17 +112,7 @@ def forecast(
         return {"forecast.csv": OutputFile("the forecast of each step with its interval", sheet)}
 
     def judge(solution: Solution) -> Solution:
-        """Call the fit poor if the intervals of some step covered significantly too few values in the backtest."""
-        if backtest is None:
-            return solution
-        # The last coverage is that of the total, not of a step.
-        for step, coverage in enumerate(backtest.held[:-1], 1):
-            trials = backtest.forecasts // step  # Only forecasts that do not overlap are independent.
-            p_value = scipy.stats.binom.cdf(round(coverage * trials), trials, level)
-            if p_value <= _COVERAGE_SIGNIFICANCE:
-                reason = f"{percent} intervals for step {step} covered {coverage:.0%} in the backtest"
-                return override_termination(solution, Ending.POOR_FIT, reason)
-        return solution
+        return solution if backtest is None else _judge_coverage(solution, backtest, level)
 
     return Instance(
         # This sigma turns half the sum of the squared residuals into their mean.
@@ -139,6 +129,21 @@ def forecast(
         readings=readings,
         outputs=outputs,
     )
+
+
+def _judge_coverage(solution: Solution, backtest: forecasting.Backtest, level: float) -> Solution:
+    """Call a fit poor if the intervals of some forecast step covered significantly too few values in the backtest.
+
+    The coverage of each step is compared with the nominal probability `level` by a one-sided binomial test.
+    """
+    step_coverages = backtest.held[:-1]  # The last entry is the coverage of the total over all steps.
+    for step, coverage in enumerate(step_coverages, start=1):
+        trials = backtest.forecasts // step  # Only forecasts that do not overlap are independent.
+        p_value = scipy.stats.binom.cdf(round(coverage * trials), trials, level)
+        if p_value <= _COVERAGE_SIGNIFICANCE:
+            reason = f"{100 * level:g}% intervals for step {step} covered {coverage:.0%} in the backtest"
+            return override_termination(solution, Ending.POOR_FIT, reason)
+    return solution
 
 
 def _predict(x: Array, design: Array) -> Array:

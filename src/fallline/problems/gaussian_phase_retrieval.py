@@ -39,8 +39,7 @@ def gaussian_phase_retrieval(measurements: int = 500, dimension: int = 50, seed:
     check_count("dimension", dimension, 1)
     check_count("seed", seed, 0)
 
-    # Draw the unit signal s and the measurement vectors aᵢ (`rows`). `as_default_float` casts to JAX's default float
-    # type.
+    # Draw the unit signal s and the measurement vectors aᵢ (`rows`).
     generator = np.random.default_rng(seed)
     signal = generator.standard_normal(dimension)
     signal = as_default_float(signal / np.linalg.norm(signal))

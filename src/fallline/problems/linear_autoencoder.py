@@ -90,8 +90,6 @@ def linear_autoencoder(rank: int = 10, scale: float = 0.1) -> Instance:
     def start(key: Array) -> Weights:
         """Draw Gaussian weights with the standard deviation `scale`."""
         encoder_key, decoder_key = jax.random.split(key)
-
-        # JAX's default float type.
         dtype = as_default_float(0).dtype
         return {
             "encode": scale * jax.random.normal(encoder_key, (IMAGE_SIDE**2, rank), dtype),

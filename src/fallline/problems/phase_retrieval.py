@@ -97,6 +97,7 @@ def phase_retrieval(
         driver = functools.partial(retrieve, rows, problem.y, method, noise=noise)
 
     source = "a digit" if data is None else Path(data).name
+    content = f"A of shape {matrix.shape} and its measurements"
     return Instance(
         problem=problem,
         start=lambda key: initialize(problem, key),
@@ -106,9 +107,7 @@ def phase_retrieval(
         solver=recipe.solver(recipe.own_step(is_real)),
         stop=default_stop(problem),
         judge=judge,
-        readings=()
-        if data is None
-        else (ReadSummary(source, "NumPy", f"A of shape {matrix.shape} and its measurements"),),
+        readings=() if data is None else (ReadSummary(source, "NumPy", content),),
         outputs=lambda x: {"signal.csv": tabulate_signal(x)},
         driver=driver,
     )

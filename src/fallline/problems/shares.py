@@ -224,7 +224,9 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
 def _build_unmixing_problem(signals: Float[np.ndarray, "signals n"], parts: Float[np.ndarray, "parts n"]) -> Unmixing:
     """Pose the problem in the span of the parts, since only distances within it depend on the abundances.
 
-    Signals and parts are scaled so that the longest part has norm 1.
+    With the QR factorization of the transposed `parts`, each signal is replaced by its coordinates in the basis Q, and
+    the parts by the columns of R. Both are scaled so that the longest part has norm 1. The "energy" of the signals is
+    their sum of squares.
     """
     basis, triangle = np.linalg.qr(parts.T)
     unit = float(np.max(np.linalg.norm(parts, axis=1))) or 1.0

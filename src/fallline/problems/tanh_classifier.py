@@ -100,7 +100,7 @@ def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
         """Show the pattern of pixels to which a direction's incoming weights respond most."""
         return {"direction, incoming weights": as_image(leading_pattern(np.asarray(direction["hidden"])))}
 
-    # The first TRAIN digits are the training set, and the rest the test set.
+    # The first digits are the training set, and the remaining digits are the test set.
     data = (pixels[:NUM_TRAINING_ROWS], labels[:NUM_TRAINING_ROWS].astype(np.int32))
     return Instance(
         problem=Objective(loss, data),

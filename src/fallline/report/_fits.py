@@ -48,10 +48,13 @@ def write_fits(
 ) -> None:
     """Write the report on fits of one formula to several data sets into an empty folder.
 
-    `record` is the JSON record for `fit.json`, and `summary` the page's first sentence. `parameter_table` is the table
-    of
-    parameters, as rows of text. `panels` has the plot of each data set, and `axis_labels` the labels of the x and y
-    axes. `outputs` are further files to write, by name.
+    **Arguments:**
+    - `record`: the JSON record for `fit.json`.
+    - `summary`: the first sentence of the page.
+    - `parameter_table`: the fitted parameters, as rows of text.
+    - `panels`: the plot of each data set.
+    - `axis_labels`: the labels of the x and y axes.
+    - `outputs`: further files to write, by name.
     """
     write_json(folder / "fit.json", record)
     write_outputs(folder, outputs)
@@ -83,8 +86,7 @@ def _draw_panels(panels: Sequence[FitPanel], axis_labels: tuple[str, str]) -> st
     for number, panel in enumerate(panels, start=1):
         axes = figure.add_subplot(rows, columns, number)
 
-        # Many dots are embedded as a bitmap, to keep the SVG small. Without error bars, four times the usual number
-        # fit.
+        # Many dots are embedded as a bitmap, to keep the SVG small. The limit is higher for dots without error bars.
         has_many_points = len(panel.x) * len(panels) > 4 * MAX_DRAWN_POINTS
         axes.plot(panel.x, panel.targets, "o", color=LINE_COLORS[0], markersize=2, rasterized=has_many_points)
         axes.plot(panel.curve_x, panel.curve_y, color=LINE_COLORS[1], linewidth=1.2)

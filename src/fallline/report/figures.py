@@ -274,50 +274,47 @@ def draw_views(pictures: Mapping[str, FanChart | ClassMap | ArrayLike]) -> str:
 
 
 def _draw_fan_chart(axes: Axes, title: str, fan: FanChart) -> None:
-    """Draw a fan chart: the end of an observed time series, followed by the median and the intervals of its forecast.
+    """Draw a fan chart: the end of an observed time series, followed by its forecast.
 
-    `fan.record` is the observed series, `fan.medians` the forecast, and `fan.intervals` maps a label to the lower and
-    upper limits of an interval. `fan.times` covers both past and future, and `fan.time` labels that axis.
+    `fan.record` is the observed series, and `fan.medians` is the forecast. `fan.times` covers both past and future.
     """
     from matplotlib.dates import ConciseDateFormatter
 
-    record_length = len(fan.record)
+    observed_count = len(fan.record)
     horizon = len(fan.medians)
-    times = np.arange(1, record_length + horizon + 1) if fan.times is None else fan.times
+    times = np.arange(1, observed_count + horizon + 1) if fan.times is None else fan.times
 
-    # Show five horizons of the record, and at least 40 values.
-    shown_past = slice(max(record_length - max(40, 5 * horizon), 0), record_length)
+    # The past that is shown is five times as long as the forecast, and has at least 40 values.
+    shown_count = max(40, 5 * horizon)
+    past = slice(max(observed_count - shown_count, 0), observed_count)
     has_many_points = 5 * horizon > MAX_DRAWN_POINTS
     axes.plot(
-        times[shown_past],
-        fan.record[shown_past],
-        ".-",
-        color="#444",
-        linewidth=1,
-        label="record",
-        rasterized=has_many_points,
+        times[past], fan.record[past], ".-", color="#444", linewidth=1, label="record", rasterized=has_many_points
     )
-
-    # The forecast starts from the last recorded value. Its first interval is filled, and the others are outlined.
-    future_times = times[record_length - 1 :]
-    last_value = fan.record[-1]
-    axes.plot(future_times, [last_value, *fan.medians], color=LINE_COLORS[0], label="median")
-    for index, (name, (low, high)) in enumerate(fan.intervals.items()):
-        band = axes.fill_between(
-            future_times,
-            [last_value, *low],
-            [last_value, *high],
-            edgecolor=LINE_COLORS[index],
-            facecolor="none",
-            label=name,
-        )
-        style = {"facecolor": LINE_COLORS[0], "alpha": 0.2} if index == 0 else {"linestyle": "--"}
-        band.update({"rasterized": has_many_points, **style})
+    _draw_forecast(axes, fan, times[observed_count - 1 :], rasterized=has_many_points)
 
     axes.set(title=escape_math_text(title), xlabel=escape_math_text(fan.time))
-    if times.dtype.kind == "M":  # dates
+    has_dates = times.dtype.kind == "M"
+    if has_dates:
         axes.xaxis.set_major_formatter(ConciseDateFormatter(axes.xaxis.get_major_locator()))
     axes.legend(frameon=False, fontsize="small", loc="center left", bbox_to_anchor=(1, 0.5))
+
+
+def _draw_forecast(axes: Axes, fan: FanChart, times: np.ndarray, *, rasterized: bool) -> None:
+    """Draw the median and the intervals of a forecast, starting from the last observed value.
+
+    `times` has the time of that value and the forecast times. The first interval is filled, and the others are dashed.
+    """
+    last_value = fan.record[-1]
+    axes.plot(times, [last_value, *fan.medians], color=LINE_COLORS[0], label="median")
+    for index, (name, (low, high)) in enumerate(fan.intervals.items()):
+        lower_edge = [last_value, *low]
+        upper_edge = [last_value, *high]
+        band = axes.fill_between(
+            times, lower_edge, upper_edge, edgecolor=LINE_COLORS[index], facecolor="none", label=name
+        )
+        style = {"facecolor": LINE_COLORS[0], "alpha": 0.2} if index == 0 else {"linestyle": "--"}
+        band.update({"rasterized": rasterized, **style})
 
 
 def draw_photographs(pictures: Mapping[str, ClassMap | ArrayLike]) -> str:

@@ -58,16 +58,20 @@ _RUN_FIELD_TYPES = {
 
 
 def check_report_folder(folder: Path, argument: str = "--out", *, checkpoint: Path | None = None) -> None:
-    """Refuse a folder that is not empty or cannot be created, so that no run is overwritten.
+    """Make sure that a report can be written to `folder` without overwriting another run. Create a missing folder.
 
-    An exception is the report of the same run before it was resumed from `checkpoint`.
+    The folder must be new or empty. If a run is resumed from `checkpoint`, the folder may also hold the earlier report
+    of that run.
 
-    **Raises:** `InputError`.
+    **Raises:** `InputError`, which names `argument`, for any other folder, and for a folder that cannot be created.
     """
-    if folder.is_dir() and not any(folder.iterdir()):
+    is_empty = folder.is_dir() and not any(folder.iterdir())
+    if is_empty:
         return
-    if checkpoint is not None and (_checkpoint_of_report(folder) == str(checkpoint) or _is_unfinished_run(folder)):
-        return
+    if checkpoint is not None:
+        holds_resumed_run = _checkpoint_of_report(folder) == str(checkpoint) or _is_unfinished_run(folder)
+        if holds_resumed_run:
+            return
     if folder.exists():
         raise InputError(argument, got=folder, expected="a new or an empty folder")
     try:
@@ -158,20 +162,21 @@ def write_certificate(folder: Path, certificate: Certificate, record: Mapping[st
 
 
 def read_run(folder: Path) -> dict[str, Any]:
-    """The `run.json` of a folder.
+    """Read the record `run.json` from a report folder.
 
-    **Raises:** `InputError` where there is none that can be read.
+    **Raises:** `InputError` where the file is missing, cannot be read, or is not the record of a run.
     """
     try:
         run = json.loads((folder / "run.json").read_text(encoding="utf-8"))
         if matches_schema(run, _RUN_FIELD_TYPES):
             return run
         reason = "its run.json is no run's"
-    except (OSError, ValueError, RecursionError) as error:
-        reason = error.strerror if isinstance(error, OSError) else error
-    raise InputError(
-        "PROBLEM", got=folder, expected=f"a folder with the run.json that `fallline solve --out` wrote ({reason})"
-    )
+    except OSError as error:
+        reason = error.strerror
+    except (ValueError, RecursionError) as error:
+        reason = error
+    expected = f"a folder with the run.json that `fallline solve --out` wrote ({reason})"
+    raise InputError("PROBLEM", got=folder, expected=expected)
 
 
 def _write_folder_page(folder: Path) -> None:
@@ -228,9 +233,9 @@ def _result_sections(folder: Path, run: Mapping[str, Any], certificate: Mapping[
         caption = "The direction along which the value falls."
         sections += _figure_sections(folder, "Descent direction", "direction.svg", caption)
 
-        # Otherwise the section on the run already has the problem's metrics.
-        if not run:
-            sections.append(Section("Measured at this point", table=_metric_rows(certificate)))
+    # A run's section already shows the problem's metrics, so they need their own section only without a run.
+    if certificate and not run:
+        sections.append(Section("Measured at this point", table=_metric_rows(certificate)))
     return sections
 
 

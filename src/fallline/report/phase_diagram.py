@@ -21,8 +21,9 @@ __all__ = ["draw_phase_diagram", "save_phase_diagram"]
 def draw_phase_diagram(diagram: PhaseDiagram, axes: Axes, *, rate: float | None = 0.5) -> None:
     """Draw a phase diagram on Matplotlib axes: `first` on the horizontal axis, `second` on the vertical one.
 
-    **Arguments:** `axes` — Matplotlib axes; a color bar is added. `rate` — draw a line at `PhaseDiagram.threshold`,
-    where this rate is reached; None draws no line.
+    **Arguments:**
+    - `axes`: Matplotlib axes. A color bar is added.
+    - `rate`: a line is drawn at `PhaseDiagram.threshold`, where this success rate is reached. None draws no line.
     """
     from matplotlib.colors import LinearSegmentedColormap
 

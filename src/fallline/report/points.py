@@ -59,39 +59,43 @@ def load_point(path: Path, like: PyTree | None = None, *, argument_name: str = "
 
     **Raises:** `InputError` where the file cannot be read, or does not fit `like`.
     """
-    # The single array of a `.npy` file is named "x". All must be float, complex, integer or unsigned ("fciu").
+    # The single array of a `.npy` file gets the name "x".
     arrays = read_arrays(path, argument_name, "a .npz or .npy file of arrays", "x")
     for name, array in arrays.items():
-        if array.dtype.kind not in "fciu":
-            raise InputError(
-                argument_name, got=f"{path} with {name} of {trees.describe_array(array)}", expected="arrays of numbers"
-            )
+        is_numeric = array.dtype.kind in "fciu"
+        if not is_numeric:
+            got = f"{path} with {name} of {trees.describe_array(array)}"
+            raise InputError(argument_name, got=got, expected="arrays of numbers")
     if like is None:
         return _nest_by_name(arrays)
 
     # `template` has the floating-point leaves of `like`, and `rebuild` puts such leaves back into the full model.
     template, rebuild = inputs.split_parameters(like)
+    return rebuild(_arrange_like(template, arrays, path, argument_name))
+
+
+def _arrange_like(template: PyTree, arrays: dict[str, np.ndarray], path: Path, argument_name: str) -> PyTree:
+    """Arrange a file's named arrays in a pytree with the structure and the dtypes of `template`.
+
+    Raise `InputError` if the names or shapes differ, or if a complex array would become real. `path` and
+    `argument_name` only appear in the message.
+    """
     leaf_names = name_leaves(template)
     if set(arrays) != set(leaf_names):
-        raise InputError(
-            argument_name, got=f"{path} with {_join_names(arrays)}", expected=f"the arrays {_join_names(leaf_names)}"
-        )
+        got = f"{path} with {_join_names(arrays)}"
+        raise InputError(argument_name, got=got, expected=f"the arrays {_join_names(leaf_names)}")
 
     leaves = []
     for name, template_leaf in zip(leaf_names, jax.tree.leaves(template), strict=True):
         array = arrays[name]
         if array.shape != template_leaf.shape:
-            raise InputError(
-                argument_name, got=f"{path} with {name} of shape {array.shape}", expected=f"shape {template_leaf.shape}"
-            )
+            got = f"{path} with {name} of shape {array.shape}"
+            raise InputError(argument_name, got=got, expected=f"shape {template_leaf.shape}")
         if array.dtype.kind == "c" and template_leaf.dtype.kind != "c":
-            raise InputError(
-                argument_name,
-                got=f"{path} with {name} of {array.dtype}",
-                expected=f"real numbers, {template_leaf.dtype}",
-            )
+            got = f"{path} with {name} of {array.dtype}"
+            raise InputError(argument_name, got=got, expected=f"real numbers, {template_leaf.dtype}")
         leaves.append(array.astype(template_leaf.dtype))
-    return rebuild(jax.tree.unflatten(jax.tree.structure(template), leaves))
+    return jax.tree.unflatten(jax.tree.structure(template), leaves)
 
 
 def _join_names(leaf_names: Iterable[str]) -> str:

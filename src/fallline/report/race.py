@@ -71,14 +71,14 @@ def _write_curves(path: Path, result: Race) -> None:
 
 
 def _describe_winners(result: Race, seeds: int) -> str:
-    """Say in one sentence which solvers have reached the lowest value."""
-    rows = result.table()
+    """Say in one sentence which solvers of a race have reached the lowest value."""
+    rows = result.table()  # The best solver comes first.
     lowest = rows[0].value
     if np.isnan(lowest):
         return f"No solver reached a value within the cost {result.cost:g}."
 
-    *others, last = [row.name for row in rows if row.value == lowest]
-    subject = f"{', '.join(others)} and {last} are" if others else f"{last} is"
+    *other_winners, last_winner = [row.name for row in rows if row.value == lowest]
+    subject = f"{', '.join(other_winners)} and {last_winner} are" if other_winners else f"{last_winner} is"
     sentence = f"{subject} lowest at the cost {result.cost:g}: {lowest:.6g}"
     if seeds > 1:
         sentence += f" in the median of {seeds} seeds"

@@ -67,20 +67,20 @@ def _check_like_gradient(name: str, value: PyTree, gradient: PyTree, *, has_exam
         expected = f"{expected} (under optax.masked and multi_transform: mask_compatible_extra_args=True)"
         raise InputError(name, got=f"a pytree of another structure, {jax.tree.structure(value)}", expected=expected)
 
-    batch_sizes: set[int] = set()
-    for leaf, gradient_leaf in zip(jax.tree.leaves(value), jax.tree.leaves(gradient), strict=True):
+    leaves = jax.tree.leaves(value)
+    for leaf, gradient_leaf in zip(leaves, jax.tree.leaves(gradient), strict=True):
         shape = jnp.shape(leaf)
         lacks_example_axis = has_example_axis and shape == ()
-        if has_example_axis and not lacks_example_axis:
-            batch_sizes.add(shape[0])
-            shape = shape[1:]
-        if lacks_example_axis or shape != jnp.shape(gradient_leaf):
+        shape_per_example = shape[1:] if has_example_axis else shape
+        if lacks_example_axis or shape_per_example != jnp.shape(gradient_leaf):
             got = f"{trees.describe_array(leaf)} where the gradient is {trees.describe_array(gradient_leaf)}"
             raise InputError(name, got, expected)
 
-    if len(batch_sizes) > 1 or 0 in batch_sizes:
-        expected = f"{expected}, the same number of at least 1 for all leaves"
-        raise InputError(name, got=f"{sorted(batch_sizes)} examples", expected=expected)
+    if has_example_axis:
+        batch_sizes = {jnp.shape(leaf)[0] for leaf in leaves}
+        if len(batch_sizes) > 1 or 0 in batch_sizes:
+            expected = f"{expected}, the same number of at least 1 for all leaves"
+            raise InputError(name, got=f"{sorted(batch_sizes)} examples", expected=expected)
 
 
 def find_extra_arguments(transformation: object) -> frozenset[str]:

@@ -146,10 +146,9 @@ class Optimizer(Solver):
     def _evaluate_minibatch(
         self, problem: Problem, x: PyTree, key: Array
     ) -> tuple[Array, PyTree, dict[str, PyTree], Calls]:
-        """Evaluate the minibatch that `key` selects, and return (value, gradient, extra arguments, oracle calls).
+        """Evaluate the loss and its derivatives at `x` on the minibatch that `key` selects.
 
-        The extra arguments are the keywords that the Optax update has declared in `extra_arguments`: a random "vector"
-        or "key", the Hessian's product "hvp" with that vector, or "per_example_gradients".
+        Return the value, the gradient, the extra keyword arguments that the Optax update needs, and the oracle calls.
         """
 
         def gradient_and_value(x: PyTree) -> tuple[PyTree, Array]:
@@ -159,9 +158,10 @@ class Optimizer(Solver):
         extra = self._draw_extra_arguments(x, key)
         calls = ONE_MINIBATCH_CALL
         if "hvp" in self.extra_arguments:
-            # Differentiating the gradient along the vector gives all three in one pass. Its extra cost is counted in
-            # minibatch gradients.
-            gradient, extra["hvp"], value = jax.jvp(gradient_and_value, (x,), (extra["vector"],), has_aux=True)
+            # The derivative of the gradient along the random vector is the Hessian–vector product. The same pass also
+            # gives the gradient and the value.
+            gradient, hvp, value = jax.jvp(gradient_and_value, (x,), (extra["vector"],), has_aux=True)
+            extra["hvp"] = hvp
             calls += Calls(minibatch=_HVP_COST)
         else:
             value, gradient = problem.minibatch(x, key)
@@ -200,17 +200,17 @@ class Optimizer(Solver):
         return has_counter and not _line_search_states(state.inner)
 
     def is_paused(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> Array:
-        """Tell whether the optimizer only pauses, as in a burn-in: its next update is 0 although the gradient is not.
+        """Tell whether the optimizer rests only temporarily, as during a burn-in.
 
-        `state.inner` is Optax's state. `state.iterate` is None except for `optax.lookahead`, where it has the fast and
-        the slow weights.
+        An optimizer pauses if its next update is zero although the gradient is nonzero.
         """
-        if state.iterate is not None:
-            # The point is the slow weights, which rest between synchronizations. That is a pause if any weights move.
+        is_lookahead = state.iterate is not None
+        if is_lookahead:
+            # `optax.lookahead` reports its slow weights, which rest between synchronizations. It pauses as long as a
+            # step changes `state.iterate`, the pair of fast and slow weights.
             next_iterate = self.step(problem, state, key=key).iterate
             return _is_nonzero(jax.tree.map(jnp.subtract, next_iterate, state.iterate))
 
-        # Compute the next update as `step` would, without applying it.
         if key is not None and problem.random:
             value, gradient, extra, _ = self._evaluate_minibatch(problem, state.x, key)
         else:
@@ -218,8 +218,16 @@ class Optimizer(Solver):
             value = state.value
             gradient = state.gradient
 
-        transformation = self.transformation()
-        _, updates, _, _ = _compute_updates(transformation, problem.value, state.x, value, gradient, state.inner, extra)
+        # Compute the next update without applying it.
+        _, updates, _, _ = _compute_updates(
+            self.transformation(),
+            problem.value,
+            state.x,
+            value,
+            gradient,
+            optax_state=state.inner,
+            extra_arguments=extra,
+        )
         return _is_nonzero(gradient) & ~_is_nonzero(updates)
 
     def step(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> OptimizerState:
@@ -233,15 +241,21 @@ class Optimizer(Solver):
         """Take a step on the minibatch that `key` selects. A line search evaluates that same minibatch."""
 
         def minibatch_value(x: PyTree) -> Array:
-            return problem.minibatch(x, key)[0]
+            value, _ = problem.minibatch(x, key)
+            return value
 
+        # Only `optax.lookahead` has an `iterate`, the pair of fast and slow weights.
         params = state.x if state.iterate is None else state.iterate
         query_point = optax_protocols.gradient_point(params, state.inner)
         value, gradient, extra, calls = self._evaluate_minibatch(problem, query_point, key)
 
-        params, inner, update_calls = self.apply_update(minibatch_value, params, value, gradient, state.inner, extra)
+        new_params, optax_state, update_calls = self.apply_update(
+            minibatch_value, params, value, gradient, state.inner, extra
+        )
+
+        # The update has evaluated only the minibatch, so its calls are counted as minibatch gradients.
         calls += Calls(minibatch=update_calls.gradient + update_calls.value + _HVP_COST * update_calls.hvp)
-        return _unevaluated_state(state, params, inner, calls, value)
+        return _unevaluated_state(state, new_params, optax_state, calls, value)
 
     def _lookahead_step(self, problem: Problem, state: OptimizerState, key: Array | None) -> OptimizerState:
         """Take a step of `optax.lookahead` on the full objective, with the gradient at its fast weights."""
@@ -290,43 +304,47 @@ def _compute_updates(
     optax_state: PyTree,
     extra_arguments: Mapping[str, PyTree],
 ) -> tuple[PyTree, PyTree, PyTree, Calls]:
-    """Call the update of an Optax transformation from `optax_state`, with all the keyword arguments that it takes.
+    """Call the update of an Optax transformation at `x`, where `objective` has the given `value` and `gradient`.
 
-    `value` and `gradient` are those of `objective` at `x`, and `extra_arguments` has further arguments that the update
-    declares. Return `x` in the form that Optax gets, the updates in that form, Optax's new state, and the calls of the
-    objective that the update made outside of a line search.
+    **Returns:** the point in the form that Optax uses, the updates in the same form, Optax's new state, and the calls
+    of the objective that the update has made outside of a line search.
     """
-    # For a line search, the view splits complex leaves into pairs of real arrays; otherwise it changes nothing.
-    view = _make_point_converter(transformation, optax_state, x)
-    params = view.to_optax(x)
-    grad = view.to_optax(gradient)
+    # For a line search, the converter splits complex leaves into pairs of real arrays. Otherwise it changes nothing.
+    converter = _make_point_converter(transformation, optax_state, x)
+    params = converter.to_optax(x)
+    grad = converter.to_optax(gradient)
 
     def value_fn(params: PyTree) -> Array:
-        # A line search may use wider numbers than the run: round its points first. Its own code needs a value of the
-        # default float type.
-        return objective(trees.cast_like(view.from_optax(params), x)).astype(float)
+        # A line search may use a higher precision than the run, and needs a value of the default float type.
+        point = trees.cast_like(converter.from_optax(params), x)
+        return objective(point).astype(float)
 
-    # A line search takes these three keywords. Sophia and SAM call the objective through `callbacks`, which counts.
+    # A line search calls `value_fn` directly. The optimizers Sophia and SAM call it through counting callbacks.
     search_arguments = _line_search_arguments(transformation, value=value, grad=grad, value_fn=value_fn)
     callbacks = optax_protocols.ObjectiveCallbacks(value_fn, optax_state)
     try:
-        updates, optax_state = transformation.update(
+        updates, new_optax_state = transformation.update(
             grad, optax_state, params, **search_arguments, **callbacks.arguments, **extra_arguments
         )
     except (TypeError, ValueError, AttributeError, LookupError, AssertionError) as error:
         is_reported_elsewhere = isinstance(error, FalllineError) or "Reverse-mode differentiation" in str(error)
         if is_reported_elsewhere:
             raise
+        got = f"an optimizer whose update fails with {summarize_error(error)}"
         expected = "one that takes this point, and no arguments but those of a line search and of `EXTRA_ARGUMENTS`"
-        raise InputError(
-            "solver", got=f"an optimizer whose update fails with {summarize_error(error)}", expected=expected
-        ) from error
+        raise InputError("solver", got, expected) from error
 
+    _check_update_shapes(updates, params)
+    return params, updates, new_optax_state, callbacks.count_calls(new_optax_state)
+
+
+def _check_update_shapes(updates: PyTree, params: PyTree) -> None:
+    """Raise `InputError` unless the updates have the shapes of the parameters."""
     update_shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(updates)]
-    if update_shapes != [jnp.shape(leaf) for leaf in jax.tree.leaves(params)]:
+    param_shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(params)]
+    if update_shapes != param_shapes:
         got = f"an optimizer whose updates are {trees.describe_array(updates)}"
         raise InputError("solver", got, expected="updates like the point")
-    return params, updates, optax_state, callbacks.count_calls(optax_state)
 
 
 def _evaluate_new_point(
@@ -459,30 +477,47 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     [3. 3.]
     ```
     """
+    # A class such as `optax.MultiSteps` has both methods too, but is a factory.
     has_methods = all(callable(getattr(factory, name, None)) for name in ("init", "update"))
-    if has_methods and not isinstance(factory, type):  # `optax.MultiSteps` is a class with both methods, but a factory
+    is_ready_made = has_methods and not isinstance(factory, type)
+    if is_ready_made:
         if options:
-            raise InputError(
-                "options", got=", ".join(options), expected="none: a ready-made transformation has fixed options"
-            )
-        return Optimizer({}, _HashableOptions(), _ConstantFactory(factory), "optimizer", find_extra_arguments(factory))
-    if not callable(factory):
-        raise InputError(
-            "factory", got=type(factory).__name__, expected="an Optax factory such as optax.adam, or a transformation"
+            expected = "none: a ready-made transformation has fixed options"
+            raise InputError("options", got=", ".join(options), expected=expected)
+        return Optimizer(
+            numbers={},
+            options=_HashableOptions(),
+            factory=_ConstantFactory(factory),
+            label="optimizer",
+            extra_arguments=find_extra_arguments(factory),
         )
+    if not callable(factory):
+        expected = "an Optax factory such as optax.adam, or a transformation"
+        raise InputError("factory", got=type(factory).__name__, expected=expected)
 
     label = getattr(factory, "__name__", type(factory).__name__)
     options = with_current_keywords(factory, options)
     _check_option_names(factory, label, options)
     _check_option_values(factory, options)
 
-    # Calling the factory runs its own checks of the options, which it cannot do later, when numbers are traced. NumPy's
-    # numbers keep JAX from compiling anything for it.
+    # Call the factory now, so that it checks the options before they are traced. NumPy scalars avoid any compilation.
     trial_options = options if is_traced(options) else _with_numpy_scalars(options)
     extra_arguments = find_extra_arguments(factory(**trial_options))
 
-    # Numeric options become traced arguments, so that changing them needs no recompiling. Those that the factory reads
-    # in Python must stay static.
+    numbers, static_options = _split_options(factory, label, options)
+    return Optimizer(
+        numbers=numbers, options=static_options, factory=factory, label=label, extra_arguments=extra_arguments
+    )
+
+
+def _split_options(
+    factory: Callable, label: str, options: dict[str, PyTree]
+) -> tuple[dict[str, PyTree], _HashableOptions]:
+    """Split the options of an Optax factory into traced numbers and static options.
+
+    A traced number can change without recompiling. A number whose value the factory reads in Python must stay static.
+    `label` names the factory in error messages.
+    """
     static_names = _find_static_numbers(factory, options)
     for name in static_names:
         if isinstance(options[name], jax.Array):
@@ -491,7 +526,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
 
     numbers = {name: value for name, value in options.items() if _is_number(value) and name not in static_names}
     static_options = {name: value for name, value in options.items() if name not in numbers}
-    return Optimizer(numbers, _HashableOptions(static_options), factory, label, extra_arguments)
+    return numbers, _HashableOptions(static_options)
 
 
 def _check_option_names(factory: Callable, label: str, options: Mapping[str, object]) -> None:
@@ -594,28 +629,13 @@ def _find_static_numbers(factory: Callable, options: dict[str, Any]) -> set[str]
 def _fails_when_traced(factory: Callable, options: dict[str, Any], names: list[str]) -> bool:
     """Tell whether an Optax factory needs the concrete values of the options with these `names`.
 
-    One update is traced on a small test point, with those options as tracers. Only an error that comes from tracing
-    counts as a failure.
+    One update is traced on a small test point, with the named options as tracers. Only an error that comes from
+    tracing counts as a failure.
     """
 
     def update_once(numbers: list[Array], params: PyTree) -> PyTree:
-        """Return the first updates of the transformation with these numbers. `params` serves as the gradient too."""
-        transformation = factory(**(options | dict(zip(names, numbers, strict=True))))
-        state = transformation.init(params)
-
-        search_arguments = _line_search_arguments(
-            transformation, value=jnp.float32(1), grad=params, value_fn=lambda params: jnp.sum(params["w"] ** 2)
-        )
-
-        # Stand-ins for the extra arguments, of which the update gets those that it declares.
-        available = {
-            "vector": params,
-            "hvp": params,
-            "per_example_gradients": jax.tree.map(lambda leaf: leaf[None], params),
-            "key": jax.random.key(0),
-        }
-        extra = {name: available[name] for name in find_extra_arguments(transformation) & available.keys()}
-        return transformation.update(params, state, params, **search_arguments, **extra)[0]
+        traced_options = dict(zip(names, numbers, strict=True))
+        return _compute_dummy_update(factory(**(options | traced_options)), params)
 
     test_params = {"w": jax.ShapeDtypeStruct((2, 2), jnp.float32)}
     try:
@@ -624,6 +644,31 @@ def _fails_when_traced(factory: Callable, options: dict[str, Any], names: list[s
         return True
     except TypeError as error:
         return any(word in str(error).lower() for word in ("traced", "tracer", "concrete"))
-    except Exception:  # the options may fit only the shapes of the user's point; if not, the run raises the error
+    except Exception:
+        # The options may fit only the shapes of the user's point. A real error will be raised by the run.
         return False
     return False
+
+
+def _compute_dummy_update(transformation: optax.GradientTransformation, params: PyTree) -> PyTree:
+    """Compute a transformation's first update at the test point `{"w": array}`, with dummies for all other inputs."""
+
+    def dummy_objective(params: PyTree) -> Array:
+        return jnp.sum(params["w"] ** 2)
+
+    state = transformation.init(params)
+    gradient = params
+    search_arguments = _line_search_arguments(
+        transformation, value=jnp.float32(1), grad=gradient, value_fn=dummy_objective
+    )
+
+    # The update gets only the extra arguments that it declares.
+    dummies = {
+        "vector": params,
+        "hvp": params,
+        "per_example_gradients": jax.tree.map(lambda leaf: leaf[None], params),
+        "key": jax.random.key(0),
+    }
+    extra = {name: dummies[name] for name in find_extra_arguments(transformation) & dummies.keys()}
+    updates, _ = transformation.update(gradient, state, params, **search_arguments, **extra)
+    return updates

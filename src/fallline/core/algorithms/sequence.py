@@ -94,10 +94,9 @@ class Sequence(Solver):
         return jax.lax.switch(state.stage, [branch_for(i) for i in range(len(self.stages))], state)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> SequenceState:
-        """Start the first stage. The later ones get states of zeros, since a compiled loop needs fixed shapes.
+        """Initialize the solver of the first stage, and give the later stages placeholder states.
 
-        `inner` holds each stage's state without the point and the oracle calls, which all stages share. `memory` holds
-        the state of each stage's stopping rule, from `until`.
+        The placeholders are filled with zeros. They are needed because a compiled loop requires fixed shapes.
         """
 
         def placeholder_state(solver: Solver) -> PyTree:
@@ -107,16 +106,15 @@ class Sequence(Solver):
         first_state = init_solver_state(self.stages[0], problem, x, key)
         later_states = [placeholder_state(solver) for solver in self.stages[1:]]
 
-        # The counts must name every oracle from the start, also those that only later stages call.
-        later_oracles = {name: 0 for state in later_states for name in state.calls.counts}
+        # The counts must name every oracle from the start, including the oracles that only later stages call.
+        zero_counts = {oracle: 0 for later in later_states for oracle in later.calls.counts}
+        calls = first_state.calls + Calls(**zero_counts)
 
-        state = SequenceState(
-            x=first_state.x,
-            calls=first_state.calls + Calls(**later_oracles),
-            stage=jnp.int32(0),
-            inner=tuple(dataclasses.replace(state, x=None, calls=None) for state in (first_state, *later_states)),
-            memory=tuple(() if rule is None else init_rule_state(rule, trees.real_dtype(x)) for rule in self.until),
-        )
+        # All stages share the point and the counts, so these fields are removed from the stages' own states.
+        stage_states = tuple(dataclasses.replace(state, x=None, calls=None) for state in (first_state, *later_states))
+        rule_states = tuple(() if rule is None else init_rule_state(rule, trees.real_dtype(x)) for rule in self.until)
+
+        state = SequenceState(x=first_state.x, calls=calls, stage=jnp.int32(0), inner=stage_states, memory=rule_states)
         return self._copy_stage_metrics(state, first_state, is_done=False)
 
     def step(self, problem: Problem, state: SequenceState, *, key: Array | None) -> SequenceState:
@@ -126,51 +124,52 @@ class Sequence(Solver):
         return jax.lax.switch(state.stage, [branch_for(i) for i in range(len(self.stages))], state)
 
     def _step_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
-        """Take one step of stage `i`. If the step ends that stage, start the next one at the point reached.
-
-        `state.memory` has the state of each stage's stopping rule. `_copy_stage_metrics` copies a stage's value and
-        gradient norm to the state of the sequence, and sets its flag `done`, which only the end of the last stage makes
-        true.
-        """
+        """Take one step of stage `i`. If the step ends the stage, start the next stage at the point reached."""
         stage_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
-        has_ended, memory, rule_calls = self._test_stage(problem, stage_state, i, state.memory[i])
+        has_ended, rule_state, rule_calls = self._test_stage(problem, stage_state, i, rule_state=state.memory[i])
 
-        state = dataclasses.replace(state, memory=_replace_item(state.memory, i, memory))
-        state = _with_stage_state(state, i, dataclasses.replace(stage_state, calls=stage_state.calls + rule_calls))
-        if i == len(self.stages) - 1:
-            return self._copy_stage_metrics(state, stage_state, is_done=has_ended)
-        state = self._copy_stage_metrics(state, stage_state, is_done=False)
+        # Store the new states of the stage's stopping rule and of its solver.
+        with_rule_state = dataclasses.replace(state, memory=_replace_item(state.memory, i, rule_state))
+        counted_stage_state = dataclasses.replace(stage_state, calls=stage_state.calls + rule_calls)
+        stepped = _with_stage_state(with_rule_state, i, counted_stage_state)
 
+        is_last_stage = i == len(self.stages) - 1
+        if is_last_stage:
+            return self._copy_stage_metrics(stepped, stage_state, is_done=has_ended)
+
+        running = self._copy_stage_metrics(stepped, stage_state, is_done=False)
         next_key = None if key is None else jax.random.fold_in(key, _NEXT_STAGE_SALT)
 
         def start_next_stage(state: SequenceState) -> SequenceState:
-            """Initialize the solver of stage i + 1 at the current point, and add its calls to those so far."""
-            initial = init_solver_state(self.stages[i + 1], problem, state.x, next_key)
-            started = _with_stage_state(state, i + 1, dataclasses.replace(initial, calls=state.calls + initial.calls))
-            started = dataclasses.replace(started, stage=jnp.int32(i + 1))
-            return trees.cast_like(self._copy_stage_metrics(started, initial, is_done=False), state)
+            return self._start_stage(problem, state, i + 1, next_key)
 
         # The cast removes weak types, so that both branches return the same types.
-        return jax.lax.cond(has_ended, start_next_stage, lambda state: state, trees.cast_like(state, state))
+        return jax.lax.cond(has_ended, start_next_stage, lambda state: state, trees.cast_like(running, running))
+
+    def _start_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
+        """Initialize the solver of stage `i` at the current point, and make this stage the active stage."""
+        initial = init_solver_state(self.stages[i], problem, state.x, key)
+        stage_state = dataclasses.replace(initial, calls=state.calls + initial.calls)
+        started = dataclasses.replace(_with_stage_state(state, i, stage_state), stage=jnp.int32(i))
+        return trees.cast_like(self._copy_stage_metrics(started, initial, is_done=False), state)
 
     def _test_stage(self, problem: Problem, state: State, i: int, rule_state: PyTree) -> tuple[Array, PyTree, Calls]:
         """Test whether stage `i` has ended, by its solver's flag `done` or by its stopping rule.
 
-        Return the answer, the rule's new state (`rule_state`), and the oracle calls that the rule needed.
+        Return the result of the test, the rule's new state, and the oracle calls that the test has made.
         """
         is_done = jnp.bool_(False) if state.done is None else state.done
         rule = self.until[i]
         if rule is None:
             return is_done, rule_state, Calls()
 
-        # Measure the point only if the rule reads metrics, since that may cost oracle calls.
+        # Evaluate the metrics only if the rule reads them, since they may cost oracle calls.
         metrics: dict[str, Array] = {}
         calls = Calls()
         if rule.needs:
             metrics, calls = evaluate_metrics(problem, state, trees.real_dtype(state.x))
 
-        # `RunObservation` is all that a rule may look at. The rule of a stage cannot use the clock, so the time is a
-        # dummy.
+        # The rule of a stage cannot use the clock, so the time is a dummy.
         observation = RunObservation(
             measures=metrics,
             lower_bound=problem.lower_bound,
@@ -179,8 +178,8 @@ class Sequence(Solver):
             prices=problem.prices,
             seconds=jnp.float32(0),
         )
-        is_met, new_memory = rule(observation, rule_state)
-        return is_done | is_met, trees.cast_like(new_memory, rule_state), calls
+        is_met, new_rule_state = rule(observation, rule_state)
+        return is_done | is_met, trees.cast_like(new_rule_state, rule_state), calls
 
     def _copy_stage_metrics(self, state: SequenceState, stage_state: State, is_done: Array | bool) -> SequenceState:
         """Copy the current stage's value, gradient norm and minibatch value to the state of the sequence.

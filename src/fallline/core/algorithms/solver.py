@@ -193,21 +193,24 @@ def numbers_as_arrays(module: PyTree, dtype: DTypeLike) -> PyTree:
 
 
 def label_solvers(solvers: Sequence[Solver]) -> tuple[str, ...]:
-    """Label each solver by the numbers in which it differs from the others, such as "learning_rate 0.01".
+    """Label each solver by the settings in which the solvers differ, such as "learning_rate 0.01".
 
     Solvers with different fields are labeled by their index.
     """
-    paths = [[path for path, _ in jax.tree.leaves_with_path(solver)] for solver in solvers]
-    if any(solver_paths != paths[0] for solver_paths in paths):
+    paths_by_solver = [[path for path, _ in jax.tree.leaves_with_path(solver)] for solver in solvers]
+    if any(paths != paths_by_solver[0] for paths in paths_by_solver):
         return tuple(str(i) for i in range(len(solvers)))
 
-    # Go through the leaves of all solvers in parallel. One that differs adds its name and value to every label.
-    labels: list[list[str]] = [[] for _ in solvers]
-    for path, *values in zip(paths[0], *map(jax.tree.leaves, solvers), strict=True):
+    leaves_by_solver = [jax.tree.leaves(solver) for solver in solvers]
+    phrases_by_solver: list[list[str]] = [[] for _ in solvers]
+    for index, path in enumerate(paths_by_solver[0]):
+        values = [leaves[index] for leaves in leaves_by_solver]
         if all(np.array_equal(value, values[0]) for value in values):
             continue
-        field_name = jax.tree_util.keystr(path, simple=True, separator=".").rpartition(".")[2]
-        for label, value in zip(labels, values, strict=True):
+
+        # This setting differs, so every label gets its name and value.
+        _, _, field_name = jax.tree_util.keystr(path, simple=True, separator=".").rpartition(".")
+        for phrases, value in zip(phrases_by_solver, values, strict=True):
             text = f"{float(value):g}" if np.ndim(value) == 0 else "…"
-            label.append(f"{field_name} {text}")
-    return tuple(", ".join(label) for label in labels)
+            phrases.append(f"{field_name} {text}")
+    return tuple(", ".join(phrases) for phrases in phrases_by_solver)

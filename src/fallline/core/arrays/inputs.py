@@ -123,26 +123,32 @@ def warn_if_cast_to_32_bits(tree: PyTree) -> None:
 def warn_if_int32_overflows(tree: PyTree) -> None:
     """Warn about 64-bit integer arrays whose values do not fit in 32 bits.
 
-    This is for arrays that reach JAX without being converted first, such as those that a function captures.
+    This is for arrays that reach JAX without being converted first, such as the arrays that a function captures. A data
+    frame is checked column by column.
     """
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.core.Tracer):
             continue
         is_data_frame = _is_third_party_array(leaf) and hasattr(leaf, "columns")
         columns = [leaf[name] for name in leaf.columns] if is_data_frame else [leaf]
-
         for column in columns:
-            dtype_name = str(getattr(column, "dtype", "")).lower()  # pandas calls its nullable integers "Int64"
-            if dtype_name not in ("int64", "uint64"):
-                continue
-            array = np.asarray(column)
+            _warn_if_column_overflows(column)
 
-            # Nullable integers with missing entries do not convert to an integer array.
-            if array.dtype.kind in "iu" and _needs_64_bits(array):
-                _warn(
-                    f"integers up to {np.max(np.abs(array)):.3g} wrap around where JAX computes with them in 32 bits: "
-                    "pass them as floats, or call jax.config.update('jax_enable_x64', True) first"
-                )
+
+def _warn_if_column_overflows(column: object) -> None:
+    """Warn if an array or a column of a data frame holds 64-bit integers that do not fit in 32 bits."""
+    dtype_name = str(getattr(column, "dtype", "")).lower()  # pandas calls its nullable integers "Int64".
+    if dtype_name not in ("int64", "uint64"):
+        return
+
+    # Nullable integers with missing entries do not convert to an integer array.
+    array = np.asarray(column)
+    is_integer_array = array.dtype.kind in "iu"
+    if is_integer_array and _needs_64_bits(array):
+        _warn(
+            f"integers up to {np.max(np.abs(array)):.3g} wrap around where JAX computes with them in 32 bits: "
+            "pass them as floats, or call jax.config.update('jax_enable_x64', True) first"
+        )
 
 
 def _is_list_of_numbers(node: object) -> bool:
@@ -320,31 +326,41 @@ def check_finite(name: str, tree: PyTree) -> None:
 
 
 def _check_entries(name: str, tree: PyTree, *, refuses_infinity: bool) -> None:
-    """Refuse NaN, and optionally infinity, in the floating leaves of the argument `name` that this process can read."""
+    """Raise `InputError` if the argument `name` contains NaN, or with `refuses_infinity` also infinity.
+
+    Only the floating-point leaves of `tree` whose values this process can read are checked.
+    """
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-        if hasattr(leaf, "tocoo"):
-            leaf = leaf.tocoo().data  # the stored entries of a sparse matrix
+        is_sparse = hasattr(leaf, "tocoo")
+        entries = leaf.tocoo().data if is_sparse else leaf
 
         # Skip tracers, arrays of other libraries such as pandas, and arrays with shards in other processes.
-        if isinstance(leaf, jax.core.Tracer) or _is_third_party_array(leaf) or not trees.is_floating(leaf):
+        if isinstance(entries, jax.core.Tracer) or _is_third_party_array(entries) or not trees.is_floating(entries):
             continue
-        if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
+        if isinstance(entries, jax.Array) and not entries.is_fully_addressable:
             continue
-
-        # NaN shows in the minimum, and infinity in the minimum or the maximum. Unlike `np.isnan(array)`, these
-        # reductions need no temporary array.
-        array = np.asarray(leaf)
-        parts = (np.real(array), np.imag(array)) if np.iscomplexobj(array) else (array,)
-        reductions = (np.min, np.max) if refuses_infinity else (np.min,)
-        extremes = [reduce(part) for part in parts if part.size for reduce in reductions]
 
         leaf_name = name + jax.tree_util.keystr(path)
-        if np.isnan(extremes).any():
-            got = f"{trees.describe_array(array)} with {int(np.isnan(array).sum())} NaN"
-            raise InputError(leaf_name, got, expected="no NaN (mask missing entries)")
-        if refuses_infinity and np.isinf(extremes).any():
-            got = f"{trees.describe_array(array)} with {int(np.isinf(array).sum())} infinite entries"
-            raise InputError(leaf_name, got, expected="finite numbers")
+        _check_array_entries(leaf_name, np.asarray(entries), refuses_infinity=refuses_infinity)
+
+
+def _check_array_entries(name: str, array: np.ndarray, *, refuses_infinity: bool) -> None:
+    """Raise `InputError` if a real or complex array contains NaN, or with `refuses_infinity` also infinity."""
+    # NaN shows in the minimum, and infinity in the minimum or the maximum. Unlike `np.isnan(array)`, these
+    # reductions need no temporary array.
+    parts = (np.real(array), np.imag(array)) if np.iscomplexobj(array) else (array,)
+    reductions = (np.min, np.max) if refuses_infinity else (np.min,)
+    extremes = []
+    for part in parts:
+        if part.size:
+            extremes += [reduce(part) for reduce in reductions]
+
+    if np.isnan(extremes).any():
+        got = f"{trees.describe_array(array)} with {int(np.isnan(array).sum())} NaN"
+        raise InputError(name, got, expected="no NaN (mask missing entries)")
+    if refuses_infinity and np.isinf(extremes).any():
+        got = f"{trees.describe_array(array)} with {int(np.isinf(array).sum())} infinite entries"
+        raise InputError(name, got, expected="finite numbers")
 
 
 def split_parameters(

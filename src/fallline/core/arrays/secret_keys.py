@@ -35,19 +35,27 @@ def load_or_create_secret_key(checkpoint: Checkpoint | str | Path | None = None)
 
     **Raises:** `InputError` where the folder cannot hold the key.
     """
-    data = secrets.token_bytes(_KEY_BYTES)
-    if checkpoint is not None:
-        path = Path(Checkpoint.of(checkpoint).folder) / _KEY_FILE
-        try:
-            if not path.exists():
-                descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode=0o600)
-                with open(descriptor, "wb") as file:
-                    file.write(data)
-            data = path.read_bytes()
-        except OSError as error:
-            raise InputError("checkpoint", got=path, expected=f"a file for the run's key ({error.strerror})") from None
-        if len(data) != _KEY_BYTES:
-            raise InputError(
-                "checkpoint", got=f"{path} of {len(data)} bytes", expected=f"the {_KEY_BYTES} bytes of the run's key"
-            )
-    return jax.random.wrap_key_data(jnp.frombuffer(data, jnp.uint32), impl="threefry2x32")
+    new_key = secrets.token_bytes(_KEY_BYTES)
+    if checkpoint is None:
+        key_bytes = new_key
+    else:
+        key_file = Path(Checkpoint.of(checkpoint).folder) / _KEY_FILE
+        key_bytes = _read_or_store_key(key_file, new_key)
+    return jax.random.wrap_key_data(jnp.frombuffer(key_bytes, jnp.uint32), impl="threefry2x32")
+
+
+def _read_or_store_key(path: Path, new_key: bytes) -> bytes:
+    """Return the key in the file `path`. If the file is missing, first store `new_key` there for its owner alone."""
+    try:
+        if not path.exists():
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode=0o600)
+            with open(descriptor, "wb") as file:
+                file.write(new_key)
+        stored_key = path.read_bytes()
+    except OSError as error:
+        raise InputError("checkpoint", got=path, expected=f"a file for the run's key ({error.strerror})") from None
+
+    if len(stored_key) != _KEY_BYTES:
+        got = f"{path} of {len(stored_key)} bytes"
+        raise InputError("checkpoint", got=got, expected=f"the {_KEY_BYTES} bytes of the run's key")
+    return stored_key

@@ -139,32 +139,46 @@ def as_array(leaf: PyTree) -> np.ndarray | jax.Array:
 def summarize_arrays(arrays: Iterable[ArrayLike]) -> list[ArraySummary]:
     """Summarize each array as [shape as text, Euclidean norm, dot product with a fixed pseudorandom vector].
 
-    Unlike hashes, the summaries of arrays that differ only by rounding are close. Scalars, random keys and arrays that
-    are spread over processes are skipped, and entries that are not finite count as 0.
+    Arrays that differ only by rounding have different hashes, but close summaries. Scalars, random keys and arrays that
+    are spread over processes are skipped.
     """
     summaries = list[ArraySummary]()
     for array in arrays:
         if not np.ndim(array) or trees.is_random_key(array) or is_multiprocess_array(array):
             continue
         flat = np.ravel(np.asarray(array))
-        if jnp.iscomplexobj(flat):  # as pairs of real and imaginary parts
+        if jnp.iscomplexobj(flat):  # A complex entry counts as a pair of real numbers.
             flat = flat.view(np.real(flat).dtype)
-
-        # Accumulate in float64, block by block to bound the memory.
-        sum_of_squares = 0.0
-        projection = 0.0
-        for start in range(0, flat.size, _BLOCK_ENTRIES):
-            block = np.nan_to_num(flat[start : start + _BLOCK_ENTRIES].astype(np.float64), posinf=0, neginf=0)
-            block = np.clip(block, -1e140, 1e140)  # so that the sum of squares does not overflow
-
-            # The vector comes from a multiplicative hash of the squared index, since NumPy's generators may change
-            # between versions. The top 24 bits of the hash are scaled to [−1, 1).
-            index = np.arange(start + 1, start + 1 + block.size, dtype=np.uint64)
-            weights = (index * index * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(40)) / 2.0**23 - 1
-            sum_of_squares += float(block @ block)
-            projection += float(block @ weights)
-        summaries.append([str(np.shape(array)), sum_of_squares**0.5, projection])
+        norm, projection = _compute_norm_and_projection(flat)
+        summaries.append([str(np.shape(array)), norm, projection])
     return summaries
+
+
+def _compute_norm_and_projection(vector: np.ndarray) -> tuple[float, float]:
+    """Return a real vector's norm and its dot product with a fixed pseudorandom vector, both in float64.
+
+    Entries that are not finite count as 0. The sums are accumulated block by block to limit the memory.
+    """
+    sum_of_squares = 0.0
+    projection = 0.0
+    for start in range(0, vector.size, _BLOCK_ENTRIES):
+        finite = np.nan_to_num(vector[start : start + _BLOCK_ENTRIES].astype(np.float64), posinf=0, neginf=0)
+        block = np.clip(finite, -1e140, 1e140)  # The limit keeps the sum of squares from overflowing.
+        weights = _pseudorandom_entries(start, block.size)
+        sum_of_squares += float(block @ block)
+        projection += float(block @ weights)
+    return sum_of_squares**0.5, projection
+
+
+def _pseudorandom_entries(start: int, count: int) -> np.ndarray:
+    """Return `count` entries, from index `start` on, of a fixed pseudorandom sequence in [−1, 1).
+
+    Each entry is a multiplicative hash of its squared position. NumPy's generators may change between versions.
+    """
+    positions = np.arange(start + 1, start + 1 + count, dtype=np.uint64)
+    hashes = positions * positions * np.uint64(0x9E3779B97F4A7C15)
+    top_24_bits = hashes >> np.uint64(40)
+    return top_24_bits / 2.0**23 - 1
 
 
 def has_replaced_array(stored: Sequence[ArraySummary], current: Sequence[ArraySummary]) -> bool:
@@ -173,17 +187,22 @@ def has_replaced_array(stored: Sequence[ArraySummary], current: Sequence[ArraySu
 
 
 def _shapes_without_match(summaries: Sequence[ArraySummary], candidates: Sequence[ArraySummary]) -> set[str]:
-    """Return the shapes of those summaries to which none of the candidates is close."""
-    by_shape: dict[str, list[np.ndarray]] = {}
-    for shape, *numbers in candidates:
-        by_shape.setdefault(str(shape), []).append(np.array(numbers, float))
+    """Return the shapes of the array summaries that are not close to any candidate of the same shape.
 
-    unmatched = set[str]()
+    A summary consists of an array's shape, its norm, and its projection on a fixed vector.
+    """
+    candidates_by_shape: dict[str, list[np.ndarray]] = {}
+    for shape, *norm_and_projection in candidates:
+        candidates_by_shape.setdefault(str(shape), []).append(np.array(norm_and_projection, float))
+
+    unmatched_shapes = set[str]()
     for shape, norm, projection in summaries:
-        distances = (np.abs(other - [norm, projection]).sum() for other in by_shape.get(str(shape), ()))
-        if not any(distance <= _SUMMARY_TOLERANCE * float(norm) for distance in distances):
-            unmatched.add(str(shape))
-    return unmatched
+        same_shape = candidates_by_shape.get(str(shape), ())
+        distances = (np.abs(candidate - [norm, projection]).sum() for candidate in same_shape)
+        has_match = any(distance <= _SUMMARY_TOLERANCE * float(norm) for distance in distances)
+        if not has_match:
+            unmatched_shapes.add(str(shape))
+    return unmatched_shapes
 
 
 # ---- values ------------------------------------------------------------------------------------------
@@ -192,11 +211,11 @@ def _shapes_without_match(summaries: Sequence[ArraySummary], candidates: Sequenc
 def reproduces_values(
     stored: ArrayLike, evaluate: Callable[[float], ArrayLike], rounding: float, error: ArrayLike = 0.0
 ) -> bool:
-    """Whether a function has its stored values, up to its noise and the rounding errors of other software.
+    """Tell whether a function still returns the `stored` values, up to rounding errors and noise.
 
     **Arguments:**
-    - `evaluate(factor)`: the values at the stored point times a factor near 1.
-    - `rounding`: the machine epsilon of the function.
+    - `evaluate(factor)`: returns the function's values at `factor` · x, where x is the stored point.
+    - `rounding`: the machine epsilon ε of the function.
     - `error`: a further absolute error that is allowed.
     """
     stored = np.asarray(stored, np.float64)
@@ -205,15 +224,15 @@ def reproduces_values(
         return False
 
     with np.errstate(invalid="ignore"):
-        # Two values that are both not finite count as equal. Others may differ by eps^(2/3) relative, plus `error`.
-        is_equal = (stored == values) | ~(np.isfinite(stored) | np.isfinite(values))
-        differences = np.where(is_equal, 0, np.abs(values - stored))
-        allowed = rounding ** (2 / 3) * np.nan_to_num(np.abs(stored), posinf=0) + np.asarray(error)
-        if np.all(differences <= allowed):
+        are_both_nonfinite = ~(np.isfinite(stored) | np.isfinite(values))
+        differences = np.where((stored == values) | are_both_nonfinite, 0, np.abs(values - stored))
+
+        # The tolerance is ε^(2/3) · |stored| + error.
+        tolerance = rounding ** (2 / 3) * np.nan_to_num(np.abs(stored), posinf=0) + np.asarray(error)
+        if np.all(differences <= tolerance):
             return True
 
-        # Where terms cancel, rounding errors are larger. Measure them: move the point by a few units of rounding, and
-        # allow a multiple of the largest change that this causes in each value.
-        repeated = np.array([evaluate(1 + units * rounding) for units in _PERTURBATIONS_IN_ULPS], np.float64)
-        noise = np.max(np.nan_to_num(np.abs(repeated - values), posinf=0), axis=0)
-        return bool(np.all(differences <= allowed + _NOISE_MARGIN * noise))
+        # Cancellation can cause larger rounding errors. Estimate them by moving x by a few units in the last place.
+        perturbed_values = np.array([evaluate(1 + ulps * rounding) for ulps in _PERTURBATIONS_IN_ULPS], np.float64)
+        noise = np.max(np.nan_to_num(np.abs(perturbed_values - values), posinf=0), axis=0)
+        return bool(np.all(differences <= tolerance + _NOISE_MARGIN * noise))

@@ -62,21 +62,24 @@ def build_checkpoint_tree(
     seconds: float,
     calls: Calls | None = None,
 ) -> PyTree:
-    """Arrange the state of a host iteration in the tree that a compiled run's checkpoint has.
+    """Arrange the state of a Python loop in the layout that the checkpoints of compiled runs have.
 
-    `status_code` says whether and how the run has ended, and `arrays` are the iteration's own, by name. The column
-    "step" of the `history` has the numbers of the records.
+    **Arguments:**
+    - `status_code`: says whether and how the run has ended.
+    - `arrays`: the loop's internal state, by name.
+    - `history`: a column for each recorded quantity, and the column "step", which numbers the records.
     """
-    numbers = history["step"]
+    record_numbers = history["step"]
     columns = [column for name, column in history.items() if name != "step"]
-    rows = np.array(columns).reshape(len(columns), len(numbers)).T
+    rows = np.array(columns).reshape(len(columns), len(record_numbers)).T
 
+    # Only the array leaves of the point are stored.
     x = jax.tree.map(lambda leaf: as_array(leaf) if hasattr(leaf, "shape") else None, point)
     counts = jax.tree.map(np.int64, Calls() if calls is None else calls)
     carry = _Carry(
-        step=np.int32(step), state=_State(x, counts), monitor=_Monitor(np.int32(status_code)), journal=arrays
+        step=np.int32(step), state=_State(x=x, calls=counts), monitor=_Monitor(np.int32(status_code)), journal=arrays
     )
-    return {"carry": carry, "history": (numbers, rows), "seconds": np.float64(seconds)}
+    return {"carry": carry, "history": (record_numbers, rows), "seconds": np.float64(seconds)}
 
 
 def stored_arrays(saved: SavedRun) -> dict[str, np.ndarray]:
@@ -122,44 +125,53 @@ def pack_state(state: PyTree) -> tuple[dict[str, PyTree], dict[str, object]]:
 
 
 def unpack_state(saved: SavedRun, run_header: Mapping[str, object], template: PyTree) -> PyTree:
-    """Rebuild the state that a checkpoint of a host iteration holds, after checking that it belongs to this call.
+    """Restore the state of a Python loop from its checkpoint.
 
-    `run_header` is the header that the current call would write, with a hash of each argument. `template` is a template
-    that gives the structure of the state and the type of each leaf. Its NumPy random generators are reused, and are set
-    to their stored states in place.
+    **Arguments:**
+    - `run_header`: the header that the current call would write.
+    - `template`: gives the structure of the state and the type of each leaf. Its NumPy random generators are reused,
+      and are set to their stored states in place.
 
     **Raises:** `InputError` where the checkpoint belongs to another call.
     """
-    # `reporting_damaged_file` reports malformed content as a damaged file.
-    with reporting_damaged_file(saved.path):
-        stored_hashes = dict(saved.about.get("arguments", {}))
-    hashes = cast(Mapping[str, str], run_header["arguments"])
-
-    # Compare the method's name, and then the hash of each argument of the current call.
-    differing_part = first_differing_part(saved.about, run_header, ["solver"]) or first_differing_part(
-        stored_hashes, hashes, hashes
-    )
-    if differing_part is not None:
-        raise checkpoint_mismatch_error(saved.path.parent, differing_part)
+    _check_same_call(saved, run_header)
     arrays = stored_arrays(saved)
 
     def restore_leaf(path: jax.tree_util.KeyPath, leaf: PyTree) -> PyTree:
-        """Convert the stored array at this path to the type of `leaf`: a generator, array, tensor or number."""
-        name = jax.tree_util.keystr(path)
-        if isinstance(leaf, np.random.Generator):
-            leaf.bit_generator.state = saved.about["generators"][name]
-            return leaf
-        if name not in arrays and np.size(leaf) == 0:  # an earlier release had no such field
-            return leaf
-        if isinstance(leaf, jax.Array | jax.ShapeDtypeStruct):
-            return arrays[name] if trees.is_random_key(leaf) else jnp.array(arrays[name])
-
-        # Restore the order in memory too, since it decides the order of sums, and so their last bits.
-        array = np.array(arrays[name], order="F" if name in saved.about["by_columns"] else "C")
-        if is_tensor(leaf):
-            return leaf.new_tensor(array.astype(np.float32) if array.dtype == jnp.bfloat16 else array)
-        return array if isinstance(leaf, np.ndarray) else type(leaf)(array.item())
+        return _restore_like(leaf, jax.tree_util.keystr(path), arrays, saved)
 
     with reporting_damaged_file(saved.path):
         require_content(saved.about["record"] == run_header["record"], "the measures of this method")
         return jax.tree_util.tree_map_with_path(restore_leaf, template)
+
+
+def _check_same_call(saved: SavedRun, run_header: Mapping[str, object]) -> None:
+    """Raise `InputError` unless a checkpoint has the method and the arguments of the call with this header."""
+    with reporting_damaged_file(saved.path):
+        stored_hashes = dict(saved.about.get("arguments", {}))
+    current_hashes = cast(Mapping[str, str], run_header["arguments"])
+    argument_names = list(current_hashes)
+
+    differing_method = first_differing_part(saved.about, run_header, ["solver"])
+    differing_part = differing_method or first_differing_part(stored_hashes, current_hashes, argument_names)
+    if differing_part is not None:
+        raise checkpoint_mismatch_error(saved.path.parent, differing_part)
+
+
+def _restore_like(leaf: PyTree, name: str, arrays: Mapping[str, PyTree], saved: SavedRun) -> PyTree:
+    """Restore the checkpoint's entry `name` in the type of `leaf`: a random generator, array, tensor or number."""
+    if isinstance(leaf, np.random.Generator):
+        leaf.bit_generator.state = saved.about["generators"][name]
+        return leaf
+    if name not in arrays and np.size(leaf) == 0:  # An earlier release had no such field.
+        return leaf
+    if isinstance(leaf, jax.Array | jax.ShapeDtypeStruct):
+        return arrays[name] if trees.is_random_key(leaf) else jnp.array(arrays[name])
+
+    # Restore the memory layout too, since it affects the order of summation and hence the rounding.
+    array = np.array(arrays[name], order="F" if name in saved.about["by_columns"] else "C")
+    if is_tensor(leaf):
+        return leaf.new_tensor(array.astype(np.float32) if array.dtype == jnp.bfloat16 else array)
+    if isinstance(leaf, np.ndarray):
+        return array
+    return type(leaf)(array.item())

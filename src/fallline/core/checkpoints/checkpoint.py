@@ -63,10 +63,16 @@ class Checkpoint:
             raise InputError("checkpoint", got, expected="a folder, or Checkpoint(folder, seconds=…)")
         check_nonnegative("checkpoint.seconds", checkpoint.seconds)
 
+        checkpoint._prepare_folder()
+        return checkpoint
+
+    def _prepare_folder(self) -> None:
+        """Create the folder, and raise `InputError` if a run can neither write checkpoints there nor read any."""
+        folder = self.folder
         try:
             Path(folder).mkdir(parents=True, exist_ok=True)
-            has_checkpoints = bool(checkpoint.files())
-        except (OSError, ValueError) as error:  # ValueError: a character that no file name can have
+            has_checkpoints = bool(self.files())
+        except (OSError, ValueError) as error:  # An illegal character in the name gives a ValueError.
             reason = error.strerror if isinstance(error, OSError) else error
             raise InputError("checkpoint", got=folder, expected=f"a folder that can be created ({reason})") from None
 
@@ -74,13 +80,11 @@ class Checkpoint:
         try:
             tempfile.TemporaryFile(dir=folder).close()
         except OSError as error:
-            # Go on if there are checkpoints that can still be read, or if the disk is only full, which may pass.
+            # Existing checkpoints can still be read, and a full disk may get space again.
             is_disk_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-            if not has_checkpoints and not is_disk_full:
-                raise InputError(
-                    "checkpoint", got=folder, expected=f"a folder to write in ({error.strerror})"
-                ) from None
-        return checkpoint
+            if has_checkpoints or is_disk_full:
+                return
+            raise InputError("checkpoint", got=folder, expected=f"a folder to write in ({error.strerror})") from None
 
     def files(self) -> list[Path]:
         """List the checkpoint files in the folder, the newest last."""
@@ -95,20 +99,23 @@ class Checkpoint:
         return Path(self.folder) / f"{step:012d}{_SUFFIX}"
 
     def save(self, step: int, tree: PyTree, about: Mapping[str, Any]) -> None:
-        """Write a checkpoint, and remove older ones except for the one before it.
+        """Write the arrays `tree` with the header `about` as a checkpoint, and keep only the two newest checkpoints.
 
-        **Raises:** `OSError` where it cannot be written; the older ones then stay as they are.
+        **Raises:** `OSError` where the file cannot be written. The older checkpoints then stay as they are.
         """
-        if Path(self.folder).name.startswith(_STAGE_PREFIX):  # the subfolder of a later loop is made on first use
-            Path(self.folder).mkdir(exist_ok=True)
-        for temporary in Path(self.folder).glob(
-            f"*{_SUFFIX}{PARTIAL_FILE_SUFFIX}"
-        ):  # left by a process that was killed
-            try_remove_file(temporary)
+        # Each later stage of a run has a subfolder, which is created on first use.
+        folder = Path(self.folder)
+        if folder.name.startswith(_STAGE_PREFIX):
+            folder.mkdir(exist_ok=True)
+
+        # A process that was killed may have left partial files.
+        for partial_file in folder.glob(f"*{_SUFFIX}{PARTIAL_FILE_SUFFIX}"):
+            try_remove_file(partial_file)
+
         write_arrays(self.path(step), tree, about)
-        for old in self.files()[:-_NUM_KEPT_FILES]:
-            try_remove_file(old)
-            shutil.rmtree(old.with_suffix(shard_files.SHARD_FOLDER_SUFFIX), ignore_errors=True)
+        for old_file in self.files()[:-_NUM_KEPT_FILES]:
+            try_remove_file(old_file)
+            shutil.rmtree(old_file.with_suffix(shard_files.SHARD_FOLDER_SUFFIX), ignore_errors=True)
 
     @accepts_header
     def load(self) -> SavedRun | None:
@@ -213,25 +220,29 @@ class CheckpointManager:
     def save(
         self, step: int, tree: PyTree, *, is_writer: bool = True, header: Mapping[str, Any] = {}, point: PyTree = None
     ) -> None:
-        """Write a checkpoint of the arrays in `tree`, and schedule the next one. If writing fails, only warn.
+        """Write a checkpoint of the arrays in `tree`, and schedule the next checkpoint. If writing fails, only warn.
 
-        The file's header is that of the run, `self.run_header`, with the further fields of `header`. All processes of a
-        run
-        must call this method, but only one of them with `is_writer`. `point` is the solver's point; if it is sharded
-        over processes, the sharded arrays are not gathered, and each process writes its own shards beside the file.
+        All processes of a run must call this method.
+
+        **Arguments:**
+        - `is_writer`: whether this process writes the main file. Only one process may do so.
+        - `header`: fields to add to the run's header.
+        - `point`: the solver's point. If it is sharded over processes, each process writes its shards separately.
         """
-        about = {**self.run_header, **header}
-        if any(map(_is_split_over_processes, jax.tree.leaves(point))):
+        full_header = {**self.run_header, **header}
+        is_point_sharded = any(map(_is_split_over_processes, jax.tree.leaves(point)))
+        if is_point_sharded:
+            # The main file keeps only the shapes and dtypes of the sharded arrays, in its header.
             sharded = {name: leaf for name, leaf in leaves_by_path(tree).items() if _is_split_over_processes(leaf)}
-            about["shards"] = shard_files.write_shards(self._checkpoint.path(step), sharded)
-
-            # The main file keeps only their shapes and dtypes, in its header.
-            tree = jax.tree.map(lambda leaf: None if _is_split_over_processes(leaf) else leaf, tree)
-        tree = jax.tree.map(gather_full_array, tree)  # gathers the arrays that are still spread over processes
+            full_header["shards"] = shard_files.write_shards(self._checkpoint.path(step), sharded)
+            main_tree = jax.tree.map(lambda leaf: None if _is_split_over_processes(leaf) else leaf, tree)
+        else:
+            main_tree = tree
+        gathered_tree = jax.tree.map(gather_full_array, main_tree)
 
         if is_writer:
             try:
-                self._checkpoint.save(step, tree, about)
+                self._checkpoint.save(step, gathered_tree, full_header)
                 self._has_warned = False
             except OSError as error:
                 self._warn(self._checkpoint.path(step), error)

@@ -70,35 +70,47 @@ class VerifiedCheckpoint:
     ):
         """Verify that the checkpoint `saved` belongs to this run, and choose the arrays to continue from.
 
-        `run_header` is the header that this run would write. `start(x)` returns the loop's state (the carry) and the
-        first record. `advance(carry, until)` takes steps, and is None for a stream. A mismatch raises `InputError`.
+        **Arguments:**
+        - `run_header`: the header that this run would write.
+        - `start(x)`: returns the loop's initial state (the carry) and the first record.
+        - `advance(carry, last_step)`: takes steps. It is None for a stream of batches, which cannot be replayed.
+
+        **Raises:** `InputError` where the checkpoint belongs to another run.
         """
         self._run_header = run_header
         self._setup = setup
         self._init_carry = start
         self._advance = advance
 
-        # A fresh carry tells which arrays the run needs, by path, and how the sharded ones are to be placed.
+        # A fresh carry tells which arrays the run needs, and how they are sharded.
         initial_carry, _ = start(setup.x)
         current_leaves = leaves_by_path(initial_carry)
-        saved = saved.with_shards(current_leaves)
-        self._saved = saved
-        self._arrays = saved.arrays
-        has_same_leaves = current_leaves.keys() == saved.arrays.keys()
+        self._saved = saved.with_shards(current_leaves)
+        self._arrays = self._saved.arrays
+        self._verify(initial_carry, current_leaves)
 
-        if advance is None:
+    def _verify(self, initial_carry: Carry, current_leaves: Mapping[str, PyTree]) -> None:
+        """Raise `InputError` unless the checkpoint belongs to this run, whose initial state has `current_leaves`."""
+        saved = self._saved
+        has_same_layout = current_leaves.keys() == saved.arrays.keys()
+
+        is_stream = self._advance is None
+        if is_stream:
             # The data of a stream cannot be compared or replayed, so only the settings and the layout are checked.
-            differing_part = find_stream_mismatch(saved, run_header)
-            if differing_part or not has_same_leaves:
+            differing_part = find_stream_mismatch(saved, self._run_header)
+            if differing_part or not has_same_layout:
                 self._raise_mismatch(differing_part or "solver")
-        elif not (has_matching_hashes(saved, run_header) and has_same_leaves):
-            # The hashes or the layout differ, as they do under other software versions. `_verify_and_migrate` then
-            # verifies the run by recomputing stored numbers, and matches the arrays one by one.
-            self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, current_leaves))
-            self._verify_and_migrate(initial_carry)
-        elif isinstance(setup.problem, Oracles):
-            # The hashes agree, but a function on the host may read what no hash covers, such as a file.
-            self._check_values(initial_carry, self._stored_point(initial_carry.state.x))
+            return
+
+        if has_matching_hashes(saved, self._run_header) and has_same_layout:
+            # `Oracles` are Python functions. They may read data that no hash covers, such as a file.
+            if isinstance(self._setup.problem, Oracles):
+                self._check_values(initial_carry, self._stored_point(initial_carry.state.x))
+            return
+
+        # The same run can have other hashes or another layout under other software versions.
+        self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, current_leaves))
+        self._verify_and_migrate(initial_carry)
 
     def restore_loop_state(self) -> tuple[Carry, History, float]:
         """Return the loop's state, the history and the run time in seconds, as they were at the checkpoint."""
@@ -166,39 +178,45 @@ class VerifiedCheckpoint:
         return restore_leaves(dict(zip(leaves_by_path(template), stored, strict=True)), template)
 
     def _check_values(self, initial_carry: Carry, x: PyTree) -> None:
-        """Raise `InputError` unless the problem has the stored values, at the stored point `x` and at the start.
+        """Raise `InputError` unless the problem still has the stored values at the stored point `x` and at the start.
 
-        The value is the problem's first metric. A value is recomputed only where the hashes in the header do not
-        already show that the problem and the start are the same.
+        The value that is compared is the problem's first metric.
         """
         saved = self._saved
-        setup = self._setup
-        metric = setup.problem.measures[0]
+        problem = self._setup.problem
+        metric = problem.measures[0]
         initial_value = float(saved.history[metric][0]) if metric in saved.history else None
         last_value = self._stored_value(metric)
 
-        # Check the last value. Equal hashes prove nothing for `Oracles`, functions on the host that may read a file.
-        is_same_problem = saved.about["problem"] == self._run_header["problem"] and not isinstance(
-            setup.problem, Oracles
-        )
+        # Equal hashes prove nothing for `Oracles`, since these Python functions may read a file.
+        has_same_hash = saved.about["problem"] == self._run_header["problem"]
+        is_same_problem = has_same_hash and not isinstance(problem, Oracles)
         if last_value is not None and not is_same_problem:
             scale = abs(initial_value or 0.0)
             if not self._reproduces_value(last_value, x, scale):
                 self._raise_mismatch("problem")
 
-        # Check the initial value. If none was recorded, an old format has only the hash of the start to go by.
-        is_same_start = has_same_start(saved, setup)
-        if initial_value is None:
-            if saved.format < FIRST_FULL_FORMAT and not is_same_start:
+        self._check_initial_value(initial_value, initial_carry.state.x, is_same_problem=is_same_problem)
+
+    def _check_initial_value(self, stored_value: float | None, first_point: PyTree, *, is_same_problem: bool) -> None:
+        """Raise `InputError` unless the problem has the checkpoint's initial value at `first_point`.
+
+        `first_point` is the start as the solver has initialized it. `stored_value` is None if it was not recorded.
+        """
+        is_same_start = has_same_start(self._saved, self._setup)
+        if stored_value is None:
+            # In an old format, the hash of the start is then the only evidence.
+            if self._saved.format < FIRST_FULL_FORMAT and not is_same_start:
                 self._raise_mismatch("start")
             return
 
-        # A solver may move the start before the first record, and do that differently in each version. If it has moved
-        # an unchanged start, the first record is therefore not compared.
-        first_point = initial_carry.state.x
-        if is_same_start and (is_same_problem or _are_unequal(first_point, setup.x)):
+        if is_same_start and is_same_problem:
             return
-        if not self._reproduces_value(initial_value, first_point, 0.0):
+
+        # A solver that moves the start before the first record may move it differently in each version.
+        if is_same_start and _are_unequal(first_point, self._setup.x):
+            return
+        if not self._reproduces_value(stored_value, first_point, scale=0.0):
             self._raise_mismatch("problem" if is_same_start else "start")
 
     def _stored_value(self, metric: str) -> float | None:
@@ -216,25 +234,26 @@ class VerifiedCheckpoint:
     def _reproduces_value(self, stored: float, x: PyTree, scale: float) -> bool:
         """Tell whether the problem's first metric at `x` equals the `stored` value, up to rounding errors.
 
-        `scale` is the magnitude of the numbers involved, such as the initial value, and adds an absolute tolerance. A
-        stored value that is not finite cannot be checked, and passes.
+        `scale` is a typical magnitude of the metric, and sets the absolute tolerance. A stored value that is not finite
+        cannot be checked, and passes.
         """
         if not np.isfinite(stored):
             return True
+        tolerance = self._machine_epsilon ** (2 / 3) * scale
 
-        def evaluate(problem: Problem, factor: float) -> float:
-            """Evaluate the metric at `x` times a factor near 1, by which `reproduces_values` measures the noise."""
+        def evaluate_at_multiple(problem: Problem, factor: float) -> float:
             scaled_x = x if factor == 1 else jax.tree.map(lambda leaf: leaf * factor, x)
             return self._evaluate_metric(problem, scaled_x)
 
-        # Early releases evaluated all rows of the data at once, which changes a loss that couples the rows. So that
-        # form of the problem may match instead, where it exists.
-        allowed_error = self._machine_epsilon ** (2 / 3) * scale
-        return any(
-            reproduces_values(stored, functools.partial(evaluate, problem), self._machine_epsilon, allowed_error)
-            for problem in (self._setup.problem, self._unblocked_problem())
-            if problem is not None
-        )
+        # Early releases evaluated all rows of the data at once instead of in blocks. That changes a loss which couples
+        # the rows, so both forms of the problem are tried.
+        for problem in (self._setup.problem, self._unblocked_problem()):
+            if problem is None:
+                continue
+            evaluate = functools.partial(evaluate_at_multiple, problem)
+            if reproduces_values(stored, evaluate, self._machine_epsilon, tolerance):
+                return True
+        return False
 
     def _unblocked_problem(self) -> Problem | None:
         """Return the problem that takes all rows at once, as releases up to 0.2 did for their records, if it differs.
@@ -259,29 +278,28 @@ class VerifiedCheckpoint:
     def _reproduces_first_steps(self, initial_carry: Carry) -> bool:
         """Take the first few steps again, and tell whether the problem's first metric matches the stored records.
 
-        The answer is True if there is nothing to compare: no such records, or a stream that cannot be replayed.
+        The answer is True if there are no such records, or if the data are a stream, which cannot be replayed.
         """
-        saved = self._saved
+        history = self._saved.history
         recorded_names = self._setup.plan.record
         metric = self._setup.problem.measures[0]
-        every = saved.about["every"]
-        replayed_steps = saved.history["step"]
-        replayed_steps = replayed_steps[(replayed_steps > 0) & (replayed_steps <= max(_REPLAYED_STEPS, every))]
+        every = self._saved.about["every"]
+        is_early_step = (history["step"] > 0) & (history["step"] <= max(_REPLAYED_STEPS, every))
+        steps = history["step"][is_early_step]
 
-        has_records = metric in saved.history and metric in recorded_names and len(replayed_steps) > 0
+        has_records = metric in history and metric in recorded_names and len(steps) > 0
         if self._advance is None or not has_records:
             return True
 
-        # The loop's table starts with record number 1, that of step `every`; the stored history starts with step 0.
-        carry = self._advance(initial_carry, int(replayed_steps[-1]))
-        replayed = np.asarray(carry.rows, np.float64)[replayed_steps // every - 1, recorded_names.index(metric)]
-        stored_values = np.asarray(saved.history[metric], np.float64)
-        stored = stored_values[1 : len(replayed_steps) + 1]
+        # The loop records step k · every in row k − 1. The stored history begins with step 0.
+        carry = self._advance(initial_carry, int(steps[-1]))
+        replayed = np.asarray(carry.rows, np.float64)[steps // every - 1, recorded_names.index(metric)]
+        stored_column = np.asarray(history[metric], np.float64)
+        stored = stored_column[1 : len(steps) + 1]
 
-        # Allow a small fraction of the change since the start, plus rounding errors.
-        largest_change = np.max(np.abs(stored - stored_values[0]))
-        tolerance = _MAX_REPLAY_DRIFT * largest_change + self._machine_epsilon ** (2 / 3) * np.abs(stored)
-        if np.all((np.abs(replayed - stored) <= tolerance) | ~np.isfinite(stored)):
+        tolerance = self._replay_tolerance(stored, initial_value=stored_column[0])
+        is_close = np.abs(replayed - stored) <= tolerance
+        if np.all(is_close | ~np.isfinite(stored)):
             return True
 
         # Early releases computed their records on all rows of the data at once. Try that for the last replayed step.
@@ -290,59 +308,74 @@ class VerifiedCheckpoint:
             return False
         return bool(abs(self._evaluate_metric(unblocked, carry.state.x) - stored[-1]) <= tolerance[-1])
 
+    def _replay_tolerance(self, stored: np.ndarray, initial_value: float) -> np.ndarray:
+        """Return the allowed error of each `stored` value: a small fraction of the progress, plus rounding errors."""
+        largest_change = np.max(np.abs(stored - initial_value))
+        return _MAX_REPLAY_DRIFT * largest_change + self._machine_epsilon ** (2 / 3) * np.abs(stored)
+
     def _match_arrays(self, fresh_carry: Carry) -> tuple[dict[str, PyTree], list[str]]:
         """Find a stored array for each leaf of `fresh_carry`, the loop's state as initialized at the stored point.
 
-        Return the arrays by path, and the solver's fields that the checkpoint lacks. These keep their fresh values.
-
-        A solver's field is a part of its internal state that cannot be computed anew, such as a momentum. Arrays are
-        matched by their paths in the state.
+        **Returns:** the arrays by path, and the names of the solver's fields, such as a momentum, that the checkpoint
+        lacks. These fields keep their fresh values.
         """
         fresh_leaves = leaves_by_path(fresh_carry)
-        stored = self._reusable_arrays()
-
-        # Stored fields whose paths no longer exist may have moved. `_claim_moved_array` removes those that it matches.
-        unclaimed = {
-            path: array for path, array in stored.items() if path not in fresh_leaves and _is_solver_field(path)
-        }
+        restored, unmatched = self._restore_matching_arrays(fresh_leaves)
 
         arrays = {}
         missing_fields = []
-        has_restored_field = False
         for path, leaf in fresh_leaves.items():
-            array = stored.get(path)
-            if array is None and _is_solver_field(path):
-                array = _claim_moved_array(path, leaf, unclaimed)
-
-            if array is not None and _can_replace(array, leaf):
-                arrays[path] = array if trees.is_random_key(leaf) else array.astype(leaf.dtype)
-                has_restored_field |= _is_solver_field(path)
-            elif _COUNT_PATH.match(path):  # the count of an oracle that the checkpoint does not know starts at 0
+            if path in restored:
+                arrays[path] = restored[path]
+            elif _COUNT_PATH.match(path):  # The count of a new oracle starts at 0.
                 arrays[path] = np.zeros(leaf.shape, leaf.dtype)
             else:
                 arrays[path] = leaf
                 if _is_solver_field(path):
                     missing_fields.append(_field_name(path))
 
-        # Old formats do not name the solver. If its fields are all different, it was another one.
-        are_all_fields_different = missing_fields and unclaimed and not has_restored_field
+        # Old formats do not name the solver. If all fields differ, another solver has written the checkpoint.
+        has_restored_field = any(_is_solver_field(path) for path in restored)
+        are_all_fields_different = missing_fields and unmatched and not has_restored_field
         if self._saved.format < FIRST_FULL_FORMAT and are_all_fields_different:
             self._raise_mismatch("solver")
         return arrays, list(dict.fromkeys(missing_fields))
 
-    def _reusable_arrays(self) -> dict[str, PyTree]:
-        """Return the stored arrays without the point, the last chunk's records, and the state of other rules."""
-        saved = self._saved
-        arrays = {path: a for path, a in saved.arrays.items() if not _POINT_PATH.match(path) and path != ".rows"}
+    def _restore_matching_arrays(self, leaves: Mapping[str, PyTree]) -> tuple[dict[str, PyTree], dict[str, PyTree]]:
+        """Match the stored arrays to the current `leaves`, allowing for fields of the solver that have moved.
 
-        has_default_rule_changed = saved.about["stop"][:-1] != self._run_header["stop"][:-1]  # the last item is a hash
-        if has_default_rule_changed:
-            return {
-                path: a
-                for path, a in arrays.items()
-                if path != STATUS_CODE_PATH and not path.startswith(".monitor.memory")
-            }
-        return arrays
+        **Returns:** the matched arrays by their current paths, and the solver's stored fields that found no new path.
+        """
+        stored = self._reusable_arrays()
+        unclaimed = {path: array for path, array in stored.items() if path not in leaves and _is_solver_field(path)}
+
+        restored = {}
+        for path, leaf in leaves.items():
+            array = stored.get(path)
+            if array is None and _is_solver_field(path):
+                array = _claim_moved_array(path, leaf, unclaimed)
+            if array is not None and _can_replace(array, leaf):
+                restored[path] = array if trees.is_random_key(leaf) else array.astype(leaf.dtype)
+        return restored, unclaimed
+
+    def _reusable_arrays(self) -> dict[str, PyTree]:
+        """Return the stored arrays that can be copied into the current loop's state, by path.
+
+        The point and the last chunk's records are left out. If the stopping rules have changed, the status code and the
+        states of the rules are left out too.
+        """
+        # The header's "stop" lists the stopping rules and then a hash, which is not compared.
+        have_rules_changed = self._saved.about["stop"][:-1] != self._run_header["stop"][:-1]
+
+        reusable = {}
+        for path, array in self._saved.arrays.items():
+            if _POINT_PATH.match(path) or path == ".rows":
+                continue
+            depends_on_rules = path == STATUS_CODE_PATH or path.startswith(".monitor.memory")
+            if have_rules_changed and depends_on_rules:
+                continue
+            reusable[path] = array
+        return reusable
 
 
 @functools.partial(BoundedCacheJit, static=("static", "estimates"))
@@ -410,19 +443,20 @@ def _can_replace(array: PyTree, leaf: PyTree) -> bool:
 
 
 def _claim_moved_array(path: str, leaf: PyTree, unclaimed: dict[str, PyTree]) -> PyTree | None:
-    """Find the stored array of a leaf that is now nested differently, and remove it from `unclaimed`.
+    """Find the stored array of a leaf whose path has changed between versions, and remove it from `unclaimed`.
 
-    It must be the only array that fits the leaf and whose path ends in the same attribute and indices.
+    A stored array matches if it can replace `leaf`, and if its old path ends in the same attribute and indices as
+    `path`. Return None unless exactly one array matches.
     """
+    matching_paths = []
+    for old_path, array in unclaimed.items():
+        if _can_replace(array, leaf) and _last_attribute(old_path) == _last_attribute(path):
+            matching_paths.append(old_path)
+    return unclaimed.pop(matching_paths[0]) if len(matching_paths) == 1 else None
 
-    def last_attribute(path: str) -> tuple[str | int, ...]:
-        # A dot inside brackets is part of a key, so the brackets are blanked before the last dot is sought.
-        blanked = re.sub(r"\[[^]]*\]", lambda match: " " * len(match[0]), path)
-        return path_parts(path[blanked.rfind(".") :])
 
-    candidates = [
-        old_path
-        for old_path, array in unclaimed.items()
-        if _can_replace(array, leaf) and last_attribute(old_path) == last_attribute(path)
-    ]
-    return unclaimed.pop(candidates[0]) if len(candidates) == 1 else None
+def _last_attribute(path: str) -> tuple[str | int, ...]:
+    """Return the last attribute of a pytree path with the indices after it, such as ("mu", 0) for ".inner.mu[0]"."""
+    # A dot inside brackets is part of a key, so the brackets are blanked before the last dot is sought.
+    blanked = re.sub(r"\[[^]]*\]", lambda match: " " * len(match[0]), path)
+    return path_parts(path[blanked.rfind(".") :])

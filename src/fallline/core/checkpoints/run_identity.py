@@ -108,20 +108,11 @@ def has_matching_hashes(saved: SavedRun, run_header: Mapping[str, Any]) -> bool:
 def find_differing_part(saved: SavedRun, run_header: Mapping[str, Any], setup: RunSetup) -> str | None:
     """Name the part of the run in which a checkpoint differs, such as "problem" or "start", or return None.
 
-    `saved.about` is the checkpoint's header, and `run_header` the header of the current run `setup`.
+    `run_header` is the header that the current run `setup` would write.
     """
-    stored_software = _stored_section(saved, "software")
-    changed_software = {
-        name for name, version in run_header["software"].items() if stored_software.get(name) != version
-    }
-
-    # Hashes of traced programs can be compared only under the same software. If just the solver's code has changed, all
-    # hashes but that of the solver still can.
-    if changed_software <= {_SOLVER_CODE}:
-        parts = [part for part in _HASHED_PARTS if not (part == "solver" and changed_software)]
-        differing_part = first_differing_part(saved.about, run_header, parts)
-        if differing_part:
-            return differing_part
+    differing_hash = _difference_in_hashes(saved, run_header)
+    if differing_hash:
+        return differing_hash
 
     # Numerical summaries of the data and of the start can be compared under any software.
     stored_summaries = _stored_section(saved, "summaries")
@@ -135,6 +126,22 @@ def find_differing_part(saved: SavedRun, run_header: Mapping[str, Any], setup: R
     if key is not None and saved.about["key"] not in (hash_function(key), hash_function(None)):
         return "key"
     return _difference_in_options(saved, run_header)
+
+
+def _difference_in_hashes(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
+    """Name the first part of the run whose hash differs from the checkpoint's hash, or return None.
+
+    Hashes of traced programs can be compared only under the same software. If just the solver's code has changed, only
+    the solver's hash is skipped.
+    """
+    stored_versions = _stored_section(saved, "software")
+    current_versions = run_header["software"]
+    changed_software = {name for name, version in current_versions.items() if stored_versions.get(name) != version}
+    if not changed_software:
+        return first_differing_part(saved.about, run_header, _HASHED_PARTS)
+    if changed_software == {_SOLVER_CODE}:
+        return first_differing_part(saved.about, run_header, [part for part in _HASHED_PARTS if part != "solver"])
+    return None
 
 
 def _difference_in_options(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
@@ -272,27 +279,32 @@ class _Setting:
 def _walk_settings(
     value: object, path: str = "", is_default: bool = False, ancestors: tuple[int, ...] = (), is_opaque: bool = False
 ) -> Iterator[_Setting]:
-    """Yield `value` and, recursively, all its parts as settings: a solver's fields, and what its functions capture.
+    """Yield a setting for `value`, and recursively for its fields, items and captured variables.
 
-    Each setting has its `path` from the solver, a text by which versions can compare it (or None), and whether it has
-    its default value (`is_default`). `ancestors` are the ids of the objects that contain `value`, and stop cycles.
-    `is_opaque` says that one of them is a function or a similar object, whose internal layout may change between
-    versions; containers inside it get no text.
+    **Arguments:**
+    - `path`: the location of `value` in the solver, such as ".numbers.rate".
+    - `is_default`: whether `value` is the default of its setting.
+    - `ancestors`: the ids of the objects that contain `value`, which serve to detect cycles.
+    - `is_opaque`: whether an ancestor, such as a closure, has a private layout that may change between versions.
     """
     if id(value) in ancestors or len(ancestors) > _MAX_DEPTH:
         return
-    children, hides_layout = _children(value)
-    module = (value.__module__ or "") if isinstance(value, types.FunctionType) else ""
+    children, has_private_layout = _children(value)
+    function_module = (value.__module__ or "") if isinstance(value, types.FunctionType) else ""
     text = _value_text(value) or _container_text(value, children, is_root=not path, is_opaque=is_opaque)
-    yield _Setting(path, value, text, is_default, module)
+    yield _Setting(path=path, value=value, text=text, is_default=is_default, module=function_module)
 
-    # The fields of a dataclass and the variables of a closure usually have the names of the parameters that set them.
-    # So a part counts as a default if a parameter of its name in the same module has that default.
-    defaults = _parameter_defaults(type(value).__module__ if _is_dataclass_instance(value) else module)
+    # Fields and captured variables usually have the names of the parameters that set them. So a child counts as a
+    # default if a parameter of the same name in the same module has this default.
+    defining_module = type(value).__module__ if _is_dataclass_instance(value) else function_module
+    default_texts = _parameter_defaults(defining_module)
     for name, child in children.items():
-        has_default = _value_text(child) in defaults.get(str(name), ())
         yield from _walk_settings(
-            child, f"{path}.{name}", has_default, (*ancestors, id(value)), is_opaque or hides_layout
+            child,
+            path=f"{path}.{name}",
+            is_default=_value_text(child) in default_texts.get(str(name), ()),
+            ancestors=(*ancestors, id(value)),
+            is_opaque=is_opaque or has_private_layout,
         )
 
 
@@ -320,10 +332,21 @@ def _children(value: Any) -> tuple[Mapping[Any, object], bool]:
 
 
 def _container_text(value: object, children: Mapping[Any, object], *, is_root: bool, is_opaque: bool) -> str | None:
-    """Describe a container by its keys, its length or its class. Return None where the layout is not to be compared."""
+    """Describe a mapping by its keys, a list by its length, and a dataclass by its class name.
+
+    The text is compared with the text in a checkpoint. None means that there is nothing to compare.
+
+    **Arguments:**
+    - `children`: the container's items, by name.
+    - `is_root`: whether the container is the solver itself.
+    - `is_opaque`: whether the container is inside an object, such as a closure, whose layout may change with a release.
+    """
     if isinstance(value, Mapping):
-        has_only_names = all(isinstance(key, str) for key in value)  # other keys are data, such as step numbers
-        return None if is_opaque and has_only_names else ", ".join(sorted(children))
+        # Keys other than strings are data, such as step numbers, and are always compared.
+        has_only_string_keys = all(isinstance(key, str) for key in value)
+        if is_opaque and has_only_string_keys:
+            return None
+        return ", ".join(sorted(children))
     if is_opaque:
         return None
     if isinstance(value, list | tuple):

@@ -86,54 +86,56 @@ class SavedRun:
 def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
     """Read the run in a checkpoint file of any format.
 
-    Arrays that were sharded over processes are only described, by shape and dtype, unless they are to be
-    `gathers_shards`.
+    Arrays that were sharded over processes are read only with `gathers_shards`. Otherwise they are represented by their
+    shapes and dtypes.
 
     **Raises:** `CheckpointError` where the file is damaged or holds no run.
     """
-    version, arrays, about = read_array_file(path)
-    if "kind" in about:  # only the header of a saved solution has this field
+    version, arrays, header = read_array_file(path)
+    if "kind" in header:  # Only the header of a saved solution has this field.
         raise CheckpointError(f"{path}: not the checkpoint of a run; `load` reads a saved solution")
 
-    # `require_content` raises `ValueError` with what was expected, and `reporting_damaged_file` reports that as a
-    # damaged file.
     with reporting_damaged_file(path):
         if version == 1:
-            arrays, about = _from_format_1(arrays, about)
-        _check_header(about, version)
+            arrays, header = _from_format_1(arrays, header)
+        _check_header(header, version)
 
-        # Sharded arrays are in a folder beside the file, whose header has their dtypes and shapes.
-        shards = about.get("shards", {})
+        # Sharded arrays are in a folder beside the file. The header has their dtypes and shapes.
+        shards = header.get("shards", {})
         for name, (dtype, shape) in shards.items():
             arrays[name] = jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype))
-        arrays = load_sharded_arrays(path, arrays, shards if gathers_shards else (), None)
+        all_arrays = load_sharded_arrays(path, arrays, names=shards if gathers_shards else (), templates=None)
+        return _assemble_saved_run(path, version, all_arrays, header)
 
-        # Arrays are named by their paths in the saved pytree. Its carry is the loop's state: all that one step passes
-        # to the next.
-        carry = {
-            name.removeprefix(_CARRY_PREFIX): array for name, array in arrays.items() if name.startswith(_CARRY_PREFIX)
-        }
-        steps = _read_integer(carry[".step"])
-        require_content(0 <= steps < 2**31, "a step counter of 32 bits")
-        seconds = arrays["['seconds']"]
-        require_content(seconds.shape == () and seconds.dtype.kind == "f" and 0 <= seconds < np.inf, "a run time")
 
-        # The header's "stop" lists the stopping rules and then a hash, hence the − 1.
-        ending, rule_index = decode_status(_read_integer(carry[STATUS_CODE_PATH]))
-        require_content(ending in list(Ending) and rule_index < len(about["stop"]) - 1, "the code of an ending")
+def _assemble_saved_run(path: Path, version: int, arrays: Mapping[str, PyTree], header: dict[str, PyTree]) -> SavedRun:
+    """Check the arrays of a checkpoint file, which are keyed by their pytree paths, and build the `SavedRun`."""
+    # The carry is the loop's state, which one step passes to the next.
+    carry = {
+        name.removeprefix(_CARRY_PREFIX): array for name, array in arrays.items() if name.startswith(_CARRY_PREFIX)
+    }
+    steps = _read_integer(carry[".step"])
+    require_content(0 <= steps < 2**31, "a step counter of 32 bits")
+    seconds = arrays["['seconds']"]
+    require_content(seconds.shape == () and seconds.dtype.kind == "f" and 0 <= seconds < np.inf, "a run time")
 
-        # The history was saved as a pair: the numbers of the records, and their rows.
-        return SavedRun(
-            history=_read_history(arrays["['history'][0]"], arrays["['history'][1]"], steps, about),
-            calls=_read_calls(carry),
-            x=_read_point(arrays, carry, about),
-            steps=steps,
-            seconds=float(seconds),
-            arrays=carry,
-            path=path,
-            format=version,
-            about=about,
-        )
+    ending, rule_index = decode_status(_read_integer(carry[STATUS_CODE_PATH]))
+    num_rules = len(header["stop"]) - 1  # The last item of "stop" is a hash.
+    require_content(ending in list(Ending) and rule_index < num_rules, "the code of an ending")
+
+    record_numbers = arrays["['history'][0]"]
+    record_rows = arrays["['history'][1]"]
+    return SavedRun(
+        history=_read_history(record_numbers, record_rows, steps, header),
+        calls=_read_calls(carry),
+        x=_read_point(arrays, carry, header),
+        steps=steps,
+        seconds=float(seconds),
+        arrays=carry,
+        path=path,
+        format=version,
+        about=header,
+    )
 
 
 def _read_calls(carry: Mapping[str, np.ndarray]) -> Calls:
@@ -215,13 +217,14 @@ def _check_header(header: Mapping[str, Any], version: int) -> None:
 def _read_history(
     numbers: np.ndarray, rows: np.ndarray, steps: int, header: Mapping[str, Any]
 ) -> dict[str, np.ndarray]:
-    """Check the stored records and their numbers, and return a column for each recorded quantity and for the step."""
-    require_content(
-        numbers.ndim == 1 and numbers.dtype.kind == "i" and numbers[0] == 0, "records that begin with number 0"
-    )
-    require_content(
-        np.all(numbers[1:] > numbers[:-1]) and numbers[-1] == steps // header["every"], "records up to the step"
-    )
+    """Check the stored records, and return a column for each recorded quantity and for the step.
+
+    Row i of `rows` is the record of step `numbers[i]` · `header["every"]`. The run has taken `steps` steps.
+    """
+    starts_at_zero = numbers.ndim == 1 and numbers.dtype.kind == "i" and numbers[0] == 0
+    require_content(starts_at_zero, "records that begin with number 0")
+    is_increasing = np.all(numbers[1:] > numbers[:-1])
+    require_content(is_increasing and numbers[-1] == steps // header["every"], "records up to the step")
     require_content(rows.shape == (len(numbers), len(header["record"])), "a row for each record")
     require_content(jnp.issubdtype(rows.dtype, jnp.floating), "records of real numbers")
 
@@ -243,14 +246,20 @@ def path_parts(path: str) -> tuple[str | int, ...]:
 
 
 def _nest_by_path(leaves: Mapping[tuple[str | int, ...], PyTree]) -> PyTree:
-    """Build nested dictionaries with these leaves at their paths. One whose keys are 0, 1, 2, ... becomes a list."""
-    if () in leaves:
+    """Build nested dictionaries and lists from a mapping of paths to leaves.
+
+    A dictionary with the keys 0, 1, ... becomes a list. For example, {("w", 0): a, ("w", 1): b} gives {"w": [a, b]}.
+    """
+    is_single_leaf = () in leaves
+    if is_single_leaf:
         leaf = leaves[()]
         return leaf if isinstance(leaf, jax.ShapeDtypeStruct) else np.array(leaf)
 
+    # Group the leaves by the first key of their paths.
     subtrees: dict[str | int, dict[tuple[str | int, ...], PyTree]] = {}
-    for parts, leaf in leaves.items():
-        subtrees.setdefault(parts[0], {})[parts[1:]] = leaf
+    for path, leaf in leaves.items():
+        first_key, remaining_path = path[0], path[1:]
+        subtrees.setdefault(first_key, {})[remaining_path] = leaf
     children = {key: _nest_by_path(subtree) for key, subtree in subtrees.items()}
 
     is_list = list(children) == list(range(len(children)))

@@ -84,21 +84,21 @@ class BoundedCacheJit:
     def _jitted(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> jax.stages.Wrapped:
         """Return the jitted copy of the function that belongs to these static arguments and array shapes.
 
-        Each such combination has a `JitVariant`: a copy of the function with a `jit` cache of its own, so that its
-        compiled code is released when the variant is dropped.
+        Each such combination has a variant, which is a copy of the function with a separate `jit` cache. Dropping a
+        variant therefore releases its compiled code.
         """
-        # Inside a transformation, the function becomes a part of another program, whose compiler options apply.
-        # `_inner` is the function under a plain `jit`.
+        # Inside a transformation, the function becomes a part of another program, so a plain `jit` is enough.
         if is_inside_jax_transform() or jax.config.jax_disable_jit:  # pyright: ignore[reportAttributeAccessIssue]
             return self._inner
 
         arguments = dict(zip(self._names, args, strict=False)) | keywords
-        static_values = tuple(arguments.pop(name, None) for name in self._static)
-        leaves, structure = jax.tree.flatten(arguments)
+        static_values = tuple(arguments.get(name) for name in self._static)
+        dynamic_arguments = {name: value for name, value in arguments.items() if name not in self._static}
+        leaves, structure = jax.tree.flatten(dynamic_arguments)
         shapes = [getattr(leaf, "shape", ()) for leaf in leaves]
         variant = self._variant((static_values, structure, *shapes))
 
-        # At the first use, choose the compiler's options, which may depend on the traced program, and jit with them.
+        # At the first use, choose the compiler's options, which may depend on the traced program.
         if variant.custom_jit is None:
             options = self.compiler_options(lambda: variant.default_jit.trace(*args, **keywords))
             variant.custom_jit = variant.with_options(options)

@@ -23,54 +23,67 @@ _MAX_DEPTH = 8  # of references followed from a module's attribute; stacked deco
 
 
 def copy_module(module: Module, replacements: Mapping[int, object] = {}, argument: str = "model") -> Module:
-    """Return a deep copy of a module. `replacements` has, by the `id` of a tensor, what takes its place in the copy.
+    """Return a deep copy of a PyTorch module. A compiled `forward` runs eagerly in the copy.
 
-    A compiled `forward` runs eagerly in the copy.
+    `replacements` maps the `id` of a tensor to the object that takes the tensor's place in the copy.
 
     **Raises:** `InputError`, which names `argument`, if the module cannot be copied or its copy shares a parameter.
     """
     attributes = [value for part in module.modules() for value in vars(part).values()]
 
-    # `memo` tells `deepcopy` what to use in the place of an object, by its id. Weight normalization keeps tensors that
-    # were computed from parameters, which cannot be copied with their graph, so they are detached.
-    memo: dict[int, object] = {id(a): a.detach().clone() for a in attributes if is_tensor(a) and not a.is_leaf}
+    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it. Weight normalization keeps tensors
+    # that were computed from parameters. Such tensors cannot be copied with their graph, so they are detached.
+    memo: dict[int, object] = {}
+    for attribute in attributes:
+        if is_tensor(attribute) and not attribute.is_leaf:
+            memo[id(attribute)] = attribute.detach().clone()
     memo.update(replacements)
 
-    # `deepcopy` does not copy functions, so a hook or a `forward` that captures the module would go on using the
-    # original. Each such function is replaced by a blank: the same code, without `torch.compile`, and with empty
-    # variables. These are filled once the copy exists, since the module and its functions refer to each other.
+    # `deepcopy` does not copy functions, so a hook or a `forward` that captures the module would keep the original.
+    # Each such function is replaced by a blank function, which has the same code and empty variables. The variables
+    # are filled after the module is copied, since the module and its functions refer to each other.
     references = _ModuleReferenceFinder(module)
     functions = references.find_functions(attributes)
-    templates = {id(function): _uncompile(function) for function in functions}
-    blanks = {key: _make_blank_function(template) for key, template in templates.items()}
+    eager_functions = {id(function): _uncompile(function) for function in functions}
+    blanks = {function_id: _make_blank_function(function) for function_id, function in eager_functions.items()}
     memo.update(blanks)
 
     def rebind(value: Tensor) -> Tensor:
-        """Return the counterpart in the copy of a value that refers to the module, and any other value itself."""
+        """Return the copy of a value that refers to the module. Return any other value unchanged."""
         return copy.deepcopy(value, memo) if references.leads_to_module(value) else value
 
     try:
         duplicate = copy.deepcopy(module, memo)
-        for key, blank in blanks.items():
-            _fill_blank_function(blank, templates[key], rebind)
+        for function_id, blank in blanks.items():
+            _fill_blank_function(blank, eager_functions[function_id], rebind)
     except (TypeError, RuntimeError, copy.Error) as error:
         got = f"a module whose copy fails with {summarize_error(error)}"
         raise InputError(argument, got, expected="one that `copy.deepcopy` can copy") from error
 
-    # Where `forward` was only compiled, remove the wrapper around the eager method, so that the copy can be pickled.
-    for part, counterpart in zip(module.modules(), duplicate.modules(), strict=False):
-        forward = vars(part).get("forward")
-        if _is_compiled(forward) and counterpart.forward is blanks.get(id(forward)):
-            counterpart.forward = counterpart.forward.__wrapped__
-
-    # Verify that the copy shares no parameter with the original, except for those that were passed as replacements.
-    original_ids = {id(parameter) for parameter in module.parameters()} - {id(a) for a in replacements.values()}
-    for name, parameter in duplicate.named_parameters():
-        if id(parameter) in original_ids:
-            raise InputError(
-                argument, got=f"a module whose copy shares {name} with it", expected="one whose copy is independent"
-            )
+    _unwrap_compiled_forwards(module, duplicate, blanks)
+    _check_independent(module, duplicate, replacements, argument)
     return duplicate
+
+
+def _unwrap_compiled_forwards(module: Module, duplicate: Module, function_copies: Mapping[int, object]) -> None:
+    """Give a module's copy the plain `forward` methods that the original has compiled, so that it can be pickled.
+
+    `function_copies` maps the id of a function of `module` to the wrapper that replaces the function in `duplicate`.
+    """
+    for part, copied_part in zip(module.modules(), duplicate.modules(), strict=False):
+        forward = vars(part).get("forward")
+        if _is_compiled(forward) and copied_part.forward is function_copies.get(id(forward)):
+            copied_part.forward = copied_part.forward.__wrapped__
+
+
+def _check_independent(module: Module, duplicate: Module, replacements: Mapping[int, object], argument: str) -> None:
+    """Raise `InputError` if a module and its copy share a parameter that is not among the values of `replacements`."""
+    original_ids = {id(parameter) for parameter in module.parameters()}
+    forbidden_ids = original_ids - {id(replacement) for replacement in replacements.values()}
+    for name, parameter in duplicate.named_parameters():
+        if id(parameter) in forbidden_ids:
+            got = f"a module whose copy shares {name} with it"
+            raise InputError(argument, got=got, expected="one whose copy is independent")
 
 
 def forbid_original_weights(module: Module, argument: str = "model") -> contextlib.AbstractContextManager:

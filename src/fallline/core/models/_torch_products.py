@@ -84,34 +84,40 @@ def find_layer_calls(
 
 
 def _find_dense_layer(operation: str, arguments: dict[str, Tensor], parameter_names: Mapping[int, str]) -> Layer | None:
-    """Describe the dense layer of a matrix product, or return None if its "weight" argument is no layer's matrix.
+    """Describe the dense layer of a matrix product, or return None if the product is no layer.
 
-    That argument may be a parameter, one matrix of a stack of experts' matrices, or the transpose of either.
-    `parameter_names` maps the `id` of each parameter to its name. The `Layer` says which axes of the parameter itself
-    are the outputs and the inputs.
+    The product is a layer if its "weight" argument is a parameter, one expert's matrix in a stacked parameter, or the
+    transpose of either. The axes in the result are those of the parameter itself.
+
+    **Arguments:**
+    - `operation`, `arguments`: the name of PyTorch's function, and its arguments by name.
+    - `parameter_names`: the name of each parameter, by the parameter's `id`.
     """
     weight = arguments["weight"]
-    parameter = weight if id(weight) in parameter_names else weight._base  # the base of a view
+    parameter = weight if id(weight) in parameter_names else weight._base  # `_base` is the tensor behind a view.
     if weight.ndim != 2 or id(parameter) not in parameter_names or parameter.ndim not in (2, 3):
         return None
 
-    # Compare the shape and the strides of the view with those of the parameter's matrix. Any view but the whole matrix
-    # or its transpose is no layer.
-    layout = (tuple(parameter.shape[-2:]), parameter.stride()[-2:])
-    is_transposed = layout != (tuple(weight.shape), weight.stride())
-    if is_transposed and layout != (tuple(weight.shape[::-1]), weight.stride()[::-1]):
+    # The shapes and strides show whether the weight is the parameter's whole matrix, or the transpose of that matrix.
+    matrix_layout = (tuple(parameter.shape[-2:]), parameter.stride()[-2:])
+    is_same_layout = matrix_layout == (tuple(weight.shape), weight.stride())
+    if not is_same_layout and matrix_layout != (tuple(weight.shape[::-1]), weight.stride()[::-1]):
         return None
 
-    # The outputs are axis 0 of the argument for `linear`, which multiplies by its transpose, and axis 1 for the other
-    # functions. A transposed view swaps that for the parameter.
-    output_axis = int((operation == "linear") == is_transposed)
+    # `linear` computes x Wᵀ, so its outputs are axis 0 of the weight. The other functions compute x W.
+    weight_output_axis = 0 if operation == "linear" else 1
+    output_axis = weight_output_axis if is_same_layout else 1 - weight_output_axis
+    input_axis = 1 - output_axis
     name = parameter_names[id(parameter)]
     if parameter.ndim == 2:
-        return Layer(name, (output_axis,), (1 - output_axis,), bias=parameter_names.get(id(arguments.get("bias"))))
+        bias_name = parameter_names.get(id(arguments.get("bias")))
+        return Layer(name, output_axes=(output_axis,), input_axes=(input_axis,), bias=bias_name)
 
-    # In a stack, the offset of the view in memory tells which expert it is, and the matrix axes come one later.
+    # In a stack, axis 0 counts the experts. The offset of the weight in memory identifies its expert.
     expert = (weight.storage_offset() - parameter.storage_offset()) // parameter.stride(0)
-    return Layer(name, (1 + output_axis,), (2 - output_axis,), experts=len(parameter), expert=expert)
+    return Layer(
+        name, output_axes=(1 + output_axis,), input_axes=(1 + input_axis,), experts=len(parameter), expert=expert
+    )
 
 
 def _find_convolution(arguments: dict[str, Tensor], parameter_names: Mapping[int, str]) -> list[LayerCall]:
@@ -146,73 +152,80 @@ def _find_projections(
 ) -> list[LayerCall]:
     """Describe the dense layers inside a call of PyTorch's multi-head attention: query, key, value and output.
 
-    `arguments` are those of the `function` by name. A projection counts only if its weights are a parameter;
-    `parameter_names` maps the `id` of each parameter to its name.
+    `arguments` are the arguments of `function` by name. `parameter_names` maps the `id` of each parameter to its name.
+    A projection counts only if its weights are a parameter.
     """
     width = arguments["embed_dim_to_check"]
-    products = []
+    layer_calls = []
 
-    def add_projection(weight: str, bias: str | None, part: tuple[int, int] | None, data: Tensor | None) -> None:
-        """Append the layer whose weights and bias are the arguments with these names.
-
-        `part` is its range of rows in a packed array, or None. `data` is its input, or None for the output projection,
-        whose input exists only inside the function and is computed on demand.
-        """
-        if id(arguments[weight]) not in parameter_names:
-            return
-        bias_name = None if bias is None else parameter_names.get(id(arguments[bias]))
-        layer = Layer(
-            parameter_names[id(arguments[weight])], output_axes=(0,), input_axes=(1,), part=part, bias=bias_name
-        )
-        products.append(LayerCall(layer, data, read_heads if data is None else lambda: data))
-
-    def read_heads() -> Tensor:
+    def compute_head_outputs() -> Tensor:
         """Compute the input of the output projection, by a call in which that projection is the identity."""
         identity = import_torch().eye(width).to(arguments["out_proj_weight"])
         return function(**arguments | {"out_proj_weight": identity, "out_proj_bias": None})[0]
 
-    # The three input projections have arrays of their own, such as `q_proj_weight`, or are packed into one.
+    def add_projection(weight: str, *, bias: str | None, rows: tuple[int, int] | None, data: Tensor | None) -> None:
+        """Append the layer whose weights and bias are the arguments with these names.
+
+        `rows` is the layer's range of rows in a packed array, or None. `data` is the layer's input. It is None for the
+        output projection, whose input exists only inside `function`.
+        """
+        weight_id = id(arguments[weight])
+        if weight_id not in parameter_names:
+            return
+        bias_name = None if bias is None else parameter_names.get(id(arguments[bias]))
+        layer = Layer(parameter_names[weight_id], output_axes=(0,), input_axes=(1,), part=rows, bias=bias_name)
+        layer_calls.append(LayerCall(layer, data, read_input=compute_head_outputs if data is None else lambda: data))
+
+    # The three input projections either have separate arrays, such as `q_proj_weight`, or are packed into one array.
     for index, role in enumerate(("query", "key", "value")):
         if arguments.get("use_separate_proj_weight"):
-            add_projection(f"{role[0]}_proj_weight", None, None, arguments[role])
+            add_projection(f"{role[0]}_proj_weight", bias=None, rows=None, data=arguments[role])
         else:
-            add_projection("in_proj_weight", "in_proj_bias", (index * width, (index + 1) * width), arguments[role])
-    add_projection("out_proj_weight", "out_proj_bias", None, None)
-    return products
+            rows = (index * width, (index + 1) * width)
+            add_projection("in_proj_weight", bias="in_proj_bias", rows=rows, data=arguments[role])
+    add_projection("out_proj_weight", bias="out_proj_bias", rows=None, data=None)
+    return layer_calls
 
 
 def extract_patches(data: Tensor, window: tuple, groups: int) -> Iterator[Tensor]:
     """Yield the patches of `data` that a convolution reads, a few images at a time to bound the memory.
 
-    `window` has the kernel size, stride, padding and dilation. Each piece has the shape (groups, patches, kernel
-    positions × channels of a group), so that the convolution is a matrix product with its rows.
+    `window` has the kernel size, stride, padding and dilation. Each yielded tensor has the shape (groups, patches,
+    kernel positions × channels of a group), so that the convolution is a matrix product with the tensor's rows.
     """
     kernel, stride, padding, dilation = window
     spatial_ndim = len(kernel)
-    stride = np.broadcast_to(stride, spatial_ndim).tolist()
-    dilation = np.broadcast_to(dilation, spatial_ndim).tolist()
+    strides = np.broadcast_to(stride, spatial_ndim).tolist()
+    dilations = np.broadcast_to(dilation, spatial_ndim).tolist()
 
-    # A dilated kernel spans more entries than it has. Each margin is the padding before and after one axis.
-    spans = [gap * (size - 1) + 1 for gap, size in zip(dilation, kernel, strict=True)]
+    # The span is the distance that the dilated kernel covers along an axis.
+    spans = [gap * (size - 1) + 1 for gap, size in zip(dilations, kernel, strict=True)]
+    pad_widths = _list_pad_widths(padding, spans)
 
-    if padding == "same":
-        margins = [((span - 1) // 2, span // 2) for span in spans]
-    else:
-        widths = np.broadcast_to(0 if padding == "valid" else padding, spatial_ndim).tolist()
-        margins = [(width, width) for width in widths]
-    last_axis_first = [margin for pair in reversed(margins) for margin in pair]  # the order that `pad` takes
-
-    # An unbatched input becomes a batch of one.
-    images = data.reshape(-1, *data.shape[-spatial_ndim - 1 :])
+    images = data.reshape(-1, *data.shape[-spatial_ndim - 1 :])  # An unbatched input becomes a batch of one.
     entries_per_image = images[0].numel() * math.prod(kernel)
-    for piece in images.split(max(1, _MAX_PATCH_ENTRIES // entries_per_image)):
-        piece = import_torch().nn.functional.pad(piece, last_axis_first)
+    for chunk in images.split(max(1, _MAX_PATCH_ENTRIES // entries_per_image)):
+        padded = import_torch().nn.functional.pad(chunk, pad_widths)
 
         # Arrange the axes as (groups, images, *space, channels). Each `unfold` then turns a spatial axis into the
         # positions of the window, and appends an axis of the kernel.
-        piece = piece.unflatten(1, (groups, -1)).movedim((1, 2), (0, -1)).contiguous()
+        patches = padded.unflatten(1, (groups, -1)).movedim((1, 2), (0, -1)).contiguous()
         for axis in range(spatial_ndim):
-            piece = piece.unfold(2 + axis, spans[axis], stride[axis])[..., :: dilation[axis]]
+            patches = patches.unfold(2 + axis, spans[axis], strides[axis])[..., :: dilations[axis]]
 
-        # Move the channels behind the kernel's axes and merge them. Then merge the images and positions into patches.
-        yield piece.movedim(2 + spatial_ndim, -1).flatten(2 + spatial_ndim).flatten(1, -2)
+        # Merge the kernel's axes with the channels, and then the images with the positions.
+        channel_axis = 2 + spatial_ndim
+        yield patches.movedim(channel_axis, -1).flatten(channel_axis).flatten(1, -2)
+
+
+def _list_pad_widths(padding: str | int | tuple[int, ...], spans: list[int]) -> list[int]:
+    """Convert a convolution's `padding` to the list that PyTorch's `pad` takes: before and after, last axis first.
+
+    `spans` has the extent of the dilated kernel along each spatial axis.
+    """
+    if padding == "same":
+        margins = [((span - 1) // 2, span // 2) for span in spans]
+    else:
+        widths = np.broadcast_to(0 if padding == "valid" else padding, len(spans)).tolist()
+        margins = [(width, width) for width in widths]
+    return [margin for pair in reversed(margins) for margin in pair]

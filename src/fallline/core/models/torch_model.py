@@ -234,17 +234,23 @@ class TorchModel(Model):
         return _clone_batch(batch)
 
     def check(self, batch: PyTree, name: str) -> None:
-        """Evaluate the loss on the first batch. If it fails on NumPy's arrays, it gets tensors from now on."""
-        if self._takes_arrays is not None:
+        """Evaluate the loss on the first batch, to find out whether the loss accepts NumPy arrays.
+
+        If the loss fails on NumPy arrays, all batches are converted to tensors from now on. Later calls do nothing.
+        """
+        is_checked = self._takes_arrays is not None
+        if is_checked:
             return
+
         self._takes_arrays = True
         try:
-            self.loss(self.x, batch, 0)
+            self.loss(self.x, batch, seed=0)
         except InputError:
-            if all(map(is_tensor, arrays_by_path(batch).values())):
+            has_only_tensors = all(map(is_tensor, arrays_by_path(batch).values()))
+            if has_only_tensors:
                 raise
             self._takes_arrays = False
-            self.loss(self.x, batch, 0)
+            self.loss(self.x, batch, seed=0)
 
     def _prepare_batch(self, batch: PyTree) -> PyTree:
         """Copy a batch for the loss, which may change it, as `batch.pop("labels")` does."""
@@ -422,18 +428,26 @@ class TorchModel(Model):
         return _norm(product - fine) <= _MAX_PRODUCT_ERROR * _norm(fine) + 2 * _norm(coarse - fine)
 
     def _multiply_by_differences(self, x: Vector, v: Vector, batch: PyTree, seed: int, length: float = 1.0) -> Vector:
-        """Approximate the Hessian at `x` times `v` by central differences of the gradient. `length` scales the step."""
+        """Approximate the Hessian at `x` times `v` by a central difference of the gradient g.
+
+            H v ≈ (g(x + h v) − g(x − h v)) / (2h).
+
+        `length` multiplies the default step h.
+        """
         largest_entry = float(abs(v).max())
         if not largest_entry:
             return self.zeros()
 
-        # The largest move is ε^(1/3) times the root mean square of the parameters, which balances truncation and
-        # rounding errors. ε, `self.machine_epsilon`, is the machine epsilon of the coarsest parameter.
-        typical_parameter = _norm(x) / self.size**0.5 or 1.0
+        # By default, the largest move of a parameter is ε^(1/3) times the root mean square of the parameters. This
+        # balances truncation and rounding errors.
+        root_mean_square = _norm(x) / self.size**0.5
+        typical_parameter = root_mean_square or 1.0
         step = length * self.machine_epsilon ** (1 / 3) * typical_parameter / largest_entry
+
+        # The first gradient is turned into the product in place, since each vector is as large as the model.
         _, product = self.gradient(self.moved(x, step * v), batch, seed)
         _, gradient_behind = self.gradient(self.moved(x, -step * v), batch, seed)
-        product -= gradient_behind  # in place, since each vector is as large as the model
+        product -= gradient_behind
         product /= 2 * step
         return product
 

@@ -50,47 +50,62 @@ def _without_cudnn() -> contextlib.AbstractContextManager[None]:
 def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generator[None]:
     """Run a block in which a PyTorch module may be used freely, and restore the module afterward.
 
-    Inside, the module has copies of its buffers and no gradients, and its parameters may be given other `data`.
-    Afterward its parameters, gradients, buffers, modes and plain attributes are the same objects as before. Autograd is
-    on, and compiled modules run eagerly, since they have no second derivative. `in_eval_mode` turns training mode off.
+    Inside the block, the module has copies of its buffers and no gradients, and its parameters may be given other
+    `data`. Autograd is on. Compiled modules run eagerly, since compiled code has no second derivative. `in_eval_mode`
+    turns training mode off.
+
+    Afterward, the module's parameters, gradients, buffers, modes and plain attributes are the same objects as before.
     """
     torch = import_torch()
     submodules = list(module.modules())
-    # Each submodule has a dictionary of attributes and one of buffers. They are saved as shallow copies.
-    tables = [(table, dict(table)) for part in submodules for table in (vars(part), part._buffers)]
-    parameters = [(p, p.data, p.grad) for p in module.parameters()]
-
-    def restore() -> None:
-        """Put back the attributes, buffers, parameter values and gradients that the module had."""
-        for table, before in tables:
-            for name in table.keys() - before.keys():
-                del table[name]
-            table.update(before)
-        for p, data, gradient in parameters:
-            p.data = data
-            p.grad = gradient
-        torch.clear_autocast_cache()
+    restore = _snapshot_module(module)
 
     # Nothing can be compiled unless PyTorch's compiler has been imported.
     may_be_compiled = "torch._dynamo" in sys.modules
     eager = torch.compiler.set_stance("force_eager") if may_be_compiled else contextlib.nullcontext()
 
-    # cuDNN has no backward pass of a recurrent layer in evaluation mode; PyTorch's own kernels have.
-    is_recurrent = in_eval_mode and any(isinstance(part, torch.nn.RNNBase) for part in submodules)
-    kernels = _without_cudnn() if is_recurrent else contextlib.nullcontext()
+    # cuDNN has no backward pass for a recurrent layer in evaluation mode, so PyTorch's own kernels are used then.
+    must_avoid_cudnn = in_eval_mode and any(isinstance(part, torch.nn.RNNBase) for part in submodules)
+    kernels = _without_cudnn() if must_avoid_cudnn else contextlib.nullcontext()
     with eager, kernels, torch.inference_mode(False), torch.enable_grad(), _restoring(restore):
-        # A buffer that several submodules share gets one copy.
-        copies: dict[int, Tensor] = {}
-        for part in submodules:
-            for name, buffer in part._buffers.items():
-                if buffer is not None:
-                    part._buffers[name] = copies.setdefault(id(buffer), buffer.clone())
-        for p, _, _ in parameters:
-            p.grad = None
+        _replace_buffers_by_copies(submodules)
+        for parameter in module.parameters():
+            parameter.grad = None
         if in_eval_mode:
             module.eval()
-        torch.clear_autocast_cache()  # it may hold casts of the old weights
+        torch.clear_autocast_cache()  # The cache may hold casts of the old weights.
         yield
+
+
+def _snapshot_module(module: Module) -> Callable[[], None]:
+    """Save a module's attributes, buffers, parameter values and gradients, and return a function that restores them."""
+    # Each submodule has a dictionary of attributes and a dictionary of buffers. Both are saved as shallow copies.
+    saved_tables = []
+    for part in module.modules():
+        for table in (vars(part), part._buffers):
+            saved_tables.append((table, dict(table)))
+    saved_parameters = [(parameter, parameter.data, parameter.grad) for parameter in module.parameters()]
+
+    def restore() -> None:
+        for table, saved in saved_tables:
+            for added_name in table.keys() - saved.keys():
+                del table[added_name]
+            table.update(saved)
+        for parameter, data, gradient in saved_parameters:
+            parameter.data = data
+            parameter.grad = gradient
+        import_torch().clear_autocast_cache()
+
+    return restore
+
+
+def _replace_buffers_by_copies(submodules: list[Module]) -> None:
+    """Replace each buffer of the submodules by a copy. Submodules that share a buffer also share its copy."""
+    copies: dict[int, Tensor] = {}
+    for part in submodules:
+        for name, buffer in part._buffers.items():
+            if buffer is not None:
+                part._buffers[name] = copies.setdefault(id(buffer), buffer.clone())
 
 
 @contextlib.contextmanager

@@ -7,6 +7,7 @@ the weights included, give constants.
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import math
 from collections.abc import Callable, Generator, Sequence
@@ -39,35 +40,49 @@ class TranslatedModule:
         self.module = module
 
     def __call__(self, x: Array) -> Array:
-        """Evaluate the module on one input. If it fails with a batch axis added, `x` is taken to have that axis."""
+        """Evaluate the module on one input `x`.
+
+        The first attempt adds a batch axis to `x`, and removes that axis from the output. If the module fails, the
+        second attempt passes `x` unchanged.
+        """
         failures: list[Exception] = []
-        for has_batch_axis in (False, True):
+        for adds_batch_axis in (True, False):
             try:
-                output = _translate(self.module, x if has_batch_axis else x[None])
-                return output[0] if not has_batch_axis and output.shape[:1] == (1,) else output
+                output = _translate(self.module, x[None] if adds_batch_axis else x)
+                removes_batch_axis = adds_batch_axis and output.shape[:1] == (1,)
+                return output[0] if removes_batch_axis else output
             except InputError:
                 raise
             except Exception as error:
                 failures.append(error)
-        got = f"{type(self.module).__name__}, which fails for an input of shape {x.shape} with "
-        raise InputError(
-            "model", got=got + summarize_error(failures[0]), expected="a module that takes such an input"
-        ) from failures[0]
+
+        first_failure = failures[0]
+        description = f"{type(self.module).__name__}, which fails for an input of shape {x.shape} with "
+        got = description + summarize_error(first_failure)
+        raise InputError("model", got=got, expected="a module that takes such an input") from first_failure
 
 
 @contextlib.contextmanager
 def track_running_layer(module: Module) -> Generator[list[str]]:
-    """Yield a list whose last entry names the layer that is running, such as `layers.2 (LayerNorm)`."""
+    """Track which layer of a PyTorch module is running, for use in error messages.
+
+    Yield a stack of labels that forward hooks keep up to date. Its last entry names the layer that is running, such as
+    `layers.2 (LayerNorm)`.
+    """
     running = [type(module).__name__]
+
+    def enter(label: str, *_: object) -> None:
+        running.append(label)
 
     def leave(*_: object) -> None:
         running.pop()
 
     with contextlib.ExitStack() as hooks:
-        for name, part in list(module.named_modules())[1:]:
-            label = f"{name} ({type(part).__name__})"
-            hooks.enter_context(part.register_forward_pre_hook(lambda *_, label=label: running.append(label)))
-            hooks.enter_context(part.register_forward_hook(leave))
+        _, *named_layers = module.named_modules()  # The first entry is the module itself.
+        for name, layer in named_layers:
+            label = f"{name} ({type(layer).__name__})"
+            hooks.enter_context(layer.register_forward_pre_hook(functools.partial(enter, label)))
+            hooks.enter_context(layer.register_forward_hook(leave))
         yield running
 
 
@@ -222,18 +237,28 @@ def _batch_norm(
 def _pool(
     shape: Shape, x: Array, size: Sizes, stride: Sizes, padding: Sizes, neutral: float, combine: Callable
 ) -> Array:
-    """Reduce the windows of the last two axes by `combine`, whose neutral element pads them, to a result of `shape`."""
-    leading = x.ndim - 2
+    """Apply two-dimensional pooling to the last two axes of `x`.
+
+    **Arguments:**
+    - `shape`: the shape of the result.
+    - `size`, `stride`, `padding`: the window as PyTorch describes it. An empty stride means the size of the window.
+    - `neutral`, `combine`: the neutral element and the binary operation of the reduction, such as −∞ and `max`.
+    """
+    leading_ndim = x.ndim - 2
     window = _expand_sizes(size, 2)
     strides = _expand_sizes(stride or size, 2)
+    pads_before = _expand_sizes(padding, 2)
 
-    # The padding at the end follows from the shape of the result, so that it covers `ceil_mode` too.
-    margins = [(0, 0)] * leading
-    for outputs, inputs, length, step, before in zip(
-        shape[-2:], x.shape[-2:], window, strides, _expand_sizes(padding, 2), strict=True
-    ):
-        margins.append((before, max(0, (outputs - 1) * step + length - inputs - before)))
-    return jax.lax.reduce_window(x, neutral, combine, (1,) * leading + window, (1,) * leading + strides, margins)
+    # The padding at the end follows from the shape of the result, so that it covers PyTorch's `ceil_mode` too.
+    margins = [(0, 0)] * leading_ndim
+    spatial_axes = zip(shape[-2:], x.shape[-2:], window, strides, pads_before, strict=True)
+    for output_length, input_length, window_length, step, before in spatial_axes:
+        covered_length = (output_length - 1) * step + window_length
+        after = max(0, covered_length - input_length - before)
+        margins.append((before, after))
+
+    leading_ones = (1,) * leading_ndim
+    return jax.lax.reduce_window(x, neutral, combine, leading_ones + window, leading_ones + strides, margins)
 
 
 def _max_pool(

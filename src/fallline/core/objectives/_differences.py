@@ -82,29 +82,30 @@ def estimate_noise_over_step(
     upper: np.ndarray,
     step: float = _DISTANT_STEP,
 ) -> float:
-    """Estimate twice the standard deviation of a function's noise, over the distance that a finite difference reaches.
+    """Estimate twice the standard deviation of a function's noise, over the distance of a finite-difference step.
 
-    Where terms cancel, as at an exact fit, the rounding errors beside a minimum are far larger than those at it. So the
-    function is sampled at 9 equally spaced points on a line from `x`, within the bounds, and the noise is estimated
-    from differences of higher order, in which its smooth part vanishes. `value_at_x` is the value at `x`, and `step`
-    the relative spacing. Return 0 if the differences do not look like noise.
+    Where terms cancel, as at an exact fit, the rounding errors near a minimum are far larger than at the minimum. So
+    the function is sampled at 9 points on a line from `x`, with the relative spacing `step` and within the bounds.
+    Differences of high order remove the smooth part of the samples, and leave the noise.
+
+    Return 0 if the differences do not look like noise.
     """
     direction = _line_direction(x, lower, upper)
     points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 9)]
     values = np.array([value_at_x, *map(function, points)])
 
-    # The fourth differences give the estimate; the third and the fifth serve as a check.
+    # The fourth differences give the estimate. The third and the fifth differences serve as a check.
     estimates = [_noise_deviation(values, order) for order in (3, 4, 5)]
-    noise = estimates[1]
+    _, noise, _ = estimates
 
-    # A kink can pass for noise, but it disturbs only two second differences. Where most are disturbed, as by rounding
-    # to float32, a larger noise is believed.
+    # A kink can look like noise, but a kink disturbs only two second differences. If most second differences are
+    # disturbed, as by rounding to float32, then the cause is no kink, and a larger estimate is accepted.
     second_differences = np.diff(values, 2, axis=0)
-    deviations = np.linalg.norm(second_differences - np.median(second_differences, axis=0), axis=1)
-    are_most_disturbed = np.median(deviations) > 0.1 * deviations.max()
+    disturbances = np.linalg.norm(second_differences - np.median(second_differences, axis=0), axis=1)
+    are_most_disturbed = np.median(disturbances) > 0.1 * disturbances.max()
     max_relative_noise = 3e-2 if are_most_disturbed else 1e-4
 
-    # True noise gives similar estimates at all orders, and is small beside the range of the values.
+    # True noise gives similar estimates at all orders, and is small compared with the range of the values.
     orders_agree = max(estimates) <= 4 * min(estimates)
     if orders_agree and noise <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
         return 2 * float(noise)
@@ -129,60 +130,76 @@ def estimate_partial_derivative(
     bounds: tuple[float, float] = (-np.inf, np.inf),
     first_step: float = 0.0,
 ) -> DerivativeEstimate:
-    """Differentiate a vector function with respect to `x[index]` by finite differences, with a measured step.
+    """Differentiate a vector function with respect to `x[index]` by finite differences, with an adaptive step.
 
-    Each trial estimates the rounding error and the truncation error of its step, and proposes a step that would balance
-    the two. The trial with the smallest relative error gives the result: the derivative, the step that it proposed, and
-    an estimate of the absolute error. The derivative is NaN if no trial had finite values.
+    Each trial estimates the rounding error and the truncation error of its step. It then proposes a step that would
+    balance the two errors. The trial with the smallest relative error gives the result.
 
-    **Arguments:** `value_at_x` — the function at `x`; `noise` — the norm of its error, above 0; `uses_five_points` —
-    whether the stencil has five points instead of three, as an objective needs, whose first derivative vanishes at a
-    minimum; `bounds` — of that variable; `first_step` — the step to try first, or 0 for the default.
+    **Arguments:**
+    - `value_at_x`: the value of the function at `x`.
+    - `noise`: the norm of the error of the function's values. It must be positive.
+    - `uses_five_points`: whether the stencil has five points instead of three. An objective needs five points, since
+      its first derivative vanishes at a minimum.
+    - `bounds`: the lower and the upper bound of `x[index]`.
+    - `first_step`: the step to try first, or 0 for the default.
+
+    **Returns:** the derivative, the proposed step, and an estimate of the absolute error. The derivative is NaN if no
+    trial had finite values.
     """
     half_width = 2 if uses_five_points else 1
-    order = 4 if uses_five_points else 3  # the optimal step is this root of the rounding error
-
-    # A step must exceed the spacing of floats at the variable, and be short enough to stay local. A one-sided stencil
-    # spans 2·half_width steps, which must fit between the bounds with room to spare.
+    order = 4 if uses_five_points else 3  # The optimal step is about (rounding error)^(1/order).
     magnitude = abs(float(x[index]))
-    interval_length = float(x[index] - bounds[0]) + float(bounds[1] - x[index])
+    min_step, max_step = _find_step_limits(x, index, bounds, half_width)
 
-    min_step = 4 * FLOAT64_EPS * magnitude
-    max_step = min(MAX_RELATIVE_STEP * max(magnitude, 1), interval_length / (3 * half_width))
+    # A step that is accurate enough is never shortened below the textbook step, since some noise may be unmeasured.
+    relative_step = FLOAT64_EPS ** (1 / order)
+    textbook_step = relative_step * max(magnitude, 1)
+    step = min(first_step or relative_step * (magnitude or 1), max_step)
 
-    # The textbook step. Accuracy alone never shrinks a step below it, since some noise may have gone unmeasured.
-    usual_step = FLOAT64_EPS ** (1 / order) * max(magnitude, 1)
-    step = min(first_step or FLOAT64_EPS ** (1 / order) * (magnitude or 1), max_step)
-
-    best = DerivativeEstimate(np.full(len(value_at_x), np.nan), step, np.inf)
-    best_error = np.inf
+    best = DerivativeEstimate(value=np.full(len(value_at_x), np.nan), step=step, error=np.inf)
+    best_relative_error = np.inf
     for _ in range(_MAX_TRIALS):
         # Round the step so that the variable plus the step is exactly representable.
         step = (magnitude + max(step, min_step)) - magnitude
 
-        # Row k − 1 is the Taylor term hᵏ f⁽ᵏ⁾(x) / k! for the step h, so that the first row over h is the derivative.
+        # Row k − 1 is the Taylor term hᵏ f⁽ᵏ⁾(x) / k! for the step h. So the derivative is the first row divided by h.
         terms = _taylor_terms(function, x, value_at_x, index, step, half_width, bounds)
         term_norms = np.sqrt(np.einsum("ij,ij->i", terms, terms)).tolist()
-        if not np.isfinite(sum(term_norms)):  # the stencil has left the function's domain
-            max_step = step = step / 100
+        if not np.isfinite(sum(term_norms)):  # The stencil has left the function's domain.
+            step = step / 100
+            max_step = step
             continue
 
         # The rounding error is the noise of the values, or the effect of rounding the argument if that is larger.
         rounding_error = max(noise, FLOAT64_EPS * magnitude * term_norms[0] / step)
         errors = _estimate_errors(term_norms, rounding_error)
-        next_step = min(step * _step_factor(errors, order, uses_five_points, usual_step / step), max_step)
+        next_step = min(step * _step_factor(errors, order, uses_five_points, textbook_step / step), max_step)
 
-        # Keep the best trial. `taylor_ratio` is the size of the higher terms relative to the leading one.
-        if errors.total < best_error or not np.isfinite(best_error):
+        if errors.total < best_relative_error or not np.isfinite(best_relative_error):
+            # `taylor_ratio` is the size of the higher Taylor terms relative to the leading term.
             truncation = errors.leading_term * errors.taylor_ratio ** (order - 1)
             best = DerivativeEstimate(value=terms[0] / step, step=next_step, error=(rounding_error + truncation) / step)
-            best_error = errors.total
+            best_relative_error = errors.total
 
         is_nearly_optimal = 0.2 * step <= max(next_step, min_step) <= 5 * step
         if errors.total <= _ACCEPTED_ERROR or is_nearly_optimal:
             break
         step = next_step
     return best
+
+
+def _find_step_limits(x: np.ndarray, index: int, bounds: tuple[float, float], half_width: int) -> tuple[float, float]:
+    """Return the shortest and the longest finite-difference step that is allowed for the variable `x[index]`.
+
+    A step must exceed the spacing of floats at the variable, and must be short enough to stay local. A one-sided
+    stencil spans 2·`half_width` steps, which must fit between the variable's `bounds` with room to spare.
+    """
+    lower, upper = bounds
+    magnitude = abs(float(x[index]))
+    interval_length = float(x[index] - lower) + float(upper - x[index])
+    min_step = 4 * FLOAT64_EPS * magnitude
+    max_step = min(MAX_RELATIVE_STEP * max(magnitude, 1), interval_length / (3 * half_width))
+    return min_step, max_step
 
 
 def _taylor_terms(
@@ -240,40 +257,61 @@ class _StepErrors(NamedTuple):
 def _estimate_errors(norms: list[float], rounding: float) -> _StepErrors:
     """Estimate the rounding and truncation errors of a finite-difference step, relative to its leading Taylor term.
 
-    `norms` are the norms of the Taylor terms from the linear one on: two for a stencil of three points, and four for
-    one of five. `rounding` is the absolute rounding error of the function's values. Return the norm of the leading
-    term, the relative rounding error, and the relative size of the largest higher term.
+    **Arguments:**
+    - `norms`: the norms of the Taylor terms, starting with the linear term. A stencil of three points gives two terms,
+      and a stencil of five points gives four.
+    - `rounding`: the absolute rounding error of the function's values.
+
+    **Returns:** the norm of the leading term, the relative rounding error, and the relative size of the largest term
+    of higher order.
     """
     if len(norms) == 2:
         leading_term, higher_term = norms
     else:
-        # Five points are meant to resolve the quadratic term, unless rounding errors hide it.
-        has_curvature = norms[1] >= 10 * rounding
-        leading_term = norms[1] if has_curvature else max(norms[:2])
-        higher_term = max(norms[2:])
+        # Five points are meant to resolve the quadratic term, unless rounding errors hide that term.
+        linear, quadratic, cubic, quartic = norms
+        has_curvature = quadratic >= 10 * rounding
+        leading_term = quadratic if has_curvature else max(linear, quadratic)
+        higher_term = max(cubic, quartic)
 
     def relative(error: float) -> float:
         return min(error / leading_term, _MAX_RELATIVE_ERROR) if leading_term else _MAX_RELATIVE_ERROR
 
-    # Higher differences amplify rounding errors. A higher term below that level is noise, and counts as 0.
+    # Higher differences amplify rounding errors. A higher term below the amplified error is noise, and counts as 0.
     shows_truncation = higher_term > _ROUNDING_AMPLIFICATION * rounding
-    return _StepErrors(leading_term, relative(rounding), relative(higher_term) if shows_truncation else 0.0)
+    return _StepErrors(
+        leading_term=leading_term,
+        rounding=relative(rounding),
+        taylor_ratio=relative(higher_term) if shows_truncation else 0.0,
+    )
 
 
 def _step_factor(errors: _StepErrors, order: int, uses_five_points: bool, factor_to_usual_step: float) -> float:
-    """Return the factor, between 1e-3 and 1e3, that brings a step toward the balance of rounding and truncation.
+    """Return the factor by which to multiply a finite-difference step to balance rounding and truncation errors.
 
-    The ratio of these two errors changes with the step to the power `order`.
+    The factor lies between 1e-3 and 1e3.
+
+    **Arguments:**
+    - `errors`: the relative errors at the current step h. The truncation error is `errors.taylor_ratio` squared.
+    - `order`: the exponent for which (truncation error) / (rounding error) is proportional to h^order.
+    - `uses_five_points`: whether the stencil has five points instead of three.
+    - `factor_to_usual_step`: the textbook step divided by h.
     """
-    if uses_five_points and errors.total < _TARGET_ROUNDING:
-        # A step that is longer than needed may be exact along its axis, and spoil the mixed second differences.
-        factor = min(max((errors.total / _TARGET_ROUNDING) ** 0.5, factor_to_usual_step), 1)
+    is_more_accurate_than_needed = uses_five_points and errors.total < _TARGET_ROUNDING
+    if is_more_accurate_than_needed:
+        # A long step can be exact along its own axis and still spoil the mixed second differences. So the step is
+        # shortened, but not below the textbook step.
+        factor_to_target_error = (errors.total / _TARGET_ROUNDING) ** 0.5
+        factor = min(max(factor_to_target_error, factor_to_usual_step), 1)
     elif errors.taylor_ratio:
-        factor = (errors.rounding / errors.taylor_ratio**2) ** (1 / order)
+        truncation = errors.taylor_ratio**2
+        factor = (errors.rounding / truncation) ** (1 / order)
     else:
+        # No truncation error is visible, so the step is lengthened until the rounding error meets its target.
         factor = max(errors.rounding / _TARGET_ROUNDING, 1)
 
-    if errors.taylor_ratio > _MAX_TAYLOR_RATIO:
+    is_far_too_long = errors.taylor_ratio > _MAX_TAYLOR_RATIO
+    if is_far_too_long:
         factor = min(factor, 0.01)
     return min(max(factor, 1e-3), 1e3)
 

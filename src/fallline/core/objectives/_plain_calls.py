@@ -54,37 +54,36 @@ def find_trace_mismatch(
 ) -> TraceMismatch | None:
     """Compare the user's function with its traced program at a point near `start`.
 
-    **Arguments:** `plain_function` — takes a point like `start`; `traced_function` — takes the flat point, and returns
-    a flat vector; `lower`, `upper` — flat bounds, beyond which neither is called.
+    **Arguments:**
+    - `plain_function`: the user's function. It takes a point with the structure of `start`.
+    - `traced_function`: the traced program. It takes the flattened point, and returns a flat vector.
+    - `lower`, `upper`: bounds of the flattened point. Neither function is called outside these bounds.
 
-    **Returns:** None where they agree, and where the function cannot be called on numbers.
+    **Returns:** the kind of mismatch. The result is None if the two agree, or if the user's function cannot be called
+    on numbers.
     """
-    # Compare at a point slightly off the start, where terms often vanish or coincide. The cosines vary the offset
-    # between the coordinates.
     flattener = Flattener(start)
     flat_start = flattener.flatten(start)
     eps = float(jnp.finfo(flat_start.dtype).eps)
-    flat_start = flat_start.astype(np.float64)
-    offset = _RELATIVE_OFFSET * np.where(flat_start != 0, np.abs(flat_start), 1) * np.cos(np.arange(len(flat_start)))
-    point = np.clip(flat_start + offset, lower, upper)
+    point = np.clip(_perturb(flat_start.astype(np.float64)), lower, upper)
 
-    # Up to `rounding`, two results count as equal, since threads may sum in any order. A difference up to `tolerance`
-    # is harmless: a certificate neglects it, and another order of sums in float32 can cause it.
+    # Two results count as equal up to `rounding`, since threads may sum in any order. A difference up to `tolerance`
+    # is harmless, since a certificate neglects it, and another order of summation in float32 can cause it.
     rounding = 100 * eps
     tolerance = max(1e-6, 1e4 * eps)
 
     def call_plain(as_array: Callable[[np.ndarray], np.ndarray | jax.Array]) -> np.ndarray | None:
         """Call the user's function at the point, with its arrays converted by `as_array`. Return None if it fails."""
         with contextlib.suppress(Exception), np.errstate(all="ignore"):
-            return real_vector(plain_function(jax.tree.map(as_array, flattener.unflatten(point, keeps_dtypes=True))))
+            user_point = jax.tree.map(as_array, flattener.unflatten(point, keeps_dtypes=True))
+            return real_vector(plain_function(user_point))
         return None
 
-    # Call the function on NumPy arrays, or on JAX arrays if it needs those.
+    # Call the user's function on NumPy arrays, or on JAX arrays if that fails.
     traced_value = traced_function(point)
-    plain_value = call_plain(np.asarray)
-    takes_numpy = plain_value is not None
-    if not takes_numpy:
-        plain_value = call_plain(jnp.asarray)
+    numpy_value = call_plain(np.asarray)
+    takes_numpy = numpy_value is not None
+    plain_value = numpy_value if takes_numpy else call_plain(jnp.asarray)
     if plain_value is None:
         return None
 
@@ -92,15 +91,16 @@ def find_trace_mismatch(
     if difference <= rounding:
         return None
 
-    # The results differ. If two plain calls differ from each other too, the function is random.
+    # If two plain calls differ from each other too, the function is random.
     repeated_value = call_plain(np.asarray if takes_numpy else jnp.asarray)
     if repeated_value is not None and _relative_difference(plain_value, repeated_value) > rounding:
         return TraceMismatch.NOISE
     if difference <= tolerance:
         return None
 
-    # A chaotic simulation, or a sum with cancellation, magnifies rounding errors: measure by how much.
-    sensitivity = _relative_difference(traced_function(np.clip(point * (1 + 4 * eps), lower, upper)), traced_value)
+    # A chaotic simulation, or a sum with cancellation, magnifies rounding errors. A tiny move measures this effect.
+    neighbor = np.clip(point * (1 + 4 * eps), lower, upper)
+    sensitivity = _relative_difference(traced_function(neighbor), traced_value)
     if difference <= 100 * sensitivity:
         return None
 
@@ -111,6 +111,14 @@ def find_trace_mismatch(
     if depends_on_array_type and not _looks_like_penalty(traced_value, plain_value):
         return None
     return TraceMismatch.TRACING
+
+
+def _perturb(start: np.ndarray) -> np.ndarray:
+    """Return a vector slightly off the starting point, since terms often vanish or coincide exactly at the start."""
+    scales = np.where(start != 0, np.abs(start), 1)
+
+    # The cosines give each coordinate a different relative offset.
+    return start + _RELATIVE_OFFSET * scales * np.cos(np.arange(len(start)))
 
 
 def _looks_like_penalty(value: np.ndarray, reference: np.ndarray) -> bool:

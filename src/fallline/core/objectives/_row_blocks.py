@@ -94,9 +94,8 @@ def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, bl
     if rows <= block_rows:
         return compute_losses(data)
 
-    # Like a minibatch, each block should have rows from all over the data. So the rows are visited in the order 0,
-    # stride, 2·stride, ... modulo their number, to which the stride is coprime. `_stride_multiples` arranges these
-    # indices in blocks, and pads the last block with repeated rows.
+    # Like a minibatch, each block should have rows from all over the data. So position j holds row j·stride mod rows.
+    # This is a permutation, since the stride is coprime to the number of rows. Repeated rows pad the last block.
     stride = _golden_ratio_stride(rows)
     block_losses = jax.checkpoint(lambda indices: compute_losses(_take_rows(data, indices)), prevent_cse=False)
     permuted_losses = with_fast_convolutions(jax.lax.map)(block_losses, _stride_multiples(stride, rows, block_rows))

@@ -130,41 +130,48 @@ def trace_problem(
 ) -> Problem:
     """Turn the user's problem or function into a problem of the arrays `x`. Functions are traced once.
 
-    `rebuild(x)` is the point in the user's form, such as a model. `required_oracles` names the oracles that the solver
-    calls.
+    **Arguments:**
+    - `rebuild`: a function that gives `x` the user's form, such as a model.
+    - `args`, `has_aux`: the further arguments of a plain function, and whether the function returns (value, aux).
+    - `required_oracles`: the names of the oracles that the solver calls.
 
     **Raises:** `InputError` naming the argument where the function fails at these shapes or does not return a real
     scalar, or where data are not finite.
     """
-    # A `Problem` has its own data and output. A plain function becomes an `Objective`.
     if isinstance(problem, Problem):
-        if args:
-            raise InputError("args", got=f"{len(args)} arguments", expected=f"none: {problem.label} has its own data")
-        if has_aux and not (isinstance(problem, Objective) and problem.has_aux):
-            expected = f"False with {problem.label}; write Objective(fn, has_aux=True) instead"
-            raise InputError("has_aux", got=True, expected=expected)
+        _refuse_function_options(problem, args, has_aux)
+        declared = problem
     else:
-        problem = Objective(problem, args, has_aux=has_aux)
-    if isinstance(problem, Objective):
-        # `call_with_converted_args` converts the further arguments to arrays, and passes them to the function that
-        # traces.
-        return call_with_converted_args(problem.args, lambda args: _bind_objective(problem, args, x, rebuild))
+        declared = Objective(problem, args, has_aux=has_aux)
+
+    if isinstance(declared, Objective):
+        bind_with_args = functools.partial(_bind_objective, declared, x=x, rebuild=rebuild)
+        return call_with_converted_args(declared.args, bind_with_args)
 
     # The examples of an empirical risk must be finite. The arrays of other problems may be infinite, but not NaN.
-    check_data = inputs.check_finite if isinstance(problem, EmpiricalRisk) else inputs.check_no_nan
-    problem = cast(Problem, inputs.cast_to_run_precision(problem))
-    check_data("problem", problem)
-    if type(problem) is FiniteSum:  # a subclass may define its own oracles, which tracing the loss would lose
-        return _bind_finite_sum(problem, x, rebuild, required_oracles)
+    check_data = inputs.check_finite if isinstance(declared, EmpiricalRisk) else inputs.check_no_nan
+    converted = cast(Problem, inputs.cast_to_run_precision(declared))
+    check_data("problem", converted)
+    if type(converted) is FiniteSum:  # A subclass may define its own oracles, which tracing the loss would lose.
+        return _bind_finite_sum(converted, x, rebuild, required_oracles)
 
-    # Any other problem converts itself. Check that its value is a real scalar; `Residuals` has checked its model.
-    problem = problem.of_arrays(x, rebuild)
-    if not isinstance(problem, Residuals):
-        output = call_or_raise_input_error("problem", problem.label, lambda: jax.eval_shape(problem.value, x))
-        _check_scalar(problem.label, output)
+    # Any other problem traces itself. Its value must be a real scalar, which `Residuals` has already ensured.
+    traced = converted.of_arrays(x, rebuild)
+    if not isinstance(traced, Residuals):
+        output = call_or_raise_input_error("problem", traced.label, lambda: jax.eval_shape(traced.value, x))
+        _check_scalar(traced.label, output)
     if not is_traced(x):
-        problem.check(x)
-    return problem
+        traced.check(x)
+    return traced
+
+
+def _refuse_function_options(problem: Problem, args: tuple, has_aux: bool) -> None:
+    """Raise `InputError` if `args` or `has_aux` conflicts with a `Problem`, which has its own data and output."""
+    if args:
+        raise InputError("args", got=f"{len(args)} arguments", expected=f"none: {problem.label} has its own data")
+    if has_aux and not (isinstance(problem, Objective) and problem.has_aux):
+        expected = f"False with {problem.label}; write Objective(fn, has_aux=True) instead"
+        raise InputError("has_aux", got=True, expected=expected)
 
 
 def call_with_converted_args(args: tuple, use: Callable[[tuple], _Result]) -> _Result:
@@ -193,25 +200,27 @@ def call_with_converted_args(args: tuple, use: Callable[[tuple], _Result]) -> _R
 def trace_user_function(
     argument: str, label: str, fn: Callable[..., Any], x: PyTree, rebuild: Callable[..., Any], args: tuple
 ) -> tuple[Program, list[Any], list[Any]]:
-    """Trace the user's `fn(rebuild(x), *args)`. Return the program, the arrays that it captured, and those of `args`.
+    """Trace the user's `fn(rebuild(x), *args)` as a function of `x` and of the arrays in `args`.
+
+    In error messages, `argument` names the argument that holds `fn`, and `label` names `fn` itself.
+
+    **Returns:** the program, the arrays that `fn` captures, and the arrays in `args`.
 
     **Raises:** `InputError` naming the argument where the function fails at these shapes.
     """
-    dynamic, static = eqx.partition(args, eqx.is_array_like)
-    leaves, tree = jax.tree.flatten(dynamic)
+    array_args, static_args = eqx.partition(args, eqx.is_array_like)
+    argument_arrays, structure = jax.tree.flatten(array_args)
 
     def flat(x: PyTree, leaves: list[Any]) -> Any:
-        return fn(rebuild(x), *eqx.combine(jax.tree.unflatten(tree, leaves), static))
+        """Call `fn` with `leaves` in the place of the arrays in `args`."""
+        return fn(rebuild(x), *eqx.combine(jax.tree.unflatten(structure, leaves), static_args))
 
-    program, consts = call_or_raise_input_error(argument, label, lambda: trace_to_program(flat, x, leaves))
-    if mixes_precisions(program, consts):
-        # This error is not chained to another one. That tells the default solver to try again in float32.
-        raise InputError(
-            argument,
-            got=f"{label}, which {MIXED_PRECISION_MESSAGE}",
-            expected="one that has it in args, or captures a copy",
-        )
-    return program, consts, leaves
+    program, captured = call_or_raise_input_error(argument, label, lambda: trace_to_program(flat, x, argument_arrays))
+    if mixes_precisions(program, captured):
+        # This error has no `__cause__`, which tells the default solver to try again in float32.
+        got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
+        raise InputError(argument, got=got, expected="one that has it in args, or captures a copy")
+    return program, captured, argument_arrays
 
 
 def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callable[..., Any]) -> Problem:
@@ -246,11 +255,12 @@ def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callabl
 def _bind_finite_sum(
     problem: FiniteSum, x: PyTree, rebuild: Callable[..., Any], required_oracles: frozenset[str]
 ) -> Problem:
-    """Trace the loss of a `FiniteSum`, check that it gives one real loss per row, and return the traced problem.
+    """Trace the loss of a `FiniteSum`, and return the traced problem.
 
-    A trace holds for one shape, so there is one for each number of rows that a run may use: all rows, a minibatch, a
-    block of a pass over the data, and one example if the solver `required_oracles` per-example gradients. `rebuild(x)`
-    is the point in the user's form.
+    A trace holds for only one shape. So the loss is traced for each number of rows that a run may use: all rows, a
+    minibatch, a block of a pass over the data, and a single row if the solver needs per-example gradients.
+
+    `rebuild(x)` is the point in the user's form. `required_oracles` names the oracles that the solver calls.
     """
     # Arrays that the loss captures may lose precision in 32 bits, and JAX may hold outdated copies of them.
     _warn_if_captured(problem.loss)
@@ -265,24 +275,24 @@ def _bind_finite_sum(
     def flat(x: PyTree, batch: PyTree) -> Array:
         return problem.loss(rebuild(x), batch)
 
-    # For each number of rows, keep the program and the arrays that it captures. `call_or_raise_input_error` reports a
-    # failure of the user's function as an `InputError`.
-    programs = {}
-    consts = {}
+    programs_by_rows = {}
+    captured_by_rows = {}
     for rows in sorted(row_counts):
-        batch = _abstract_batch(problem.data, rows)
-        programs[rows], consts[rows] = call_or_raise_input_error(
-            "problem", problem.label, functools.partial(trace_to_program, flat, x, batch)
-        )
-        inputs.check_no_nan("loss", consts[rows])
+        trace = functools.partial(trace_to_program, flat, x, _abstract_batch(problem.data, rows))
+        program, captured = call_or_raise_input_error("problem", problem.label, trace)
+        inputs.check_no_nan("loss", captured)
+        _check_one_loss_per_row(program, rows)
+        programs_by_rows[rows] = program
+        captured_by_rows[rows] = captured
+    return TracedFiniteSum(problem, programs_by_rows, captured_by_rows)
 
-        outputs = programs[rows].output_types
-        if not _is_one_real_array(outputs, shape=(rows,)):
-            got = ", ".join(map(trees.describe_array, outputs))
-            raise InputError(
-                "loss", got=f"{got} from {rows} rows", expected=f"one real loss for each row: float[{rows}]"
-            )
-    return TracedFiniteSum(problem, programs, consts)
+
+def _check_one_loss_per_row(program: Program, rows: int) -> None:
+    """Raise `InputError` unless a traced loss returns one real vector of length `rows`."""
+    outputs = program.output_types
+    if not _is_one_real_array(outputs, shape=(rows,)):
+        got = ", ".join(map(trees.describe_array, outputs))
+        raise InputError("loss", got=f"{got} from {rows} rows", expected=f"one real loss for each row: float[{rows}]")
 
 
 def _abstract_batch(data: PyTree, rows: int) -> PyTree:
@@ -304,29 +314,34 @@ def _warn_if_captured(fn: Callable[..., Any]) -> None:
 
 
 def _refresh_captured(fn: Callable[..., Any]) -> None:
-    """Overwrite JAX's cached 32-bit copies of the 64-bit NumPy arrays that `fn` captures with their current values.
+    """Update JAX's cached 32-bit copies of the 64-bit NumPy arrays that `fn` captures.
 
-    JAX 0.10 reuses such a copy as long as any program holds it, which the compiled custom derivative rules of an
-    earlier call do. A new trace would then miss that the user has changed the array in place. So this is needed only in
-    32-bit mode, and for a function that uses custom rules.
+    JAX 0.10 reuses such a copy as long as any program holds it. The compiled custom derivative rules of an earlier call
+    do hold it, so a new trace would miss that the user has changed the array in place. The update is therefore needed
+    only in 32-bit mode, and only for a function that uses custom derivative rules.
     """
     if jax.config.read("jax_enable_x64"):
         return
+
     captured_leaves: list[object] = [fn]
     for values in _captured_by_function(fn):
-        with contextlib.suppress(RecursionError):  # a dictionary may contain itself
+        with contextlib.suppress(RecursionError):  # A dictionary may contain itself.
             captured_leaves += jax.tree.leaves(values)
     has_custom_rules = any(isinstance(leaf, jax.custom_jvp | jax.custom_vjp) for leaf in captured_leaves)
     if not has_custom_rules:
         return
 
-    for array in captured_leaves:
-        if type(array) is not np.ndarray or array.dtype.name not in ("float64", "int64", "complex128"):
-            continue
-        # Tracing a function that returns the array reveals JAX's cached copy, as a constant of the program.
-        for cached_copy in jax.make_jaxpr(lambda array=array: array)().consts:
-            if isinstance(cached_copy, np.ndarray) and cached_copy.dtype != array.dtype and cached_copy.flags.writeable:
-                np.copyto(cached_copy, array, casting="unsafe")
+    for leaf in captured_leaves:
+        if type(leaf) is np.ndarray and leaf.dtype.name in ("float64", "int64", "complex128"):
+            _overwrite_cached_copy(leaf)
+
+
+def _overwrite_cached_copy(array: np.ndarray) -> None:
+    """Write the current values of a 64-bit NumPy array into the 32-bit copy that JAX has cached for it."""
+    # The cached copy appears as a constant in the trace of a function that returns the array.
+    for cached_copy in jax.make_jaxpr(lambda: array)().consts:
+        if isinstance(cached_copy, np.ndarray) and cached_copy.dtype != array.dtype and cached_copy.flags.writeable:
+            np.copyto(cached_copy, array, casting="unsafe")
 
 
 def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
@@ -335,27 +350,36 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
     That can happen if the user's code handles exceptions, or draws random numbers outside JAX. All of the user's code
     that `fn` can reach is searched.
     """
-    home_module = getattr(fn.func if isinstance(fn, functools.partial) else fn, "__module__", None)
+    function = fn.func if isinstance(fn, functools.partial) else fn
+    home_module = getattr(function, "__module__", None)
 
     def is_user_code(item: object) -> bool:
-        """Tell whether an object comes from the module of `fn` or from one that is not installed, but not fallline."""
+        """Tell whether an object belongs to the module of `fn`, or to any other module that is not installed."""
         module = item.__name__ if isinstance(item, types.ModuleType) else getattr(item, "__module__", None)
-        if str(module).partition(".")[0] == "fallline":
+        package, _, _ = str(module).partition(".")
+        if package == "fallline":
             return False
         return module == home_module or not _is_installed(module)
 
-    # Collect all objects that can be reached from `fn`, by their ids.
-    reached: dict[int, object] = {}
-    pending: list[object] = [fn]
+    # Library functions are trusted. Other library objects are inspected, since they may be random generators.
+    suspects = []
+    for item in _find_reachable_objects(fn, is_user_code):
+        is_library_function = isinstance(item, types.FunctionType) and not is_user_code(item)
+        if not is_library_function:
+            suspects.append(item)
+    return may_change_when_traced(suspects)
+
+
+def _find_reachable_objects(root: object, is_user_code: Callable[[object], bool]) -> list[object]:
+    """List `root` and all objects that it refers to, directly or indirectly. The search enters only the user's code."""
+    reached_by_id: dict[int, object] = {}
+    pending = [root]
     while pending:
         item = pending.pop()
-        if id(item) not in reached:
-            reached[id(item)] = item
+        if id(item) not in reached_by_id:
+            reached_by_id[id(item)] = item
             pending += _referenced_objects(item, is_user_code)
-
-    # Functions of libraries are trusted. Their objects are kept, since one may be a random generator.
-    suspects = [item for item in reached.values() if not isinstance(item, types.FunctionType) or is_user_code(item)]
-    return may_change_when_traced(suspects)
+    return list(reached_by_id.values())
 
 
 def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) -> list[object]:
@@ -394,25 +418,27 @@ def _is_installed(module: str | None) -> bool:
 def check_against_plain_call(
     user_problem: Problem, traced_problem: Problem, x: PyTree, rebuild: Callable[..., Any]
 ) -> None:
-    """Refuse an objective whose `traced_problem` computes something else than `user_problem`.
+    """Raise `InputError` if the traced objective and the user's objective have different values near `x`.
 
-    JAX compiles each operation of a plain call on its own, so only a function that tracing can change is compared.
+    A plain call is slow, since JAX compiles each of its operations separately. So the comparison is made only for a
+    function that tracing may change. `rebuild(x)` is the point in the user's form.
     """
-    if (
-        not isinstance(user_problem, Objective)
-        or is_inside_jax_transform()
-        or not may_differ_from_trace(user_problem.fn)
-    ):
+    if not isinstance(user_problem, Objective) or is_inside_jax_transform():
+        return
+    if not may_differ_from_trace(user_problem.fn):
         return
     flattener = Flattener(x)
 
-    def traced_value(flat: np.ndarray) -> np.ndarray:
-        return real_vector(traced_problem.value(flattener.unflatten(flat, keeps_dtypes=True)))
+    def plain_value(point: PyTree) -> Array:
+        return user_problem.value(rebuild(point))
 
-    defect = find_trace_mismatch(lambda point: user_problem.value(rebuild(point)), traced_value, x)
-    if defect is not None:
+    def traced_value(flat_point: np.ndarray) -> np.ndarray:
+        return real_vector(traced_problem.value(flattener.unflatten(flat_point, keeps_dtypes=True)))
+
+    mismatch = find_trace_mismatch(plain_value, traced_value, x)
+    if mismatch is not None:
         expected = "a pure JAX function; the default solver, or Oracles(function), calls it on numbers"
-        raise InputError("problem", got=f"{user_problem.label}, which {defect}", expected=expected)
+        raise InputError("problem", got=f"{user_problem.label}, which {mismatch}", expected=expected)
 
 
 def _captured_by_function(fn: Callable[..., Any]) -> Iterator[list[object]]:

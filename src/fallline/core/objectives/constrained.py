@@ -212,9 +212,7 @@ def _broadcast_limits(lower_limit: ArrayLike, upper_limit: ArrayLike) -> tuple[n
     lower = _as_limit("least", lower_limit)
     upper = _as_limit("most", upper_limit)
     if lower.ndim == upper.ndim == 1 and lower.size != upper.size:
-        raise InputError(
-            "most", got=trees.describe_array(upper), expected=f"as many numbers as `least`, {lower.size}"
-        )
+        raise InputError("most", got=trees.describe_array(upper), expected=f"as many numbers as `least`, {lower.size}")
     lower, upper = np.broadcast_arrays(lower, upper)
     return lower, upper
 
@@ -279,8 +277,10 @@ def trace_constraints(
 def describe_dependent_constraints(jacobian: ArrayLike, violation: ArrayLike, places: ArrayLike | None = None) -> str:
     """Say in words which constraints repeat or contradict each other at a point; empty if they are independent.
 
-    **Arguments:** `jacobian` — of shape `(m, n)`; `violation` — the constraints' values, of shape `(m,)`; `places` —
-    the numbers by which the text names the constraints, by default 0, 1, ….
+    **Arguments:**
+    - `jacobian`: the Jacobian of the constraints, of shape `(m, n)`.
+    - `violation`: the values of the constraints, of shape `(m,)`.
+    - `places`: the numbers by which the text names the constraints, by default 0, 1, ….
     """
     jacobian = np.asarray(jacobian, np.float64)
     violation = np.asarray(violation, np.float64)

@@ -195,56 +195,61 @@ def _check_uncertainty_signs(data: FitData) -> None:
 
 
 def _refuse_missing(data: FitData, num_masked: int) -> None:
-    """Refuse infinity, and any NaN beyond the `num_masked` that stand for the user's masked entries."""
+    """Raise `InputError` if the data of a fit contain infinity, or a NaN that does not stand for a masked entry.
+
+    The user's `num_masked` masked entries have been converted to NaN, so that many NaN are allowed in total.
+    """
+    remaining_allowed_nan = num_masked
     for name, tree in data.arrays_by_name().items():
         for array in map(np.asarray, jax.tree.leaves(tree)):
-            if np.isfinite(array.sum()):
+            if np.isfinite(array.sum()):  # A finite sum shows cheaply that all entries are finite.
                 continue
             num_nan = int(np.isnan(array).sum())
             num_infinite = int(np.isinf(array).sum())
-            if num_infinite or num_nan > num_masked:
+            if num_infinite or num_nan > remaining_allowed_nan:
                 defect = f"{num_infinite} infinite entries" if num_infinite else f"{num_nan} NaN"
                 raise InputError(name, got=f"{trees.describe_array(array)} with {defect}", expected=_EXPECTED_FINITE)
-            num_masked -= num_nan
+            remaining_allowed_nan -= num_nan
 
 
 def _drop_missing(data: FitData, has_covariance: bool) -> FitData:
     """Return the data of a fit without their missing values, which are the entries that are not finite.
 
-    A point that lacks an input is removed. A target that lacks its value or its uncertainty keeps its place, with
-    harmless numbers, and is left out of `kept`, the flat indices of the residuals that count. With `has_covariance`,
-    `sigma` is the covariance matrix of the targets.
+    A data point with a missing input is removed. A target with a missing value or uncertainty stays in its array as
+    a placeholder 0. The field `kept` of the result lists the flat indices of the other targets.
+
+    `has_covariance` says whether `data.sigma` is the covariance matrix of the targets.
     """
     arrays = (data.inputs, data.targets, data.sigma, data.sigma_x)
 
     # A finite sum shows cheaply that nothing is missing.
     if all(np.isfinite(np.sum(np.asarray(array))) for array in jax.tree.leaves(arrays)):
         return data
-    inputs, targets, sigma, sigma_x = jax.tree.map(np.asarray, arrays)
-    num_targets = targets.size
+    all_inputs, all_targets, sigma, all_sigma_x = jax.tree.map(np.asarray, arrays)
 
-    # The points lie along the first axis of the targets. `has_input` is the mask of those that remain.
-    (inputs, sigma_x), has_input = _drop_incomplete_points((inputs, sigma_x), len(np.atleast_1d(targets)))
-    is_used = np.isfinite(targets) & has_input.reshape(-1, *[1] * (targets.ndim - 1))
+    # The points lie along the first axis of the targets. `has_input` is the mask of the points that remain.
+    num_points = len(np.atleast_1d(all_targets))
+    (inputs, sigma_x), has_input = _drop_incomplete_points((all_inputs, all_sigma_x), num_points)
+    trailing_axes = [1] * (all_targets.ndim - 1)
+    is_used = np.isfinite(all_targets) & has_input.reshape(-1, *trailing_axes)
 
-    # A covariance matrix is cut down to the used targets. In an array of uncertainties, unused ones become 1.
+    # A covariance matrix is cut down to the used targets. In an array of uncertainties, the unused entries become 1.
     if has_covariance:
-        is_used &= np.isfinite(np.diagonal(sigma)).reshape(targets.shape)
+        is_used &= np.isfinite(np.diagonal(sigma)).reshape(all_targets.shape)
         sigma = sigma[np.ix_(is_used.ravel(), is_used.ravel())]
     elif sigma is not None:
         is_used &= np.isfinite(sigma)
         sigma = np.where(is_used, sigma, 1)[has_input]
 
-    targets = np.where(is_used, targets, 0)[has_input]
-    is_used = is_used[has_input]
-    if not is_used.any():
-        raise InputError(
-            "targets", got=f"no points after omitting {num_targets} with missing values", expected="some points"
-        )
+    targets = np.where(is_used, all_targets, 0)[has_input]
+    is_kept = is_used[has_input]  # This mask has the shape of the remaining targets.
+    if not is_kept.any():
+        got = f"no points after omitting {all_targets.size} with missing values"
+        raise InputError("targets", got=got, expected="some points")
 
-    used_indices = None if is_used.all() else np.flatnonzero(is_used)
-    num_omitted = num_targets - int(is_used.sum())
-    return FitData(inputs, targets, sigma, sigma_x, kept=used_indices, omitted=num_omitted, integers=data.integers)
+    kept_indices = None if is_kept.all() else np.flatnonzero(is_kept)
+    num_omitted = all_targets.size - int(is_kept.sum())
+    return FitData(inputs, targets, sigma, sigma_x, kept=kept_indices, omitted=num_omitted, integers=data.integers)
 
 
 def _drop_incomplete_points(inputs: PyTree, num_points: int) -> tuple[PyTree, np.ndarray]:

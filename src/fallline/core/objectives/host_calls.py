@@ -119,21 +119,22 @@ def recording_callback_error() -> Generator[None]:
 def reraising_callback_errors() -> Generator[None]:
     """Replace JAX's long report of a failed callback in this block by the error that the callback itself raised.
 
-    JAX passes on only the text of such an error. So callbacks put their errors in `_host_errors`, where they are found
-    again by that text, and removed.
+    JAX passes on only the text of such an error. So each callback stores its error in `_host_errors`. The stored error
+    is recognized by its type name and its message in JAX's report.
     """
     try:
         yield
-    except Exception as report:  # JAX's report has no single type
+    except Exception as report:  # JAX's report has no single type.
         text = str(report)
-        candidates = tuple(_host_errors)  # a copy, since other threads may append
-        matches = [error for error in candidates if type(error).__name__ in text and str(error) in text]
+        stored_errors = tuple(_host_errors)  # This is a copy, since other threads may append.
+        matches = [error for error in stored_errors if type(error).__name__ in text and str(error) in text]
         if not matches:
             raise
         for error in matches:
-            with suppress(ValueError):
+            with suppress(ValueError):  # Another thread may have removed the error already.
                 _host_errors.remove(error)
-        raise matches[0].with_traceback(None) from matches[0].__cause__
+        original_error = matches[0]
+        raise original_error.with_traceback(None) from original_error.__cause__
 
 
 def _is_unreported(record: logging.LogRecord) -> bool:

@@ -75,25 +75,27 @@ class Flattener:
 
     def coordinate_name(self, coordinate: int) -> str:
         """Name a coordinate of the flat vector by its location in the point, such as `x['w'][3]`."""
-        # Only the structure of the point is stored, so get the paths of its leaves from a tree with dummy leaves.
+        # Only the structure of the point is stored, so the paths come from a tree with dummy leaves.
         skeleton = self.tree.unflatten(range(len(self.shapes)))
         paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(skeleton)]
 
-        # Skip whole leaves until `coordinate` falls within one. A complex leaf has its real parts first.
+        # `offset` counts from the start of the current leaf. A complex leaf has its real parts first.
+        offset = coordinate
         for path, shape, is_complex in zip(paths, self.shapes, self.is_complex, strict=True):
-            entries = math.prod(shape)
-            num_coordinates = 2 * entries if is_complex else entries
-            if coordinate >= num_coordinates:
-                coordinate -= num_coordinates
+            num_entries = math.prod(shape)
+            num_coordinates = 2 * num_entries if is_complex else num_entries
+            if offset >= num_coordinates:
+                offset -= num_coordinates
                 continue
 
             name = f"x{jax.tree_util.keystr(path)}"
             if shape:
-                name += f"[{', '.join(str(i) for i in np.unravel_index(coordinate % entries, shape))}]"
+                index = np.unravel_index(offset % num_entries, shape)
+                name += f"[{', '.join(map(str, index))}]"
             if is_complex:
-                name += ".real" if coordinate < entries else ".imag"
+                name += ".real" if offset < num_entries else ".imag"
             return name
-        raise IndexError(coordinate)
+        raise IndexError(offset)
 
 
 def _as_real(array: np.ndarray) -> np.ndarray:
@@ -204,27 +206,29 @@ class HostObjective:
         return DerivativeErrors(gradient_error, product_error, calls)
 
     def _differenced_gradient(self, x: Vector) -> tuple[Vector, float]:
-        """Estimate the gradient by five-point differences of the value. Return it with the norm of its error."""
+        """Estimate the gradient by five-point finite differences, and return it with the norm of its error."""
 
-        def function(point: Vector) -> np.ndarray:
-            """Return the objective as a vector of one float64, as the difference scheme needs it."""
+        def value_as_vector(point: Vector) -> np.ndarray:
+            """Return the objective as a float64 vector of length 1, which the finite-difference routines need."""
             return self.value(point).astype(np.float64).reshape(1)
 
         value = self.value(x)
-        at_x = value.astype(np.float64).reshape(1)
-        unbounded = np.full(len(x), np.inf)
+        vector_at_x = value.astype(np.float64).reshape(1)
+        no_bound = np.full(len(x), np.inf)
 
-        # The steps are chosen from the noise of the value: as measured near `x`, but at least one rounding error.
-        # `machine_epsilon_of` gives the machine epsilon of the dtype that the user's function returns.
+        # The steps depend on the noise of the value. The noise is measured, but counts as at least one rounding error.
         with np.errstate(all="ignore"):
-            measured_noise = estimate_noise(function, x, at_x, -unbounded, unbounded)
-            noise = max(measured_noise, machine_epsilon_of(value) * abs(at_x[0]), _TINY)
+            measured_noise = estimate_noise(value_as_vector, x, vector_at_x, -no_bound, no_bound)
+            rounding_error = machine_epsilon_of(value) * abs(vector_at_x[0])
+            noise = max(measured_noise, rounding_error, _TINY)
             partials = [
-                estimate_partial_derivative(function, x, at_x, i, noise, uses_five_points=True) for i in range(len(x))
+                estimate_partial_derivative(value_as_vector, x, vector_at_x, index, noise, uses_five_points=True)
+                for index in range(len(x))
             ]
 
         gradient = np.concatenate([partial.value for partial in partials]).astype(value.dtype)
-        return gradient, math.hypot(*(partial.error for partial in partials))
+        error_norm = math.hypot(*(partial.error for partial in partials))
+        return gradient, error_norm
 
     def _differenced_product(self, x: Vector, v: Vector) -> tuple[Vector, float]:
         """Estimate the Hessian times `v` by differences of the gradient. Return it with the norm of its error.

@@ -42,31 +42,42 @@ def loss_derivatives(loss: str, z: Any, xp: ModuleType) -> tuple[Any, Any]:
 
 
 def deviance_residuals(means: Any, counts: Any, xp: ModuleType) -> Any:
-    """Return residuals whose half sum of squares is Poisson's negative log-likelihood, up to a constant.
+    """Return the deviance residuals of Poisson counts with the predicted `means`.
 
-    For a count k > 0 with mean μ and u = μ/k − 1, the residual is u √(k h(u)), where h(u) = 2 (u − log(1 + u)) / u².
-    For k = 0 it is √(2μ).
+    Half their sum of squares is the negative log-likelihood, up to a constant. For a count k > 0 with the mean μ, let
+    u = μ/k − 1. Then the residual is
+
+        u √(k h(u)),  where h(u) = 2 (u − log(1 + u)) / u².
+
+    For k = 0 the residual is √(2μ).
     """
     # Each branch of a `where` gets harmless arguments where it is not selected, so that no derivative is NaN.
     is_positive = counts > 0
     safe_counts = xp.where(is_positive, counts, 1)
     u = xp.where(is_positive, means / safe_counts - 1, 0)
 
+    # Near u = 0 the formula for h suffers from cancellation, so the Taylor series Σ 2 (−u)ʲ / (j + 2) is used there.
     is_small = xp.abs(u) < _SERIES_RADIUS
     large_u = xp.where(is_small, 1, u)
     small_u = xp.where(is_small, u, 0)
-    series = sum(2 * (-small_u) ** j / (j + 2) for j in range(1, 8)) + 1
-    h = xp.where(is_small, series, 2 * (large_u - xp.log1p(large_u)) / large_u**2)
+    h_by_series = sum(2 * (-small_u) ** j / (j + 2) for j in range(1, 8)) + 1
+    h_by_formula = 2 * (large_u - xp.log1p(large_u)) / large_u**2
+    h = xp.where(is_small, h_by_series, h_by_formula)
 
-    return xp.where(is_positive, u * xp.sqrt(safe_counts * h), xp.sqrt(2 * xp.where(is_positive, 1, means)))
+    residuals_of_positive_counts = u * xp.sqrt(safe_counts * h)
+    residuals_of_zero_counts = xp.sqrt(2 * xp.where(is_positive, 1, means))
+    return xp.where(is_positive, residuals_of_positive_counts, residuals_of_zero_counts)
 
 
 def orthogonal_residuals(curve: Callable[[Any], Any], x: Any, y: Any, sigma_x: Any, sigma: Any, xp: ModuleType) -> Any:
     """Return the signed distance of each point (x, y) from the curve, in units of its errors `sigma_x` and `sigma`.
 
-    The squared distance is the minimum over s of s² + (curve(x + s · sigma_x) − y)² / sigma². With the curve replaced
-    by a tangent, curve − y ≈ r + d · s, the minimizer is s = −d · r / v and the distance is r / √v, where v = sigma² +
-    d². A few Gauss-Newton steps move the tangent to that shift s. `xp` is `numpy` or `jax.numpy`.
+    The squared distance is the minimum over the shift s of
+
+        s² + (curve(x + s · sigma_x) − y)² / sigma².
+
+    The curve is replaced by a tangent, so that curve − y ≈ r + d · s. With the variance v = sigma² + d², the minimizer
+    is then s = −d · r / v, and the distance is r / √v. Each of a few Gauss-Newton steps takes a new tangent at that s.
     """
     step = _DIFFERENCE_STEP * sigma_x
 

@@ -76,35 +76,46 @@ class Rebuild(eqx.Module):
 
 
 def split_model_state(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
-    """Separate a model's parameters from the rest. Return them, and `rebuild`, which makes a model of parameters.
+    """Separate a model's parameters from the rest of the model.
 
-    With `training`, the model may use dropout and running statistics, which are then not among the parameters. For a
-    model, `rebuild` also records whether it draws random numbers (`uses_randomness`) and updates such statistics.
+    With `training`, the model may use dropout and running statistics. The statistics are then not among the parameters.
+
+    **Returns:** the parameters, and a function `rebuild` that makes a model from such parameters. Unless `x0` consists
+    of plain arrays, `rebuild` also records whether the model draws random numbers and updates running statistics.
     """
     if inputs.is_nnx_module(x0):
-        # In a Flax model, each layer's own flags tell whether it is in training mode.
+        # In a Flax model, each layer's own flags tell whether the layer is in training mode.
         x, rebuild = inputs.split_parameters(x0, training=training)
         modules = [module for _, module in _nnx().iter_modules(x0)]
         uses_dropout = any(getattr(module, "deterministic", None) is False for module in modules)
         updates_statistics = any(getattr(module, "use_running_average", None) is False for module in modules)
-    else:
-        # An Equinox model keeps its running statistics in `State` objects beside it.
-        states, without_states = eqx.partition(x0, _is_state, is_leaf=_is_state)
-        has_states = training and bool(jax.tree.leaves(states))
-        uses_dropout = False  # an Equinox model gets its key from the loss
-        updates_statistics = has_states and not _is_frozen(x0)
+        return x, _wrap_rebuild(rebuild, uses_dropout=uses_dropout, updates_statistics=updates_statistics)
 
-        x, rebuild = inputs.split_parameters(without_states if has_states else x0)
-        if has_states:
-            rebuild = jax.tree_util.Partial(_with_states, states, rebuild)
-        elif not isinstance(rebuild, jax.tree_util.Partial):  # plain arrays, not a model
-            return x, rebuild
+    # An Equinox model keeps its running statistics in separate `State` objects. Its dropout gets keys from the loss.
+    states, without_states = eqx.partition(x0, _is_state, is_leaf=_is_state)
+    has_states = training and bool(jax.tree.leaves(states))
+    if has_states:
+        updates_statistics = not _is_frozen(x0)
+        x, rebuild = inputs.split_parameters(without_states)
+        rebuild_with_states = jax.tree_util.Partial(_with_states, states, rebuild)
+        return x, _wrap_rebuild(rebuild_with_states, uses_dropout=False, updates_statistics=updates_statistics)
 
-    # `rebuild` is itself a pytree, which holds the model's other leaves. Its Python numbers and flags must stay static
-    # in compiled code, since layers branch on them.
+    x, rebuild = inputs.split_parameters(x0)
+    is_model = isinstance(rebuild, jax.tree_util.Partial)
+    if not is_model:
+        return x, rebuild
+    return x, _wrap_rebuild(rebuild, uses_dropout=False, updates_statistics=False)
+
+
+def _wrap_rebuild(rebuild: Callable[[PyTree], PyTree], *, uses_dropout: bool, updates_statistics: bool) -> Rebuild:
+    """Wrap the function that rebuilds a model from its parameters, so that compiled code can take it as an argument.
+
+    `rebuild` is itself a pytree, which holds the model's other leaves. Its Python numbers and flags are made static,
+    since layers branch on them.
+    """
     arrays, static = eqx.partition(rebuild, eqx.is_array)
     static_leaves, structure = jax.tree.flatten(static)
-    return x, Rebuild(arrays, (tuple(static_leaves), structure), draws=uses_dropout, has_statistics=updates_statistics)
+    return Rebuild(arrays, (tuple(static_leaves), structure), draws=uses_dropout, has_statistics=updates_statistics)
 
 
 def accepts_training_mode(problem: object) -> bool:
@@ -150,27 +161,22 @@ def call_loss(
     *,
     is_testing: bool = False,
 ) -> tuple[Any, Statistics | None]:
-    """Call `loss` on the model `rebuild(x)` and a batch. Return its output, and the new running statistics or None.
+    """Call `loss` on the model `rebuild(x)` and a batch.
 
-    `statistics`, if given, replace the model's running statistics first. With a `key`, the model is in training mode
-    and the key drives its dropout. Without one, dropout is off; `is_testing` also makes batch normalization use the
-    running statistics. `rebuild` may be None if `x` is the model itself.
+    **Arguments:**
+    - `rebuild`: makes the model from the parameters `x`. It may be None if `x` is the model itself.
+    - `key`: the random key for dropout in training mode. Without a key, dropout is off.
+    - `statistics`: running statistics that replace those of the model before the call.
+    - `is_testing`: whether dropout is off and batch normalization uses the running statistics.
+
+    **Returns:** the output of the loss, and the new running statistics, or None if the model has none.
     """
     model = with_statistics(x if rebuild is None else rebuild(x), statistics)
     if uses_randomness(loss, rebuild) or has_running_statistics(rebuild):
         model = _set_model_mode(model, key, is_testing)
+    output = loss(model, batch, *_choose_key_arguments(loss, key))
 
-    # The loss may take a key as its third argument. If it requires one and there is none, it gets a fixed key.
-    key_parameter = _key_parameter(loss)
-    requires_key = key_parameter is not None and key_parameter.default is key_parameter.empty
-    if key_parameter is not None and key is not None:
-        output = loss(model, batch, key)
-    elif requires_key:
-        output = loss(model, batch, jax.random.key(0))
-    else:
-        output = loss(model, batch)
-
-    # An Equinox loss returns the new statistics, whereas a Flax model updates its own in place.
+    # An Equinox loss returns the new statistics, whereas a Flax model updates its statistics in place.
     returns_state = isinstance(output, tuple) and len(output) == 2 and _is_state(output[1])
     if returns_state:
         losses, state = output
@@ -178,41 +184,65 @@ def call_loss(
     if not has_running_statistics(rebuild):
         return output, None
     if not inputs.is_nnx_module(model):
-        raise InputError(
-            "loss", got="one that returns no state", expected="(losses, state), since x0 has an equinox.nn.State"
-        )
+        expected = "(losses, state), since x0 has an equinox.nn.State"
+        raise InputError("loss", got="one that returns no state", expected=expected)
     return output, get_running_statistics(model)
 
 
-def estimate_statistics(advance: Callable[[Statistics, Array], Any], start: Statistics, key: Array) -> Statistics:
-    """Estimate running statistics by repeating `advance(statistics, key)`, a forward pass on a random batch.
+def _choose_key_arguments(loss: Callable[..., object], key: Array | None) -> tuple[Array, ...]:
+    """Return the arguments that follow the model and the batch in a call of `loss`: either a random key, or nothing.
 
-    Each pass updates a running average, s ← m · s + (1 − m) · (statistic of the batch). The momentum m is measured, and
-    the passes go on until the weight mᵏ of `start` has fallen to `_INITIAL_WEIGHT`. That takes 88 passes for m = 0.9,
-    and 917 for 0.99.
+    If `key` is None but the loss requires a key, the loss gets a fixed key.
+    """
+    key_parameter = _key_parameter(loss)
+    if key_parameter is None:
+        return ()
+    if key is not None:
+        return (key,)
+    requires_key = key_parameter.default is key_parameter.empty
+    return (jax.random.key(0),) if requires_key else ()
+
+
+def estimate_statistics(advance: Callable[[Statistics, Array], Any], start: Statistics, key: Array) -> Statistics:
+    """Estimate a network's running statistics, such as those of batch normalization, by repeated forward passes.
+
+    `advance(statistics, key)` makes one pass on a random batch. Each pass updates a running average s:
+
+        s ← m · s + (1 − m) · (statistic of the batch).
+
+    The momentum m is measured. After k passes the initial statistics `start` have the weight mᵏ, and the passes end
+    when that weight has fallen to `_INITIAL_WEIGHT`. This takes 88 passes for m = 0.9, and 917 for m = 0.99.
     """
 
-    @jax.jit  # traced once
+    @jax.jit  # The pass is traced only once.
     def step(k: Array, statistics: Statistics) -> Statistics:
         return trees.cast_like(advance(statistics, jax.random.fold_in(key, k)), statistics)
 
-    # Measure m: take the second pass twice on the same batch, once from statistics that are shifted by 1. The two
-    # results differ by m.
+    # To measure m, the second pass is made twice on the same batch, once from statistics that are shifted by 1.
     after_first = step(jnp.int32(0), trees.drop_weak_types(start))
     shifted = [array + 1 if trees.is_floating(array) else array for array in after_first]
-    second_shifted = step(jnp.int32(1), shifted)
+    shifted_after_second = step(jnp.int32(1), shifted)
     after_second = step(jnp.int32(1), after_first)
-    pairs = zip(second_shifted, after_second, strict=True)
-    surviving_shifts = [jnp.abs(a - b).ravel().astype(jnp.float32) for a, b in pairs if trees.is_floating(a)]
+    momentum = _estimate_momentum(shifted_after_second, after_second)
 
-    # The median over all entries stands for the whole network.
-    momentum = _MIN_MOMENTUM
-    if surviving_shifts:
-        momentum = jnp.clip(jnp.nan_to_num(jnp.median(jnp.concatenate(surviving_shifts))), _MIN_MOMENTUM, _MAX_MOMENTUM)
+    # The loop starts at 2, since passes 0 and 1 are done already.
     num_passes = jnp.ceil(math.log(_INITIAL_WEIGHT) / jnp.log(momentum)).astype(jnp.int32)
-
-    # Passes 0 and 1 are done already.
     return jax.lax.fori_loop(jnp.int32(2), num_passes, step, after_second)
+
+
+def _estimate_momentum(shifted: Statistics, unshifted: Statistics) -> Array | float:
+    """Estimate the momentum m of running averages from two updates whose inputs differed by 1 in every entry.
+
+    The results `shifted` and `unshifted` differ by m. The median over all entries stands for the whole network.
+    """
+    differences = []
+    for a, b in zip(shifted, unshifted, strict=True):
+        if trees.is_floating(a):
+            differences.append(jnp.abs(a - b).ravel().astype(jnp.float32))
+    if not differences:
+        return _MIN_MOMENTUM
+    median = jnp.nan_to_num(jnp.median(jnp.concatenate(differences)))
+    return jnp.clip(median, _MIN_MOMENTUM, _MAX_MOMENTUM)
 
 
 def mean_statistics(stacked: Statistics, weights: Any) -> Statistics:

@@ -54,45 +54,40 @@ def prepare_problem(
 
     `required_oracles` names the oracles that the user's solver calls. It is empty if the user has given no solver.
 
-    **Raises:** `InputError` where one of them cannot be used.
+    **Returns:** the traced problem, the arrays `x` that are optimized, the function `rebuild` that gives such arrays
+    the form of `x0`, and the problem as the user declared it.
+
+    **Raises:** `InputError` where an argument cannot be used.
     """
     check_flag("has_aux", has_aux)
     has_solver = bool(required_oracles)
 
-    # A stream has no data yet, so the loop opens and traces it later. `split_model_state` gives the arrays that are
-    # optimized, and the function that turns them back into the user's form.
+    # A stream has no data yet, so it is traced later, when the run opens it.
     if isinstance(problem, Stream):
         if not has_solver or args or has_aux or constraints is not None:
-            raise InputError(
-                "problem", got=problem.label, expected="a solver with a stream, and no args, has_aux or constraints"
-            )
+            expected = "a solver with a stream, and no args, has_aux or constraints"
+            raise InputError("problem", got=problem.label, expected=expected)
         x, rebuild = model_state.split_model_state(x0)
-        return PreparedProblem(problem, x, rebuild, declared=problem)
+        return PreparedProblem(problem=problem, x=x, rebuild=rebuild, declared=problem)
 
-    # A network may use dropout and running statistics only with a solver of the user's, and without constraints.
-    # `NetworkSum` then handles its keys and its statistics.
+    # A network may use dropout and running statistics only if the user has chosen a solver and given no constraints.
+    # `NetworkSum` then handles the random keys and the statistics.
     allows_training_mode = has_solver and constraints is None and model_state.accepts_training_mode(problem)
     x, rebuild = model_state.split_model_state(x0, training=allows_training_mode)
     if allows_training_mode and isinstance(problem, FiniteSum):
-        is_in_training_mode = model_state.uses_randomness(problem.loss, rebuild) or model_state.has_running_statistics(
-            rebuild
-        )
-        if is_in_training_mode:
+        is_random = model_state.uses_randomness(problem.loss, rebuild)
+        if is_random or model_state.has_running_statistics(rebuild):
             problem = NetworkSum(problem, rebuild)
 
-    # `declared` is the problem as the user stated it, and `trace_problem` traces it at the shapes of `x`.
     has_constraints = len(list_named_constraints(constraints)) > 0
     if has_constraints:
         declared = attach_constraints(problem, constraints, x, rebuild, args, has_aux)
-    elif not isinstance(problem, Problem):
-        declared = Objective(problem, args, has_aux=has_aux)
+        traced = trace_problem(declared, x, rebuild, required_oracles=required_oracles)
+    elif isinstance(problem, Problem):
+        # `args` and `has_aux` are passed on only to be checked against the problem's own data and output.
+        declared = problem
+        traced = trace_problem(declared, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles)
     else:
-        # A `Problem` has its own data and output, so `trace_problem` refuses `args` and `has_aux` that do not agree
-        # with it.
-        return PreparedProblem(
-            trace_problem(problem, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles),
-            x,
-            rebuild,
-            problem,
-        )
-    return PreparedProblem(trace_problem(declared, x, rebuild, required_oracles=required_oracles), x, rebuild, declared)
+        declared = Objective(problem, args, has_aux=has_aux)
+        traced = trace_problem(declared, x, rebuild, required_oracles=required_oracles)
+    return PreparedProblem(problem=traced, x=x, rebuild=rebuild, declared=declared)

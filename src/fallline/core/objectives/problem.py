@@ -344,27 +344,27 @@ class EmpiricalRisk(Declared):
         return type(self).value is EmpiricalRisk.value and self.rows_per_block(x) < self.size
 
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
-        """Return the problem on a fixed subsample of its rows, on which a run's metrics can be estimated cheaply.
+        """Restrict the problem to a fixed subsample of its rows, on which a run's metrics can be estimated cheaply.
 
-        Also return the oracle calls of one such estimate, in minibatches. The result is None if the data are so small
-        that a subsample saves too little, and for a subclass with its own metrics, which need not be means over rows.
+        Return the restricted problem, and the cost of one such estimate in minibatch calls. Return None if the data are
+        so small that a subsample saves too little. Also return None for a subclass that defines its own metrics, since
+        such metrics need not be means over rows.
         """
         cls = type(self)
-        has_own_metrics = (
-            cls.measure is not Problem.measure or cls.value_and_gradient is not EmpiricalRisk.value_and_gradient
-        )
-        if self.batch_size is None or has_own_metrics or not self._is_in_blocks(x):
+        overrides_measure = cls.measure is not Problem.measure
+        overrides_gradient = cls.value_and_gradient is not EmpiricalRisk.value_and_gradient
+        if self.batch_size is None or overrides_measure or overrides_gradient or not self._is_in_blocks(x):
             return None
         num_rows = choose_subsample_size(self.size, self.rows_per_block(x))
         if num_rows is None:
             return None
 
-        # `evenly_spread_rows` gives fixed indices that are spread evenly over the data.
-        subsample = jax.tree.map(
-            lambda array: jnp.take(array, evenly_spread_rows(num_rows, self.size), axis=0), self.data
-        )
-        problem = eqx.tree_at(lambda problem: problem.data, self, subsample)
-        return problem, Calls(minibatch=num_rows // self.batch_size)
+        def take_subsample(array: Array) -> Array:
+            return jnp.take(array, evenly_spread_rows(num_rows, self.size), axis=0)
+
+        subsample = jax.tree.map(take_subsample, self.data)
+        restricted = eqx.tree_at(lambda problem: problem.data, self, subsample)
+        return restricted, Calls(minibatch=num_rows // self.batch_size)
 
     def per_example_gradients(self, x: PyTree, batch: PyTree) -> PyTree:
         """The gradient of the loss of each row, stacked on a leading axis."""

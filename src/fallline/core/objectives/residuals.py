@@ -343,19 +343,19 @@ def _check_counts(targets: Any, sigma: Any) -> None:
 
 
 def _check_squares(targets: Any, sigma: Any) -> None:
-    """Refuse data whose squares are 0 or infinite in the precision of the run."""
+    """Raise `InputError` if the squares of `targets / sigma` would underflow or overflow in the targets' dtype."""
     if targets is None or is_traced((targets, sigma)):
         return
-    largest = np.max(np.abs(np.asarray(targets) / (1 if sigma is None else sigma)))
+    weighted_targets = np.asarray(targets) / (1 if sigma is None else sigma)
+    largest = np.max(np.abs(weighted_targets))
 
-    # A factor eps is left on both sides, for residuals that are far smaller or larger than the data.
+    # Both limits keep a margin of a factor eps, for residuals that are far smaller or larger than the data.
     limits = np.finfo(targets.dtype)
     underflows = 0 < largest < np.sqrt(limits.tiny / limits.eps)
     overflows = largest > np.sqrt(limits.max * limits.eps)
     if underflows or overflows:
+        got = f"numbers up to {largest:.1e}, whose squares {targets.dtype} cannot hold"
         expected = "units in which they are nearer to 1"
         if limits.bits < 64:
             expected += ", or data and a start in float64"
-        raise InputError(
-            "targets", got=f"numbers up to {largest:.1e}, whose squares {targets.dtype} cannot hold", expected=expected
-        )
+        raise InputError("targets", got=got, expected=expected)

@@ -69,7 +69,11 @@ class History:
         return history
 
     def extend(self, rows: np.ndarray) -> None:
-        """Add the next records. Only those on an evenly spaced grid are stored, apart from the best and the last."""
+        """Add the next records, and thin out the stored records if there are too many.
+
+        The records whose number is a multiple of the current spacing form the grid. Only the grid, the best records and
+        the last record are stored.
+        """
         if not len(rows):
             return
         numbers = np.arange(self._num_received, self._num_received + len(rows))
@@ -77,13 +81,12 @@ class History:
         self._update_best(numbers, rows)
         self._last = (int(numbers[-1]), rows[-1].copy())
 
-        # The grid has the records whose number is a multiple of the spacing. Find the first such row in this chunk.
         first_on_grid = -numbers[0] % self._spacing
         grid_rows = rows[first_on_grid :: self._spacing]
-        self._blocks.append(grid_rows.copy())  # a view would keep the whole array in memory
+        self._blocks.append(grid_rows.copy())  # A view would keep the whole array in memory.
         self._grid_size += len(grid_rows)
 
-        # If the grid has grown too large, drop every second record, which doubles its spacing.
+        # If the grid has grown too large, drop every second record, which doubles the spacing.
         while self._grid_size > self._max_records:
             every_second_row = np.concatenate(self._blocks)[::2].copy()
             self._blocks = [every_second_row]
@@ -91,24 +94,24 @@ class History:
             self._spacing *= 2
 
     def _update_best(self, numbers: np.ndarray, rows: np.ndarray) -> None:
-        """For each run, remember the record with the lowest finite value so far in the column `_best_column`.
+        """Update each run's best record from the new records `rows`, which have the given `numbers`.
 
-        `rows` are new records, with the given `numbers`. `_best_by_run` maps a run to the (number, row) of its best
-        record, and `_best_values` has the lowest value of each run.
+        The best record has the lowest finite value in the column `_best_column`.
         """
         if self._best_column is None:
             return
         values = rows[..., self._best_column].reshape(len(rows), -1)  # (records, runs)
-        values = np.where(np.isfinite(values), values, np.inf)
-        best_indices = np.argmin(values, axis=0)
-        best_values = np.min(values, axis=0)
-        improved_runs = np.flatnonzero(best_values < self._best_values)
+        finite_values = np.where(np.isfinite(values), values, np.inf)
+        lowest_row_by_run = np.argmin(finite_values, axis=0)
+        lowest_value_by_run = np.min(finite_values, axis=0)
+        improved_runs = np.flatnonzero(lowest_value_by_run < self._best_values)
 
-        # Runs whose best record is the same share one copy of it.
-        records = {i: (int(numbers[i]), rows[i].copy()) for i in set(best_indices[improved_runs].tolist())}
+        # Copy each needed row only once, since several runs may have their best value in the same row.
+        needed_rows = set(lowest_row_by_run[improved_runs].tolist())
+        records = {row: (int(numbers[row]), rows[row].copy()) for row in needed_rows}
         for run in improved_runs.tolist():
-            self._best_by_run[run] = records[best_indices[run]]
-        self._best_values = np.minimum(self._best_values, best_values)
+            self._best_by_run[run] = records[lowest_row_by_run[run]]
+        self._best_values = np.minimum(self._best_values, lowest_value_by_run)
 
     def numbers_and_rows(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the numbers and the rows of all stored records, in ascending order.

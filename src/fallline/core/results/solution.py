@@ -139,7 +139,28 @@ class Solution(eqx.Module, Result):
 
     def __str__(self) -> str:
         """Describe the result in a few lines: the status, what is known of the point, the metrics, and the time."""
-        lines = [f"{self.status}"]
+        lines = [f"{self.status}", *self._describe_point()]
+
+        # Metrics can be printed only as concrete scalars, so not for a sweep, and not inside `jit` or `vmap`.
+        first_metric = next(iter(self.measures.values()))
+        is_single_run = not is_traced(first_metric) and np.ndim(first_metric) == 0
+        if is_single_run:
+            lines.append(format_metrics(self.measures, digits=10))
+            lines.append(f"calls: {self.calls}")
+        if self.derivatives not in ("", "automatic differentiation"):
+            lines.append(f"derivatives: {self.derivatives}")
+        if self.lanes:  # Only a sweep has `lanes`, the labels of its solvers.
+            lines += self._table()
+        if self.seconds is not None and self.compile_seconds is not None:
+            lines.append(f"{self.seconds:.2f} s, of which {self.compile_seconds:.2f} s compiling")
+
+        # `summary` appends success, quality and warnings, which need the status of a single run.
+        has_single_status = not is_traced(self.status) and np.ndim(self.status.code) == 0
+        return self.summary(*lines) if has_single_status else "\n".join(lines)
+
+    def _describe_point(self) -> list[str]:
+        """Return the printed lines on the certificate, the proof, the uncertainty and the minima, where they exist."""
+        lines = []
         if self.certificate is not None:
             lines.append(f"{self.certificate.verdict}: {self.certificate.reason}")
             if self.certificate.multipliers:
@@ -151,23 +172,7 @@ class Solution(eqx.Module, Result):
         if len(self.minima) > 1:
             values = ", ".join(f"{minimum.value:.6g}" for minimum in self.minima)
             lines.append(f"{len(self.minima)} minima, of value {values}")
-
-        # Metrics can be printed only as concrete scalars, so not for a sweep, and not inside `jit` or `vmap`.
-        first_metric = next(iter(self.measures.values()))
-        is_single_run = not is_traced(first_metric) and np.ndim(first_metric) == 0
-        if is_single_run:
-            lines.append(format_metrics(self.measures, digits=10))
-            lines.append(f"calls: {self.calls}")
-        if self.derivatives not in ("", "automatic differentiation"):
-            lines.append(f"derivatives: {self.derivatives}")
-        if self.lanes:  # the labels of a sweep's solvers
-            lines += self._table()
-        if self.seconds is not None and self.compile_seconds is not None:
-            lines.append(f"{self.seconds:.2f} s, of which {self.compile_seconds:.2f} s compiling")
-
-        # `summary` appends success, quality and warnings, which need the status of a single run.
-        has_single_status = not is_traced(self.status) and np.ndim(self.status.code) == 0
-        return self.summary(*lines) if has_single_status else "\n".join(lines)
+        return lines
 
     def _table(self) -> list[str]:
         """Tabulate the runs of a sweep, with a line for each solver. A star marks the lowest median.

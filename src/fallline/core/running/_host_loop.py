@@ -74,7 +74,7 @@ class HostLoop:
     def __enter__(self) -> Self:
         """Join the current job, and set up the progress bar, the callback and the user's metrics.
 
-        The job holds the options and the clock of one call of the library, which all loops of that call share.
+        A job is one call of the library. All loops of the call share the job's options and clock.
         """
         self._exit_stack = ExitStack()
         self.job = self._exit_stack.enter_context(current_job())
@@ -82,19 +82,16 @@ class HostLoop:
         # A loop that runs inside a step of another loop shows nothing by default, and records no metrics.
         self._is_inner = self.job.is_in_loop
         self.job.is_in_loop = True
-
         default_options: WatchOptions = {"progress": False} if self._is_inner else self.job.options
-
-        # `_display_options` has the options that this loop was given in place of the job's, if any. Of several
-        # processes, only the primary one shows a bar.
         options = self._display_options or default_options
+        self.metrics = None if self._is_inner else self.job.metrics
+
+        # In a run over several processes, only the primary process shows a bar.
         shows_bar = options.get("progress", "auto") if self._hosts.is_primary else False
-        self._bar = self._exit_stack.enter_context(
-            closing(ProgressBar(self.label, self.steps, shows_bar, self.job.start_time))
-        )
+        bar = ProgressBar(self.label, self.steps, shows_bar, self.job.start_time)
+        self._bar = self._exit_stack.enter_context(closing(bar))
 
         self._callback = None if self.job.stop_reason else options.get("callback")
-        self.metrics = None if self._is_inner else self.job.metrics
         self._last_shown = time.perf_counter()
         return self
 
@@ -150,30 +147,33 @@ class HostLoop:
             self.report_and_check_stop(is_last=has_ended)
 
     def report_and_check_stop(self, *, is_last: bool = False) -> bool:
-        """After a step, update the bar, call the callback and save a checkpoint if one is due. Return whether to stop.
+        """Report the progress after a step, save a checkpoint if one is due, and return whether to stop.
 
-        `is_last` says that the iteration has ended by itself with this step, which is then always saved if the loop has
-        checkpoints. `_checkpoint_manager` manages these, and is None without them.
+        `is_last` says that the iteration has ended by itself with this step.
         """
         # If the job was stopped during the step, a part of the step was skipped, and its state must not be saved.
         is_step_complete = not self.job.stop_reason
+        if not is_last:
+            self._report_if_due()
 
-        # The bar and the callback are served at most a few times a second.
-        if not is_last and time.perf_counter() - self._last_shown >= pacing.CHUNK_SECONDS:
+        # All processes agree on whether to stop and whether to save. This call sets `self.stop_reason`.
+        is_checkpoint_due = self._synchronize(is_last=is_last and is_step_complete)
+        if self._checkpoint_manager is not None:
+            should_save = is_checkpoint_due or is_last or self.stop_reason
+            if is_step_complete and should_save:
+                self._save()
+        elif self.job.checkpoint is None:
+            # A job may stop only after it has advanced. Without checkpoints, any step counts as an advance.
+            self.job.has_advanced = True
+        return self.stop_reason is not None
+
+    def _report_if_due(self) -> None:
+        """Update the progress bar and call the callback, at most a few times a second."""
+        if time.perf_counter() - self._last_shown >= pacing.CHUNK_SECONDS:
             view = self._get_view()
             self._last_shown = time.perf_counter()
             self._bar.update(view.step, view.note + format_metrics(view.measures))
             self._call_back(view)
-
-        # All processes agree on whether to stop, which sets `self.stop_reason`, and on whether to save.
-        is_checkpoint_due = self._synchronize(is_last=is_last and is_step_complete)
-        if self._checkpoint_manager is None:
-            # `has_advanced` allows the job to stop. In a job with checkpoints, only saving one sets it.
-            if self.job.checkpoint is None:
-                self.job.has_advanced = True
-        elif is_step_complete and (is_checkpoint_due or is_last or self.stop_reason):
-            self._save()
-        return self.stop_reason is not None
 
     def report_final_progress(self) -> None:
         """Show the end of the iteration to the callback."""
@@ -260,30 +260,31 @@ class StateLoop(HostLoop, Generic[_S]):
     def resume_from_checkpoint(
         self, identity: Mapping[str, object] | None = None, template: Callable[[], _S] | None = None
     ) -> None:
-        """Turn on checkpoints if the job has a folder for them, and continue from the latest one that is there.
+        """Turn on checkpoints if the job has a folder for them, and continue from the latest checkpoint, if any.
 
-        A checkpoint replaces the loop's state, step, records and metrics. Its header identifies the run by the
-        arguments of the user's call; entries of `identity` replace arguments of the same name. `template()` returns a
-        template with the structure of the stored state, for a loop whose current state has another structure.
+        **Arguments:**
+        - `identity`: values that replace the call's arguments of the same names in the checkpoint's header.
+        - `template()`: returns a pytree with the structure of the stored state, if the current state has another one.
 
         **Raises:** `InputError` where the checkpoint belongs to another call.
         """
 
-        def identify() -> Mapping[str, object]:
-            """Build the header of this run from its label, its arguments and the names of its recorded measures."""
-            # Each loop of a job is a stage. Only stage 0 stores the arguments, since a resumed call passes it first.
-            arguments = {} if self.job.stage else self.job.read_arguments()
-            return build_call_header(self.label, {**arguments, **(identity or {})}, list(self.records[0]))
+        def build_header() -> Mapping[str, object]:
+            # Only the job's first loop stores the call's arguments, since a resumed call always passes this loop first.
+            is_first_loop = self.job.stage == 0
+            arguments = self.job.read_arguments() if is_first_loop else {}
+            recorded_names = list(self.records[0])
+            return build_call_header(self.label, {**arguments, **(identity or {})}, recorded_names)
 
-        # The keeper reads and writes this loop's checkpoints, and has the header as `run_header`.
-        keeper = self.enable_checkpoints(identify, self._save_state)
-        if keeper is None:
+        manager = self.enable_checkpoints(build_header, self._save_state)
+        if manager is None:
             return
-        saved = keeper.load()
+        saved = manager.load()
         if saved is None:
             return
 
-        self.state = unpack_state(saved, keeper.run_header, self.state if template is None else template())
+        state_template = self.state if template is None else template()
+        self.state = unpack_state(saved, manager.run_header, state_template)
         self._restore_records(saved)
         if self.metrics is not None:
             self.metrics.restore(saved.about)
@@ -336,28 +337,31 @@ def run_host_loop(
     identity: Mapping[str, object] | None = None,
     template: Callable[[], _S] | None = None,
 ) -> StateLoop[_S]:
-    """Iterate from a state, under the options of the enclosing `driver`.
+    """Run an iteration in Python, with a progress bar, a callback, a time limit and checkpoints.
+
+    These options come from the enclosing call of a function that is decorated with `accepts_run_options`.
 
     **Arguments:**
     - `state`: all that a step reads and changes: a pytree of NumPy arrays, JAX arrays, PyTorch tensors, numbers and
       NumPy generators. Its structure must stay the same, but shapes may change.
-    - `advance(state, t)`: the state after step `t`, counted from 1. It takes up to `chunk` steps at once.
+    - `advance(state, t)`: returns the state after step `t`, counted from 1. It takes up to `chunk` steps at once.
     - `steps`: the step limit, or None.
-    - `count(state)`: the number of steps taken, for a chunk that can end the iteration before `t`.
-    - `is_done(state)`: the method's own test.
-    - `compute_metrics(state)`: cheap numbers for the bar, the callback and the history; `get_point(state)`: the answer
-      so far.
-    - `identity`: what stands for some of the driver's arguments in a checkpoint, such as the batches of a loader.
-    - `template()`: the structure of the state after a step, where the first step also makes the state.
+    - `count(state)`: returns the number of steps taken. It is needed if `advance` can stop before step `t`.
+    - `is_done(state)`: the method's stopping test.
+    - `compute_metrics(state)`: returns cheap numbers for the bar, the callback and the history.
+    - `get_point(state)`: returns the current solution.
+    - `identity`: values that replace some of the call's arguments in a checkpoint, such as the batches of a loader.
+    - `template()`: returns the structure of the state after a step. It is needed if the first step creates the state.
 
-    **Returns:** the loop, with its last `state`, `step`, `history`, and the reason for which it `stop_reason`, if any.
+    **Returns:** the finished loop, with its last `state`, `step`, `history` and `stop_reason`.
     """
 
     def take_chunk() -> None:
         """Advance by up to `chunk` steps and record the result. Taking fewer steps than asked ends the loop."""
         target_step = loop.step + chunk if steps is None else min(loop.step + chunk, steps)
         new_state = advance(loop.state, target_step)
-        loop.record(new_state, target_step if count is None else min(count(new_state), target_step))
+        reached_step = target_step if count is None else min(count(new_state), target_step)
+        loop.record(new_state, reached_step)
         loop.has_ended = loop.step < target_step
 
     def is_running() -> bool:
@@ -368,8 +372,7 @@ def run_host_loop(
         loop.run(take_chunk, is_running)
         loop.report_final_progress()
 
-    # A job without options was not started by a `driver`. Then no result would tell the user that the work is
-    # unfinished, so the interrupt is raised.
+    # Without a decorated caller, the job has no options, and no result would say that the work is unfinished.
     if loop.stop_reason and not loop.job.options:
         raise KeyboardInterrupt
     return loop

@@ -201,10 +201,12 @@ def using_point_transform(
     export: Callable[[PyTree], PyTree] | None = None,
     metrics: MetricLog | None = None,
 ) -> Generator[None]:
-    """Declare that the loops in this block run in other variables than the user's, which are `transform(point)`.
+    """Declare that the loops in this block work in other variables than the user's variables.
 
-    Callbacks and `read_checkpoint` get the user's variables. For callbacks, `export` then makes the user's model of
-    them. The loops record the `metrics` of that model.
+    **Arguments:**
+    - `transform`: maps a loop's point to the user's variables, for callbacks and for `read_checkpoint`.
+    - `export`: builds the user's model from the user's variables, for callbacks.
+    - `metrics`: the metrics of the model that the loops record.
     """
     with current_job() as job:
         job.point_maps.append(transform)

@@ -25,18 +25,21 @@ class MetricLog:
     """
 
     def __init__(self, metrics: Metrics, every: int, reserved: Iterable[str] = ()):
+        """Check the metrics, and start an empty log. No metric may be named "step" or have a `reserved` name."""
         is_mapping = isinstance(metrics, Mapping)
-        if not is_mapping or not all(isinstance(name, str) and callable(metrics[name]) for name in metrics):
+        has_named_functions = is_mapping and all(isinstance(name, str) and callable(metrics[name]) for name in metrics)
+        if not has_named_functions:
             raise InputError("metrics", got=repr(metrics), expected="a dictionary of functions of the model, by name")
+
         clashes = metrics.keys() & {"step", *reserved}
         if clashes:
-            raise InputError(
-                "metrics", got=f"the name {min(clashes)!r}", expected="another one, since the history has that column"
-            )
+            expected = "another one, since the history has that column"
+            raise InputError("metrics", got=f"the name {min(clashes)!r}", expected=expected)
         check_count("every", every, 1)
+
         self.every = every
         self._metrics = dict(metrics)
-        self._rows: dict[str, dict[str, float]] = {}  # by the step as text, which JSON needs
+        self._rows: dict[str, dict[str, float]] = {}  # The keys are the steps as text, as JSON requires.
 
     def is_due(self, step: int) -> bool:
         """Whether this step is to be recorded, and has not been."""

@@ -196,21 +196,16 @@ def _check_termination(
 ) -> Monitor:
     """Decide whether the run ends at this state, and return a new monitor with the resulting status code.
 
-    A positive code, made by `encode_status`, says why the run has ended. While it continues, the code is minus the
-    number of consecutive checks at which the metrics have not changed at all. Four tests follow, each overriding those
-    before it: a stall, the stopping rules, the solver's own flag `done`, and divergence.
+    Four tests are applied in order: stalling, the stopping rules, the solver's flag `done`, and divergence. A later
+    test overrides an earlier test.
 
-    `solver_calls` counts the solver's oracle calls, and `loop_calls` those made only to measure the metrics.
+    `solver_calls` counts the solver's oracle calls, and `loop_calls` counts the calls that evaluated the metrics.
     """
-    # Count the checks with unchanged metrics. A solver that has a flag `done` is never marked stalled, since it may
-    # keep a point for many steps.
+    # A solver that has a flag `done` never stalls, since it may keep a point for many steps.
     code = jnp.int32(Ending.RUNNING)
     if state.done is None and may_stall:
-        is_unchanged = functools.reduce(jnp.logical_and, [metrics[name] == previous_metrics[name] for name in metrics])
-        code = jnp.where(is_unchanged, monitor.code - 1, encode_status(Ending.RUNNING))
-        code = jnp.where(code <= -_MAX_UNCHANGED_CHECKS, encode_status(Ending.STALLED), code)
+        code = _test_stalling(monitor.code, metrics, previous_metrics)
 
-    # `RunObservation` is all that a stopping rule may look at. `monitor.memory` has the state of each rule.
     lower_bound = problem.lower_bound
     observation = RunObservation(
         measures=metrics,
@@ -230,6 +225,16 @@ def _check_termination(
     # The next check compares with these metrics. They need no copy if the solver's state holds them.
     stored_metrics = None if state_has_metrics(problem, state) else metrics
     return Monitor(code=code.astype(jnp.int32), memory=rule_states, measures=stored_metrics)
+
+
+def _test_stalling(previous_code: Array, metrics: dict[str, Array], previous_metrics: dict[str, Array]) -> Array:
+    """Return the next status code, which is STALLED if the metrics have stayed unchanged for too many checks.
+
+    While a run continues, the code −n means that the metrics were unchanged at the last n checks.
+    """
+    is_unchanged = functools.reduce(jnp.logical_and, [metrics[name] == previous_metrics[name] for name in metrics])
+    running_code = jnp.where(is_unchanged, previous_code - 1, encode_status(Ending.RUNNING))
+    return jnp.where(running_code <= -_MAX_UNCHANGED_CHECKS, encode_status(Ending.STALLED), running_code)
 
 
 def _apply_rules(
@@ -300,49 +305,71 @@ def take_step(
 ) -> tuple[Carry, Array, Array | None]:
     """Take the solver's step number `step`, and test whether the run ends there.
 
-    `carry` is the loop's state after the step before, and `seconds` the run time that stopping rules see. Return the
-    new carry, the step's record (a row of numbers for the history), and whether to keep that record, which is None if
-    every record is kept.
+    `carry` is the loop's state after the previous step, and `seconds` is the run time that stopping rules see.
+
+    **Returns:** the new carry, the step's record for the history, and whether to keep this record. The last result is
+    None if every record is kept.
     """
     dtype = trees.real_dtype(carry.state.x)
-    key = jax.random.fold_in(settings.key, step) if plan.random else None
-    state = solver.step(problem, carry.state, key=key)
-    _check_same_oracles(solver, carry.state, state)
+    state = _step_solver(carry.state, problem, solver, settings, plan, step)
 
-    # A compiled loop needs the same dtypes and shardings after every step.
-    state = constrain_shardings(trees.cast_like(state, carry.state), plan.shardings)
-
-    # The counts of oracle calls have 32 bits. `laps` counts their overflows, from which the true totals follow.
-    laps = carry.laps + count_overflows(carry.state.calls, state.calls)
-    solver_calls = true_counts_as_floats(state.calls, laps, dtype)
+    # The counts of oracle calls have 32 bits, so the true totals need the number of overflows.
+    overflows = carry.laps + count_overflows(carry.state.calls, state.calls)
+    solver_calls = true_counts_as_floats(state.calls, overflows, dtype)
 
     is_record_due = None if plan.record_each_step else jax.lax.rem(step, settings.every) == 0
     monitor, loop_calls, metrics = _monitor_step(
         carry, problem, solver, settings, plan, state, solver_calls, is_record_due, seconds
     )
+    new_carry = dataclasses.replace(
+        carry, state=state, step=step, monitor=monitor, loop_calls=loop_calls, laps=overflows
+    )
 
     keeps_record = is_record_due
-    last_finite = carry.last_finite
     if state.batch_value is not None:
-        # `batch_value` is the minibatch loss at the point that the step began from. If it is not finite, the run has
-        # diverged, and this step is neither counted nor recorded.
-        began_finite = jnp.isfinite(state.batch_value)
-        code = jnp.where(began_finite, monitor.code, encode_status(Ending.DIVERGED)).astype(jnp.int32)
-        monitor = dataclasses.replace(monitor, code=code)
-        step = jnp.where(began_finite, step, carry.step)
-        keeps_record = began_finite if is_record_due is None else began_finite & is_record_due
-        last_finite = select_tree(began_finite, carry.state.x, last_finite) if plan.keep_last_finite else None
-
-    # Remember the new point as the fallback after a divergence, if it is known to be finite. Unless the state holds the
-    # metrics, that is known only at recorded steps.
+        new_carry, keeps_record = _check_batch_loss(carry, new_carry, state.batch_value, plan, is_record_due)
     if plan.keep_last_finite:
-        is_known_finite = monitor.code != encode_status(Ending.DIVERGED)
-        if is_record_due is not None and not state_has_metrics(problem, state):
-            is_known_finite = is_known_finite & is_record_due
-        last_finite = select_tree(is_known_finite, state.x, last_finite)
-
-    new_carry = Carry(state, step, monitor, loop_calls, carry.rows, last_finite, laps)
+        new_carry = _remember_finite_point(new_carry, problem, is_record_due)
     return new_carry, _make_record(plan, state, solver_calls, metrics, dtype), keeps_record
+
+
+def _step_solver(state: State, problem: Problem, solver: Solver, settings: Settings, plan: Plan, step: Array) -> State:
+    """Take step number `step` of the solver. The new state keeps the dtypes and shardings, as a compiled loop needs."""
+    key = jax.random.fold_in(settings.key, step) if plan.random else None
+    new_state = solver.step(problem, state, key=key)
+    _check_same_oracles(solver, state, new_state)
+    return constrain_shardings(trees.cast_like(new_state, state), plan.shardings)
+
+
+def _check_batch_loss(
+    before: Carry, after: Carry, batch_loss: Array, plan: Plan, is_record_due: Array | None
+) -> tuple[Carry, Array]:
+    """Mark the run as diverged if the minibatch loss at the beginning of a step is not finite.
+
+    `before` and `after` are the loop's states around the step. A step that began at such a loss is neither counted nor
+    recorded. `is_record_due` is None if a record is due at every step.
+
+    **Returns:** the corrected state after the step, and whether to keep the step's record.
+    """
+    began_finite = jnp.isfinite(batch_loss)
+    code = jnp.where(began_finite, after.monitor.code, encode_status(Ending.DIVERGED)).astype(jnp.int32)
+    monitor = dataclasses.replace(after.monitor, code=code)
+    step = jnp.where(began_finite, after.step, before.step)
+    keeps_record = began_finite if is_record_due is None else began_finite & is_record_due
+    last_finite = select_tree(began_finite, before.state.x, before.last_finite) if plan.keep_last_finite else None
+    return dataclasses.replace(after, monitor=monitor, step=step, last_finite=last_finite), keeps_record
+
+
+def _remember_finite_point(carry: Carry, problem: Problem, is_record_due: Array | None) -> Carry:
+    """Store the current point as the fallback after a divergence, if its metrics are known to be finite.
+
+    Unless the solver's state holds the metrics, they are evaluated only when a record is due. `is_record_due` is None
+    if a record is due at every step.
+    """
+    is_known_finite = carry.monitor.code != encode_status(Ending.DIVERGED)
+    if is_record_due is not None and not state_has_metrics(problem, carry.state):
+        is_known_finite = is_known_finite & is_record_due
+    return dataclasses.replace(carry, last_finite=select_tree(is_known_finite, carry.state.x, carry.last_finite))
 
 
 def _check_same_oracles(solver: Solver, old_state: State, new_state: State) -> None:
@@ -364,22 +391,23 @@ def _monitor_step(
     is_due: Array | None,
     seconds: Array,
 ) -> tuple[Monitor, Calls, dict[str, Array]]:
-    """Measure the new `state` after a step from `carry`, and test whether the run ends there.
+    """Evaluate the metrics at the new `state` after a step from `carry`, and test whether the run ends there.
 
-    Return the new monitor with its status code, the total oracle calls that the loop has spent on measuring, and the
-    latest metrics. If the solver's state holds the metrics, they are free, and every step is tested. Otherwise the test
-    is made only where a record `is_due`; None means that one is due at every step.
+    If the solver's state holds the metrics, every step is tested. Otherwise the metrics cost oracle calls, so the test
+    is made only when a record `is_due`. None means that a record is due at every step.
+
+    **Returns:** the new monitor, the total oracle calls that the loop has spent on metrics, and the latest metrics.
     """
     dtype = trees.real_dtype(state.x)
 
-    # Before a run ends as stalled, the host asks the method whether it only pauses. `keep_last_finite` marks a run in
-    # which the host cannot ask (inside `jit` or `vmap`, or in a sweep), so there a method that may pause never stalls.
-    may_stall = not (plan.keep_last_finite and solver.may_pause(state))
+    # Only Python code can tell a pause of the solver from a stall, and it cannot run inside `jit`, `vmap` or a sweep.
+    runs_without_python = plan.keep_last_finite
+    may_stall = not (runs_without_python and solver.may_pause(state))
     previous_metrics = carry.monitor.measures
-    if previous_metrics is None:  # the previous state holds them, so this costs no oracle call
+    if previous_metrics is None:  # The previous state holds the metrics, so this costs no oracle call.
         previous_metrics, _ = evaluate_metrics(problem, carry.state, dtype)
 
-    check = functools.partial(
+    check_termination = functools.partial(
         _check_termination,
         problem,
         settings,
@@ -392,27 +420,40 @@ def _monitor_step(
     )
     if state_has_metrics(problem, state):
         metrics, _ = evaluate_metrics(problem, state, dtype)
-        return check(metrics=metrics, loop_calls=carry.loop_calls), carry.loop_calls, metrics
+        return check_termination(metrics=metrics, loop_calls=carry.loop_calls), carry.loop_calls, metrics
 
     def measure_and_check() -> tuple[Monitor, Calls]:
         metrics, calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
         loop_calls = counts_as_int32(carry.loop_calls + calls)
-        return check(metrics=metrics, loop_calls=loop_calls), loop_calls
+        return check_termination(metrics=metrics, loop_calls=loop_calls), loop_calls
 
     if is_due is None:
         monitor, loop_calls = measure_and_check()
         return monitor, loop_calls, monitor.measures or {}
 
-    # With estimated metrics, records are at least a pass over the data apart, which is too late for a budget of oracle
-    # calls. So the test is also made as soon as such a rule is met. These rules have no state, and return the pair
-    # (is_met, state).
     if plan.estimates:
-        all_calls = solver_calls + carry.loop_calls
-        observation = RunObservation(previous_metrics, None, all_calls, solver_calls, problem.prices, seconds)
-        for rule in settings.rules:
-            is_due |= rule.counts_calls and rule(observation, ())[0]
+        # Estimated records are at least a pass over the data apart. A budget of oracle calls must be noticed sooner.
+        observation = RunObservation(
+            measures=previous_metrics,
+            lower_bound=None,
+            calls=solver_calls + carry.loop_calls,
+            solver_calls=solver_calls,
+            prices=problem.prices,
+            seconds=seconds,
+        )
+        is_due = _is_due_or_over_budget(is_due, settings.rules, observation)
     monitor, loop_calls = jax.lax.cond(is_due, measure_and_check, lambda: (carry.monitor, carry.loop_calls))
     return monitor, loop_calls, monitor.measures or {}
+
+
+def _is_due_or_over_budget(is_due: Array, rules: tuple[StoppingRule, ...], observation: RunObservation) -> Array:
+    """Tell whether a record is due, or whether any stopping rule that limits the oracle calls is met."""
+    for rule in rules:
+        is_over_budget = False
+        if rule.counts_calls:
+            is_over_budget, _ = rule(observation, ())  # Such a rule has no state.
+        is_due |= is_over_budget
+    return is_due
 
 
 def run_chunk(
@@ -425,28 +466,31 @@ def run_chunk(
     first_row: Array,
     seconds: Array,
 ) -> Carry:
-    """Run steps in one `while_loop` until step number `last_step`, or until the run ends, and return the new carry.
+    """Run steps in one `while_loop` until step number `last_step` or the end of the run, and return the new carry.
 
-    Every `settings.every` steps, a record is written to the table `carry.rows`. Record number t / every, that of step
-    t, goes to row t / every − `first_row`. A positive `monitor.code` means that the run has ended.
+    Every `settings.every` steps, a record is written to the table `carry.rows`. The record of step t goes to the row
+
+        t / every − first_row.
     """
-    scratch_row = carry.rows.shape[0] - 1  # takes the records that are not kept, which is cheaper than a branch
+    # Unwanted records are written to the last row, which is cheaper than a branch.
+    scratch_row = carry.rows.shape[0] - 1
 
     def is_running(carry: Carry) -> Array:
+        # A status code above RUNNING means that the run has ended.
         return (carry.step < last_step) & (carry.monitor.code <= Ending.RUNNING)
 
-    def body(carry: Carry) -> Carry:
+    def step_and_record(carry: Carry) -> Carry:
         step = carry.step + 1
-        carry, record, keeps_record = take_step(carry, problem, solver, settings, plan, step, seconds)
+        new_carry, record, keeps_record = take_step(carry, problem, solver, settings, plan, step, seconds)
 
         record_number = step if plan.record_each_step else jax.lax.div(step, settings.every)
         row = record_number - first_row
         if keeps_record is not None:
             row = jnp.where(keeps_record, row, scratch_row)
-        rows = jax.lax.dynamic_update_slice(carry.rows, record[None], (row, jnp.int32(0)))
-        return dataclasses.replace(carry, rows=rows)
+        rows = jax.lax.dynamic_update_slice(new_carry.rows, record[None], (row, jnp.int32(0)))
+        return dataclasses.replace(new_carry, rows=rows)
 
-    return jax.lax.while_loop(is_running, body, carry)
+    return jax.lax.while_loop(is_running, step_and_record, carry)
 
 
 def select_tree(condition: Array, a: PyTree, b: PyTree) -> PyTree:
@@ -530,21 +574,24 @@ def compiled_run(
 
 
 def compile_in_parallel(leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, capacity: int) -> None:
-    """Compile a run's initialization in a thread while its loop is traced. Later calls find both in JAX's cache.
+    """Compile a run's initialization and its loop at the same time, so that later calls find both in JAX's cache.
 
-    Nothing is done if an input is committed to a device: then shapes and dtypes do not determine the compiled code.
+    `leaves` and `static` are the arrays and the static rest of the problem, the solver and the settings. `capacity` is
+    the number of records that the loop can hold.
     """
+    # If an input is committed to a device, shapes and dtypes do not determine the compiled code.
     if any(isinstance(leaf, jax.Array) and leaf.committed for leaf in jax.tree.leaves((leaves, x))):
         return
 
-    lowered_start = compiled_init_carry.lower(leaves, x, static=static, plan=plan, capacity=capacity)
-    with ThreadPoolExecutor(1) as thread:
-        # An error of the compiler is ignored here: the call itself raises it again.
-        thread.submit(lowered_start.compile).add_done_callback(Future.exception)
+    lowered_init = compiled_init_carry.lower(leaves, x, static=static, plan=plan, capacity=capacity)
+    with ThreadPoolExecutor(max_workers=1) as thread:
+        # Fetch and ignore any error of the compiler, since the later call raises the error again.
+        thread.submit(lowered_init.compile).add_done_callback(Future.exception)
 
-        carry, _ = lowered_start.out_info
-        carry = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), carry)
-        select_chunk_program(plan).lower(carry, leaves, *_dummy_chunk_arguments(x), static=static, plan=plan).compile()
+        carry_info, _ = lowered_init.out_info
+        abstract_carry = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), carry_info)
+        loop = select_chunk_program(plan)
+        loop.lower(abstract_carry, leaves, *_dummy_chunk_arguments(x), static=static, plan=plan).compile()
 
 
 def traced_programs(leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, capacity: int) -> list[PyTree]:

@@ -117,35 +117,39 @@ class RunExecutor:
         self.setup = setup
 
     def run_inside_jit(self) -> Solution:
-        """Execute the whole run as one `while_loop` without the host, as `jit` and `vmap` require."""
+        """Execute the whole run as one `while_loop`, as `jit` and `vmap` require."""
         if any("seconds" in rule.needs for rule in self.settings.rules):
             raise InputError("stop", got="time_limit", expected="a rule that needs no clock, inside jit or vmap")
 
-        # Without the host, the table for all records must be allocated in advance, so check that it fits in memory.
+        # The table for all records must be allocated in advance, so check that it fits in memory.
         every = self._record_interval
         record_count = self.steps // every
         nbytes = (record_count + 1) * len(self.plan.record) * self.dtype.itemsize
         check_fits_in_memory("steps", self.steps, nbytes, f"fewer steps, or a larger interval than {every=}")
 
-        # `leaves_and_static` has the problem, the solver and the settings as array leaves and a hashable rest.
         leaves, static = self.leaves_and_static
         outcome, final_step, records = compiled_run(
             leaves, self.x, static=static, plan=self.plan, steps=self.steps, rows=record_count
         )
 
-        # `records` has a row for step 0 and for every `every`-th step, and a column for each recorded quantity.
+        # `records` has a row for each of the steps 0, every, 2 · every, ..., and a column for each recorded quantity.
         history = {name: records[:, i] for i, name in enumerate(self.plan.record)}
         history["step"] = jnp.arange(record_count + 1) * every
 
-        # The solver's 32-bit counts of oracle calls may have overflowed (`laps`); such a count is capped at its
-        # maximum.
+        status = Status(
+            code=outcome.ending,
+            step=final_step,
+            test=outcome.rule_index,
+            tests=self.rule_names,
+            solver=self.solver.name,
+        )
         return Solution(
-            self._export_model(outcome.state),
-            outcome.metrics,
-            Status(outcome.ending, final_step, outcome.rule_index, self.rule_names, self.solver.name),
-            final_step,
-            history,
-            saturate_overflowed_counts(outcome.calls, outcome.state.calls, outcome.overflows),
+            x=self._export_model(outcome.state),
+            measures=outcome.metrics,
+            status=status,
+            steps=final_step,
+            history=history,
+            calls=saturate_overflowed_counts(outcome.calls, outcome.state.calls, outcome.overflows),
             state=outcome.state,
             aux=outcome.aux,
         )
@@ -154,32 +158,42 @@ class RunExecutor:
         """Execute the run in compiled chunks of steps, and return its solution.
 
         Between chunks, Python (the host) shows progress, saves checkpoints and reacts to Ctrl-C. If there is a
-        checkpoint, the run continues from it. `start_time` is the value of `time.perf_counter()` at the start of the
-        call.
+        checkpoint, the run continues from it. `start_time` is the `time.perf_counter()` at the start of the call.
         """
         compile_seconds_before = compile_clock.seconds
         pace = self._compile()
 
-        # If any array of the problem or the point is spread over processes, all of these must act together.
-        hosts = ProcessTeam((self.leaves_and_static[0], self.x))
+        # If any array of the problem or the point is spread over processes, these processes must act together.
+        leaves, _ = self.leaves_and_static
+        hosts = ProcessTeam((leaves, self.x))
 
-        # The lambdas are called only after `host` and `is_staged` have been assigned. `host` holds the run's state
-        # between chunks, and `is_staged` is False only for a run resumed from a checkpoint of version 0.3.0 or earlier.
-        with HostLoop(self.solver.name, self.steps, lambda: self._progress_view(host), hosts=hosts) as loop:
-            keeper = loop.enable_checkpoints(
-                lambda: build_identity_header(self.setup), lambda: self._save(host, loop, is_staged)
-            )
-            resumed, is_staged = self._load_checkpoint(keeper, loop)
-            carry, history, earlier_seconds = self._restore_or_start(resumed)
-            host = _HostState(carry, history, int(carry.step), start_time, earlier_seconds)
-            if host.step > self.steps:
-                expected = f"at least {host.step}, the steps already taken in the checkpoint"
-                raise InputError("steps", got=self.steps, expected=expected)
-            self._run_chunks(host, loop, hosts, pace)
+        # The loop calls these two functions only after `host_state` has been created below.
+        def view_progress() -> ProgressView:
+            return self._progress_view(host_state)
+
+        def save_checkpoint() -> None:
+            self._save(host_state, loop, is_staged)
+
+        with HostLoop(self.solver.name, self.steps, view_progress, hosts=hosts) as loop:
+            manager = loop.enable_checkpoints(lambda: build_identity_header(self.setup), save_checkpoint)
+
+            # `is_staged` is a flag of the checkpoint's format, which later checkpoints of the run must keep.
+            resumed, is_staged = self._load_checkpoint(manager, loop)
+            host_state = self._init_host_state(resumed, start_time)
+            self._run_chunks(host_state, loop, hosts, pace)
 
         # If Ctrl-C, the callback or the time limit has stopped the loop, that reason replaces the run's own status.
-        code = encode_status(loop.stop_reason) if loop.stop_reason else host.status_code
-        return self._finalize(host, loop, resumed, code, compile_seconds_before)
+        code = encode_status(loop.stop_reason) if loop.stop_reason else host_state.status_code
+        return self._finalize(host_state, loop, resumed, code, compile_seconds_before)
+
+    def _init_host_state(self, resumed: VerifiedCheckpoint | None, start_time: float) -> _HostState:
+        """Return the run's state before the first chunk, restored from the checkpoint `resumed` if there is one."""
+        carry, history, earlier_seconds = self._restore_or_start(resumed)
+        step = int(carry.step)
+        if step > self.steps:
+            expected = f"at least {step}, the steps already taken in the checkpoint"
+            raise InputError("steps", got=self.steps, expected=expected)
+        return _HostState(carry, history, step=step, start_time=start_time, earlier_seconds=earlier_seconds)
 
     @property
     def _record_interval(self) -> int:
@@ -218,86 +232,99 @@ class RunExecutor:
         return state_has_metrics(self.problem, host_state.carry.state) or host_state.step % self._record_interval == 0
 
     def _run_chunks(self, host_state: _HostState, loop: HostLoop, hosts: ProcessTeam, pace: pacing.ChunkPace) -> None:
-        """Run compiled chunks of steps until the run ends or is stopped, and update `host_state` in place.
-
-        `pace.chunk_steps` is the length of the next chunk. In a run over several processes, `hosts.max_over_processes`
-        takes the maximum of each number over all of them, so that they agree on the time, on that length, and on taking
-        a snapshot.
-        """
+        """Run compiled chunks of steps until the run ends or is stopped, and update `host_state` in place."""
 
         def advance(until: int, first_row: int) -> tuple[int, np.ndarray]:
-            """Run one chunk, and return the step reached and the records. `_advance` derives `first_row` itself."""
+            """Run up to the step `until`, and return the step reached and the records. `first_row` is not needed."""
             host_state.carry = self._advance(host_state.carry, until, host_state.agreed_seconds)
             return int(host_state.carry.step), np.array(host_state.carry.rows)
 
-        def take_chunk() -> None:
-            """Run the next chunk, and every few seconds copy a finite state to go back to after a divergence."""
-            if loop.metrics is not None:  # the host must see each point at which the user's metrics are due
-                pace.chunk_steps = min(pace.chunk_steps, loop.metrics.every - host_state.step % loop.metrics.every)
-            host_state.step = next(chunks)
-
-            is_snapshot_due = time.perf_counter() - host_state.snapshot_time > _SNAPSHOT_SECONDS
-            is_snapshot_due, host_state.agreed_seconds, length = hosts.max_over_processes(
-                is_snapshot_due, host_state.run_seconds(), pace.chunk_steps
-            )
-            pace.chunk_steps = int(length)
-
-            # A point is known to be finite only if its metrics have been evaluated.
-            if is_snapshot_due and self._is_running(host_state) and self._is_evaluated(host_state):
-                host_state.snapshot = _to_host(host_state.carry)
-                host_state.snapshot_time = time.perf_counter()
-
+        # All processes must use the same run time and the same chunk length.
         pace.plan_first_chunk()
-        host_state.agreed_seconds, length = hosts.max_over_processes(host_state.run_seconds(), pace.chunk_steps)
-        pace.chunk_steps = int(length)
+        host_state.agreed_seconds, chunk_steps = hosts.max_over_processes(host_state.run_seconds(), pace.chunk_steps)
+        pace.chunk_steps = int(chunk_steps)
         host_state.snapshot_time = time.perf_counter()
+
         chunks = pacing.iterate_chunks(
             advance,
-            host_state.step,
-            self.steps,
-            self._record_interval,
-            pacing.MAX_RECORDS_PER_CHUNK,
-            host_state.history,
-            pace,
+            step=host_state.step,
+            steps=self.steps,
+            every=self._record_interval,
+            max_rows=pacing.MAX_RECORDS_PER_CHUNK,
+            history=host_state.history,
+            pace=pace,
         )
+
+        def take_chunk() -> None:
+            if loop.metrics is not None:
+                # End the chunk no later than the next step at which the user's metrics are due.
+                steps_until_metrics = loop.metrics.every - host_state.step % loop.metrics.every
+                pace.chunk_steps = min(pace.chunk_steps, steps_until_metrics)
+            host_state.step = next(chunks)
+            self._finish_chunk(host_state, hosts, pace)
+
         loop.run(take_chunk, lambda: self._is_running(host_state))
 
-    def _save(self, host_state: _HostState, loop: HostLoop, is_staged: bool) -> None:
-        """Write a checkpoint, provided that the current point is known to be finite.
+    def _finish_chunk(self, host_state: _HostState, hosts: ProcessTeam, pace: pacing.ChunkPace) -> None:
+        """Synchronize the processes after a chunk, and take a snapshot of the state every few seconds.
 
-        `host_state` is the run's state between chunks. `is_staged` is a flag of the checkpoint's format that goes into
-        the header; only a run that was begun by version 0.3.0 or earlier lacks it.
+        The snapshot is a copy of a finite state, to which the run can return after a divergence.
         """
-        carry = host_state.carry
-        if host_state.status_code == encode_status(Ending.DIVERGED):
-            return
-        if not self._is_evaluated(host_state):
-            # The loop has not evaluated this point. An evaluation just for the checkpoint is worth its cost only if no
-            # later checkpoint follows.
-            is_last_checkpoint = loop.stop_reason or not self._is_running(host_state)
-            if not is_last_checkpoint:
-                return
-            metrics, _, calls = self._evaluate_final_point(carry.state)
-            host_state.checkpoint_calls += calls
-            if not _is_finite(metrics):
-                return
+        wants_snapshot = time.perf_counter() - host_state.snapshot_time > _SNAPSHOT_SECONDS
 
-        # If the loop runs in other variables than the user's, store the user's point too. Otherwise the exporter
-        # returns the very same arrays.
+        # Taking maxima makes all processes agree on the snapshot, the run time and the length of the next chunk.
+        is_snapshot_due, host_state.agreed_seconds, chunk_steps = hosts.max_over_processes(
+            wants_snapshot, host_state.run_seconds(), pace.chunk_steps
+        )
+        pace.chunk_steps = int(chunk_steps)
+
+        # A point is known to be finite only if its metrics have been evaluated.
+        if is_snapshot_due and self._is_running(host_state) and self._is_evaluated(host_state):
+            host_state.snapshot = _to_host(host_state.carry)
+            host_state.snapshot_time = time.perf_counter()
+
+    def _save(self, host_state: _HostState, loop: HostLoop, is_staged: bool) -> None:
+        """Write a checkpoint of the run, provided that the current point is known to be finite.
+
+        `is_staged` is a format flag for the header. It is False only for a run that began in version 0.3.0 or earlier.
+        """
+        if not self._confirm_finite_point(host_state, loop):
+            return
+
+        x = host_state.carry.state.x
         content = {
-            "carry": carry,
+            "carry": host_state.carry,
             "history": host_state.history.numbers_and_rows(),
             "seconds": np.float64(host_state.run_seconds()),
         }
-        user_point = loop.job.point_exporter()(carry.state.x)
-        has_other_variables = any(map(operator.is_not, jax.tree.leaves(user_point), jax.tree.leaves(carry.state.x)))
-        if has_other_variables:
+
+        # If the loop runs in transformed variables, the exporter returns new arrays, which are stored too.
+        user_point = loop.job.point_exporter()(x)
+        is_transformed = any(map(operator.is_not, jax.tree.leaves(user_point), jax.tree.leaves(x)))
+        if is_transformed:
             content["exported"] = user_point
 
         header = self._extra_header_fields()
         if is_staged:
             header[STAGED_HEADER_FIELD] = True
-        loop.write(host_state.step, content, header, carry.state.x)
+        loop.write(host_state.step, content, header, x)
+
+    def _confirm_finite_point(self, host_state: _HostState, loop: HostLoop) -> bool:
+        """Tell whether the current point is known to be finite, so that it may go into a checkpoint.
+
+        A point that the loop has not evaluated is evaluated here only if no later checkpoint will follow.
+        """
+        if host_state.status_code == encode_status(Ending.DIVERGED):
+            return False
+        if self._is_evaluated(host_state):
+            return True
+
+        is_last_checkpoint = loop.stop_reason or not self._is_running(host_state)
+        if not is_last_checkpoint:
+            return False
+        metrics, _, calls = self._evaluate_final_point(host_state.carry.state)
+        host_state.checkpoint_calls += calls
+        return _is_finite(metrics)
 
     def _finalize(
         self,
@@ -309,12 +336,10 @@ class RunExecutor:
     ) -> Solution:
         """Evaluate the point at which the loop has ended with the status `code`, and assemble the solution.
 
-        After a divergence, `host_state` (the run's state) is first set back to the last finite point. `resumed` is the
-        checkpoint that the run continued from, if any. `loop.report_final_progress` shows the final point to the
-        callback.
+        After a divergence, the run first returns to its last finite point. `resumed` is the checkpoint that the run
+        continued from, if any.
         """
-        # Collect the oracle calls before any return to an earlier point. `true_counts_as_integers` undoes overflows of
-        # the 32-bit counts.
+        # Collect the oracle calls before any return to an earlier point.
         solver_calls = true_counts_as_integers(host_state.carry.state.calls, host_state.carry.laps)
         call_counts = [solver_calls, host_state.carry.loop_calls, host_state.checkpoint_calls]
 
@@ -325,33 +350,49 @@ class RunExecutor:
             call_counts.append(final_calls)
 
         # The run has diverged if the loop said so, or if the final metrics are not finite.
-        cause = ""
         if metrics is None or not _is_finite(metrics):
-            code = encode_status(Ending.DIVERGED)
             self._return_to_finite_point(host_state, resumed)
             metrics, aux, final_calls = self._evaluate_final_point(host_state.carry.state)
             call_counts.append(final_calls)
-            cause = self._explain_divergence(host_state.carry, host_state.step)
-
-            # If the user has turned on `jax.debug_nans`, evaluate the objective at the diverged point, so that JAX
-            # names the operation that failed.
-            rerun_with_nan_debugging(
-                lambda: self._replay(host_state.carry, host_state.step).state.x,
-                self.plain_objective,
-                self.problem.measure,
-            )
-        elif code <= Ending.RUNNING:  # nothing has ended the run, so it has used up its steps
-            code = encode_status(Ending.STEP_LIMIT)
+            cause = self._diagnose_divergence(host_state)
+            status = self._make_status(encode_status(Ending.DIVERGED), host_state.step, cause)
+        else:
+            status = self._make_status(code, host_state.step, cause="")
         host_state.final_metrics = metrics
         loop.report_final_progress()
 
-        ending, rule_index = decode_status(code)
-        step = np.int32(host_state.step)
-        status = Status(np.int32(ending), step, np.int32(rule_index), self.rule_names, self.solver.name, cause)
-
-        # Starting from zeros lists every standard oracle in the total, also those that were never called.
-        total_calls = sum(call_counts, start=Calls(**dict.fromkeys(DEFAULT_ORACLE_COSTS, np.int32(0))))
+        # The total lists every standard oracle, even if it was never called.
+        zero_calls = Calls(**dict.fromkeys(DEFAULT_ORACLE_COSTS, np.int32(0)))
+        total_calls = sum(call_counts, start=zero_calls)
         return self._build_solution(host_state, status, aux, solver_calls, total_calls, compile_seconds_before)
+
+    def _diagnose_divergence(self, host_state: _HostState) -> str:
+        """Return the cause of a divergence in words. `host_state` has been set back to the last finite point.
+
+        If the user has turned on `jax.debug_nans`, the objective is also evaluated at the diverged point, so that JAX
+        names the operation that failed.
+        """
+
+        def find_diverged_point() -> PyTree:
+            return self._replay(host_state.carry, host_state.step).state.x
+
+        cause = self._explain_divergence(host_state.carry, host_state.step)
+        rerun_with_nan_debugging(find_diverged_point, self.plain_objective, self.problem.measure)
+        return cause
+
+    def _make_status(self, code: int, step: int, cause: str) -> Status:
+        """Build the status of a finished run from the loop's status code."""
+        # If nothing has ended the run, then the run has used up its steps.
+        final_code = encode_status(Ending.STEP_LIMIT) if code <= Ending.RUNNING else code
+        ending, rule_index = decode_status(final_code)
+        return Status(
+            code=np.int32(ending),
+            step=np.int32(step),
+            test=np.int32(rule_index),
+            tests=self.rule_names,
+            solver=self.solver.name,
+            cause=cause,
+        )
 
     def _build_solution(
         self,
@@ -364,8 +405,7 @@ class RunExecutor:
     ) -> Solution:
         """Assemble the solution of a run whose final point has been evaluated.
 
-        `host_state` is the run's final state. `solver_calls` are the solver's own oracle calls, free of overflow, and
-        `total_calls` also include those for records and checkpoints.
+        `solver_calls` are the solver's oracle calls. `total_calls` also include the calls for records and checkpoints.
         """
         assert host_state.final_metrics is not None
 
@@ -374,19 +414,19 @@ class RunExecutor:
         columns = {name: table[:, i] for i, name in enumerate(self.plan.record)}
         seconds = time.perf_counter() - host_state.start_time
 
-        # `laps` counts how often the 32-bit counts in the state have wrapped around. If any has, store the true counts.
+        # If a 32-bit count in the solver's state has overflowed, replace the counts by the true counts.
         state = host_state.carry.state
         has_overflowed_counts = np.any(np.asarray(host_state.carry.laps))
         if has_overflowed_counts:
             state = eqx.tree_at(lambda state: state.calls, state, solver_calls)
 
         return Solution(
-            self._export_model(state),
-            host_state.final_metrics,
-            status,
-            status.step,
-            {**columns, "step": record_numbers * self._record_interval},
-            total_calls,
+            x=self._export_model(state),
+            measures=host_state.final_metrics,
+            status=status,
+            steps=status.step,
+            history={**columns, "step": record_numbers * self._record_interval},
+            calls=total_calls,
             seconds=seconds,
             compile_seconds=min(seconds, compile_clock.seconds - compile_seconds_before),
             state=state,
@@ -433,39 +473,37 @@ class RunExecutor:
         return StaticPart.split(self.loop_arguments)
 
     def _advance(self, carry: Carry, last_step: int, seconds: float = 0.0) -> Carry:
-        """Run the compiled loop up to the step `last_step`, or until the run ends, and return the new carry.
+        """Run the compiled loop up to the step `last_step`, or until the run ends, and return the loop's new state.
 
-        `seconds` is the run time so far. The loop is entered again if it has ended too early: because metrics estimated
-        on a subsample met a stopping rule that the full data do not meet, or because the metrics have stalled while the
-        solver says that it only pauses.
+        `seconds` is the run time so far. The loop is entered again after a false ending, of which there are two kinds:
+        - Metrics that were estimated on a subsample have met a stopping rule, but the exact metrics do not meet it.
+        - The metrics have stalled, but the solver only pauses.
         """
         leaves, static = self.leaves_and_static
-        first_row = np.int32(int(carry.step) // self._record_interval + 1)  # the number of the next record
+        next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
         run_time = np.asarray(seconds, self.dtype)
-        advance = select_chunk_program(self.plan)
+        run_loop = functools.partial(select_chunk_program(self.plan), static=static, plan=self.plan)
 
-        last_chance_step = None  # the step of the last check that a run gets before it ends as stalled
+        final_check_step = None  # A stall at this step ends the run without asking the solver again.
         while True:
-            unconfirmed = advance(
-                carry, leaves, np.int32(last_step), first_row, run_time, static=static, plan=self.plan
-            )
+            unconfirmed = run_loop(carry, leaves, np.int32(last_step), next_record_number, run_time)
             carry = self._confirm_convergence(unconfirmed, seconds)
             code = int(carry.monitor.code)
 
-            # `_confirm_convergence` returns the same object unless it has repeated the test on all data.
-            was_convergence_refuted = carry is not unconfirmed and code <= Ending.RUNNING
-            if was_convergence_refuted:
+            was_retested_on_all_data = carry is not unconfirmed
+            if was_retested_on_all_data and code <= Ending.RUNNING:
                 continue
 
-            is_new_stall = code == Ending.STALLED and int(carry.step) != last_chance_step
-            if not is_new_stall or not self.solver.may_pause(carry.state):
+            is_new_stall = code == Ending.STALLED and int(carry.step) != final_check_step
+            may_be_pause = is_new_stall and self.solver.may_pause(carry.state)
+            if not may_be_pause:
                 return carry
 
-            # Ask the solver whether it pauses. If so, the count of unchanged checks starts again. If not, the run still
-            # gets one more check, since a pause may end with the next step.
+            # If the solver pauses, the test for stalling starts anew. Otherwise the run gets one more check, since a
+            # pause may end with the next step.
             new_code = compiled_check_pause(leaves, carry.state, carry.step, static=static, plan=self.plan)
             is_paused = int(new_code) == Ending.RUNNING
-            last_chance_step = None if is_paused else int(carry.step) + self._record_interval
+            final_check_step = None if is_paused else int(carry.step) + self._record_interval
             carry = eqx.tree_at(lambda carry: carry.monitor.code, carry, new_code)
 
     def _replay(self, carry: Carry, last_step: int) -> Carry:
@@ -508,32 +546,40 @@ class RunExecutor:
         return cause or ask_solver(self._replay(carry, diverged_step).state, diverged_step + 1)
 
     def _before_loss(self, snapshot: Carry, diverged_step: int) -> tuple[Carry, int]:
-        """After a divergence, return the carry of the last finite point, and the first step whose point is not finite.
+        """Find the last finite point before a divergence, by repeating steps from an earlier finite `snapshot`.
 
-        `snapshot` is a host copy of an earlier finite carry, and `diverged_step` the step at which the divergence was
-        noticed. The steps from the snapshot are repeated with the same compiled code, which gives the same bits.
+        `diverged_step` is the step at which the divergence was noticed. The repeated steps use the same compiled code,
+        and so give the same results.
+
+        **Returns:** the loop's state at the last finite point, and the first step whose point is not finite.
         """
 
         def repeat_steps(carry: Carry, until: int) -> Carry:
-            return self._advance(copy_to_device(carry), until)  # its records are not used: they exist already
+            return self._advance(copy_to_device(carry), until)
+
+        def is_finite(carry: Carry) -> bool:
+            has_ended = int(carry.monitor.code) > Ending.RUNNING
+            if has_ended:
+                return False
+            metrics, _, _ = self._evaluate_final_point(carry.state)
+            return _is_finite(metrics)
 
         # If the state holds the metrics, every step was tested, so the divergence was noticed at once.
         if state_has_metrics(self.problem, snapshot.state):
             return repeat_steps(snapshot, diverged_step - 1), diverged_step
 
-        # Otherwise only recorded steps were tested. Bisect between the last of them and `diverged_step`.
+        # Otherwise only recorded steps were tested. Bisect between the last recorded step and `diverged_step`.
         last_recorded_step = (diverged_step - 1) // self._record_interval * self._record_interval
         finite_carry = _to_host(repeat_steps(snapshot, last_recorded_step))
-        while diverged_step - int(finite_carry.step) > 1:
-            middle = repeat_steps(finite_carry, (int(finite_carry.step) + diverged_step) // 2)
-            is_running = int(middle.monitor.code) <= Ending.RUNNING
-
-            # The first result of `_evaluate_final_point` has the metrics at the point.
-            if is_running and _is_finite(self._evaluate_final_point(middle.state)[0]):
+        nonfinite_step = diverged_step
+        while nonfinite_step - int(finite_carry.step) > 1:
+            finite_step = int(finite_carry.step)
+            middle = repeat_steps(finite_carry, (finite_step + nonfinite_step) // 2)
+            if is_finite(middle):
                 finite_carry = _to_host(middle)
             else:
-                diverged_step = max(int(middle.step), int(finite_carry.step) + 1)
-        return copy_to_device(finite_carry), diverged_step
+                nonfinite_step = max(int(middle.step), finite_step + 1)
+        return copy_to_device(finite_carry), nonfinite_step
 
     def _progress_view(self, host_state: _HostState) -> ProgressView:
         """Describe the current state of the run for the progress bar and the callback, without any oracle call."""

@@ -61,7 +61,7 @@ def run(
     user gives no `every`. With `measures_result=False`, a run whose records are estimated on a subsample estimates its
     final metrics too, since the caller evaluates the final point itself.
     """
-    clock = time.perf_counter()
+    start_time = time.perf_counter()
     check_flag("throw", throw)
     if key is None and isinstance(solver, Solver) and solver.is_private:
         # The noise of a private method must not be predictable, and records would reveal the data.
@@ -82,8 +82,19 @@ def run(
             interval = 1 if interval is None else interval
 
             # The prepared problem has bound `args` and `has_aux` already.
-            setup = prepare_run(problem, x0, solver, (), False, steps, stop, key, record, interval)
-            return _execute(StreamRun(setup, reader), clock, throw)
+            setup = prepare_run(
+                problem,
+                x0,
+                solver,
+                args=(),
+                has_aux=False,
+                steps=steps,
+                stop=stop,
+                key=key,
+                record=record,
+                every=interval,
+            )
+            return _execute(StreamRun(setup, reader), start_time, throw)
 
     setup = prepare_run(problem, x0, solver, args, has_aux, steps, stop, key, record, interval)
 
@@ -98,7 +109,7 @@ def run(
         point = setup.rebuild(x)
         return declared.value(point) if isinstance(declared, Problem) else declared(point, *args)
 
-    return _execute(RunExecutor(setup, untraced_objective), clock, throw)
+    return _execute(RunExecutor(setup, untraced_objective), start_time, throw)
 
 
 def _with_default_records(

@@ -50,39 +50,45 @@ def iterate_chunks(
     history: History,
     pace: ChunkPace,
 ) -> Iterator[int]:
-    """Run the steps from `step` to `steps`; yields the step reached after each chunk.
+    """Run the steps from `step` to `steps` in chunks, and yield the step reached after each chunk.
 
     **Arguments:**
-    - `advance(until, first_row)`: runs the compiled loop until a step, or until the run's end before it. Returns the
-      step reached and the chunk's records; the first of them has the number `first_row`.
-    - `every`: steps between two records; `max_rows`: how many of them a chunk can hold.
+    - `advance(until, first_row)`: runs the compiled loop up to the step `until`, or until the run ends. It returns the
+      step reached and the chunk's records, which are numbered from `first_row`.
+    - `every`: the number of steps between two records.
+    - `max_rows`: the number of records that a chunk can hold.
     - `history`: collects the records.
-    - `pace`: has the length of the next chunk, which the caller may change between two chunks.
+    - `pace`: holds the length of the next chunk, which the caller may change between two chunks.
     """
     while step < steps:
         # Record number k belongs to step k · every. The chunk must end before its records overflow the table.
         first_row = step // every + 1
         last_step_with_room = (first_row + max_rows) * every - 1
-        until = min(steps, step + pace.chunk_steps, last_step_with_room)
+        latest_end = min(steps, step + pace.chunk_steps, last_step_with_room)
 
         # If possible, end at a recorded step, whose point has been evaluated.
-        last_recorded_step = until // every * every
-        if last_recorded_step > step:
-            until = last_recorded_step
+        last_recorded_step = latest_end // every * every
+        until = last_recorded_step if last_recorded_step > step else latest_end
 
-        # Time the chunk. `compile_clock` has the total time that JAX has spent compiling, which is subtracted.
+        # The duration of the chunk excludes the time that JAX spends compiling.
         began = time.perf_counter() - compile_clock.seconds
         reached, records = advance(until, first_row)
         duration = time.perf_counter() - compile_clock.seconds - began
+
         num_records = reached // every + 1 - first_row
         history.extend(records[:num_records])
-
-        # Update the time per step, and size the next chunk to last about `CHUNK_SECONDS`. Its growth is limited, since
-        # the timing of a very short chunk is unreliable.
-        pace.seconds_per_step = max(duration, 1e-9) / max(1, reached - step)
-        pace.chunk_steps = max(1, min(_MAX_GROWTH * pace.chunk_steps, int(CHUNK_SECONDS / pace.seconds_per_step)))
+        _update_pace(pace, duration, steps_taken=reached - step)
         step = reached
         yield step
+
+
+def _update_pace(pace: ChunkPace, duration: float, steps_taken: int) -> None:
+    """Size the next chunk to last about `CHUNK_SECONDS`, given the duration of the last chunk in seconds."""
+    pace.seconds_per_step = max(duration, 1e-9) / max(1, steps_taken)
+    ideal_steps = int(CHUNK_SECONDS / pace.seconds_per_step)
+
+    # The growth is limited, since the timing of a very short chunk is unreliable.
+    pace.chunk_steps = max(1, min(_MAX_GROWTH * pace.chunk_steps, ideal_steps))
 
 
 serve_old_names(__name__)

@@ -75,54 +75,59 @@ def prepare_run(
     record: Sequence[str] | None,
     every: int | None,
 ) -> RunSetup:
-    """Check the arguments of `minimize`, trace the user's function, and return the `RunSetup` of the run.
+    """Check the arguments of `minimize`, trace the user's function, and return the setup of the run.
 
-    If the problem is `PreparedProblem` (traced) already, `x0` holds only the arrays that are optimized. `every` is the
-    number of steps between two records, by default one pass over the data.
+    For a `PreparedProblem`, which has been traced already, `x0` holds only the arrays that are optimized. `every` is
+    the number of steps between two records, by default one pass over the data.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
     _check_steps(steps, every)
     if not isinstance(solver, Solver):
-        raise InputError(
-            "solver", got=type(solver).__name__, expected="a fallline solver; wrap Optax ones in optimizer(...)"
-        )
+        expected = "a fallline solver; wrap Optax ones in optimizer(...)"
+        raise InputError("solver", got=type(solver).__name__, expected=expected)
 
     if isinstance(problem, PreparedProblem):
         prepared = problem.with_point(x0)
     else:
         prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
-    problem = prepared.problem
+    traced_problem = prepared.problem
     label = prepared.declared.label
-    check_required_oracles(solver, problem)
+    check_required_oracles(solver, traced_problem)
 
-    # A key is needed only if the solver or the problem is random; an error names the one that is.
-    is_random = solver.random or bool(problem.random)
-    key = as_random_key(key, solver.name if solver.random else label) if is_random else None
+    is_random = solver.random or bool(traced_problem.random)
+    random_key = as_random_key(key, needed_by=solver.name if solver.random else label) if is_random else None
+    interval = _steps_per_pass(traced_problem) if every is None else every
+    check_count("every", interval, 1)
+    recorded_names = _record_names(record, traced_problem)
+    rules = parse_stopping_rules(stop, solver.stopping(), traced_problem.measures, traced_problem.lower_bound, label)
 
-    every = _steps_per_pass(problem) if every is None else every
-    check_count("every", every, 1)
-    record = _record_names(record, problem)
-    rules = parse_stopping_rules(stop, solver.stopping(), problem.measures, problem.lower_bound, label)
-
-    # As arrays, the numbers are arguments of the compiled code, so that changing one does not recompile it.
+    # As arrays, the numbers are arguments of the compiled code, so that changing a number needs no recompiling.
     dtype = trees.real_dtype(prepared.x)
-    settings = numbers_as_arrays(Settings(key, int(every), rules), dtype)
-    solver = numbers_as_arrays(solver, dtype)
+    settings = numbers_as_arrays(Settings(key=random_key, every=int(interval), rules=rules), dtype)
+    array_solver = numbers_as_arrays(solver, dtype)
 
-    # The plan is fixed at compile time. Inside `jit` or `vmap`, the host cannot repeat steps to recover the last finite
-    # point after a divergence, so the loop itself must keep it.
+    # Inside `jit` or `vmap`, steps cannot be repeated after a divergence, so the loop must keep the last finite point.
+    is_inside_transformation = is_traced((prepared.x, traced_problem, array_solver, settings)) or is_inside_jit()
     plan = Plan(
-        record=record,
+        record=recorded_names,
         random=is_random,
-        keep_last_finite=is_traced((prepared.x, problem, solver, settings)) or is_inside_jit(),
-        record_each_step=every == 1,
-        compile_quickly=_is_short_run(problem, solver, prepared.x),
-        is_mostly_products=solver.is_mostly_products(problem, prepared.x),
+        keep_last_finite=is_inside_transformation,
+        record_each_step=interval == 1,
+        compile_quickly=_is_short_run(traced_problem, array_solver, prepared.x),
+        is_mostly_products=array_solver.is_mostly_products(traced_problem, prepared.x),
     )
 
-    rule_names = tuple(rule.describe() for rule in rules)
-    setup = RunSetup(problem, solver, settings, plan, prepared.x, prepared.rebuild, int(steps), rule_names)
+    setup = RunSetup(
+        problem=traced_problem,
+        solver=array_solver,
+        settings=settings,
+        plan=plan,
+        x=prepared.x,
+        rebuild=prepared.rebuild,
+        steps=int(steps),
+        names=tuple(rule.describe() for rule in rules),
+    )
     _check_record(setup)
     return setup
 
@@ -161,19 +166,20 @@ def _is_short_run(problem: Problem, solver: Solver, x: PyTree) -> bool:
 
 
 def with_subsampled_records(setup: RunSetup, *, has_user_rule: bool) -> RunSetup:
-    """Let a run on large data estimate its records on a subsample, where that saves work and changes no user's rule.
+    """Return a setup that estimates its records on a subsample of the data, if that is allowed and saves work.
 
-    `has_user_rule` says whether the stopping rule is the user's, and not the solver's default.
+    `has_user_rule` says whether the user has chosen the stopping rule. A user's rule always gets exact metrics.
     """
     problem = setup.problem
     user_needs_metrics = has_user_rule and any(rule.needs & set(problem.measures) for rule in setup.settings.rules)
-    if user_needs_metrics or setup.plan.keep_last_finite or not problem.random:
+    is_inside_transformation = setup.plan.keep_last_finite
+    if user_needs_metrics or is_inside_transformation or not problem.random:
         return setup
 
     subsample = eqx.filter_eval_shape(lambda problem, x: problem.subsample_for_records(x), problem, setup.x)
-    if subsample is None:  # the data are small
+    if subsample is None:  # The data are small.
         return setup
-    if state_has_metrics(problem, state_shapes(setup)):  # exact records cost nothing
+    if state_has_metrics(problem, state_shapes(setup)):  # Exact records cost nothing.
         return setup
     return dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, estimates=True))
 

@@ -36,37 +36,46 @@ __all__ = ["StreamRun", "open_stream"]
 def open_stream(
     stream: PreparedProblem, solver: Solver, *, tracks_position: bool
 ) -> tuple[PreparedProblem, Solver, BatchReader]:
-    """Start reading a stream of batches, and return the prepared problem, the solver to run, and the batch reader.
+    """Start reading a stream of batches.
 
-    `stream.declared` is the user's `Stream`. The returned problem holds the first batch, which the loop replaces at
-    each step. With `tracks_position`, the reader keeps its position in the stream, for checkpoints.
+    With `tracks_position`, the reader keeps its position in the stream, which checkpoints need.
+
+    **Returns:** the problem, the solver to run, and the batch reader. The problem holds the first batch, which the loop
+    replaces at each step.
     """
-    declared = stream.declared
-    assert isinstance(declared, Stream)
-    declared.check_solver(solver)
-    place_batch = declared.placed
+    user_stream = stream.declared
+    assert isinstance(user_stream, Stream)
+    user_stream.check_solver(solver)
+    place_batch = user_stream.placed
     uses_64_bits = jax.config.read("jax_enable_x64")
 
     def convert(batch: PyTree) -> PyTree:
-        """Turn a batch from the user's loader into numeric arrays on their devices. It may run in another thread."""
-        batch = without_tensors(dict(batch) if isinstance(batch, Mapping) else batch)
-        with jax.enable_x64(uses_64_bits):  # the setting is per thread, so repeat the caller's
-            batch = inputs.as_arrays(batch)
-            for leaf in jax.tree.leaves(batch):
-                dtype = np.dtype(getattr(leaf, "dtype", type(leaf)))
-                if dtype.kind in "OSUMm":  # objects, text, dates and durations
-                    raise InputError(
-                        "batches", got=f"one with {trees.describe_array(leaf)}", expected="pytrees of arrays of numbers"
-                    )
-            return place_batch(batch)
+        """Turn a batch from the user's loader into numeric arrays on their devices."""
+        plain_batch = without_tensors(dict(batch) if isinstance(batch, Mapping) else batch)
 
-    reader = BatchReader(declared.source(), convert, declared.prefetch, tracks_position=tracks_position)
-    problem = trace_problem(declared.problem_of(reader.first), stream.x, stream.rebuild)
+        # This function may run in another thread, and JAX's precision is set for each thread separately.
+        with jax.enable_x64(uses_64_bits):
+            arrays = inputs.as_arrays(plain_batch)
+            _check_numeric_batch(arrays)
+            return place_batch(arrays)
+
+    reader = BatchReader(user_stream.source(), convert, user_stream.prefetch, tracks_position=tracks_position)
+    problem = trace_problem(user_stream.problem_of(reader.first), stream.x, stream.rebuild)
 
     # The wrapper keeps the loss of each batch, and a network's running statistics, beside the solver's state.
-    if declared.follows_steps:
+    if user_stream.follows_steps:
         solver = _Streamed(solver)
     return dataclasses.replace(stream, problem=problem), solver, reader
+
+
+def _check_numeric_batch(batch: PyTree) -> None:
+    """Raise `InputError` if a batch contains objects, text, dates or durations."""
+    nonnumeric_kinds = "OSUMm"
+    for leaf in jax.tree.leaves(batch):
+        dtype = np.dtype(getattr(leaf, "dtype", type(leaf)))
+        if dtype.kind in nonnumeric_kinds:
+            got = f"one with {trees.describe_array(leaf)}"
+            raise InputError("batches", got, expected="pytrees of arrays of numbers")
 
 
 class StreamState(State):
@@ -152,18 +161,17 @@ class StreamRun(RunExecutor):
         return dataclasses.replace(solution, state=_unwrap_state(solution.state), warnings=warnings)
 
     def _advance(self, carry: Carry, last_step: int, seconds: float = 0.0) -> Carry:
-        """Run up to the step `until`, reading one batch for each step, and return the new carry.
+        """Run up to the step `last_step`, reading one batch for each step, and return the loop's new state.
 
         If the stream ends first, the step limit `self.steps` is lowered to the last step that had a batch.
         """
         _, static = self.leaves_and_static
         first_step = int(carry.step) + 1
-        first_row = np.int32(int(carry.step) // self._record_interval + 1)  # the number of the next record
+        next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
         run_time = np.asarray(seconds, self.dtype)
-        advance = functools.partial(select_chunk_program(self.plan), static=static, plan=self.plan)
+        run_until = functools.partial(select_chunk_program(self.plan), static=static, plan=self.plan)
 
-        # `leaves` are the array arguments of the compiled loop. Each batch overwrites the slice that holds the data,
-        # and the loop is then called for one step.
+        # `leaves` are the array arguments of the compiled loop. Each batch overwrites the leaves that hold the data.
         leaves = list(self._device_leaves)
         position_by_step = {}
         for step in range(first_step, last_step + 1):
@@ -171,23 +179,26 @@ class StreamRun(RunExecutor):
             if batch is None:
                 self.steps = step - 1
                 break
-            arrays, structure = jax.tree.flatten(batch)
-            if structure != self._batch_structure:
-                expected = f"the form of the first: {self._batch_structure}"
-                raise InputError("batches", got=f"{structure} at step {step}", expected=expected)
-
-            leaves[self._batch_slice] = arrays
+            leaves[self._batch_slice] = self._flatten_batch(batch, step)
             position_by_step[step] = self._reader.position
-            carry = advance(carry, leaves, np.int32(step), first_row, run_time)
+            carry = run_until(carry, leaves, np.int32(step), next_record_number, run_time)
 
         # The run may have ended before the last batch that was read. A checkpoint needs the reader's position at the
         # last step that was really taken.
         self._reader.position = position_by_step.get(int(carry.step), self._reader.position)
 
-        if not _is_finite(carry.state.x):
-            monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode_status(Ending.DIVERGED)))
-            return dataclasses.replace(carry, monitor=monitor)
-        return carry
+        if _is_finite(carry.state.x):
+            return carry
+        monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode_status(Ending.DIVERGED)))
+        return dataclasses.replace(carry, monitor=monitor)
+
+    def _flatten_batch(self, batch: PyTree, step: int) -> list[PyTree]:
+        """Return the arrays of the batch for this step. Raise `InputError` if the first batch had another structure."""
+        arrays, structure = jax.tree.flatten(batch)
+        if structure != self._batch_structure:
+            expected = f"the form of the first: {self._batch_structure}"
+            raise InputError("batches", got=f"{structure} at step {step}", expected=expected)
+        return arrays
 
     @functools.cached_property
     def _device_leaves(self) -> list[PyTree]:

@@ -293,24 +293,25 @@ def _as_list(argument: str, items: Iterable[Any]) -> list[Any]:
 
 
 def _stack(argument: str, items: list[PyTree], repeats: int) -> PyTree:
-    """Stack pytrees of equal structure on a new leading axis, each of them `repeats` times in a row.
+    """Stack pytrees of equal structure on a new leading axis, repeating each pytree `repeats` times in a row.
 
-    All that is not an array or a number must be equal in the `items`. `argument` names them in error messages.
+    The `items` may differ only in their arrays and numbers. `argument` is their name in error messages.
     """
-    leaves_by_item, statics = zip(*map(StaticPart.split, items), strict=True)
-    if any(static != statics[0] for static in statics):
+    splits = [StaticPart.split(item) for item in items]
+    leaves_by_item, static_parts = zip(*splits, strict=True)
+    if any(static != static_parts[0] for static in static_parts):
         expected = "ones that differ only in their numbers; use a separate sweep for each of the others"
         raise InputError(argument, got=f"{len(items)} of different structure", expected=expected)
 
     stacked_leaves = []
-    for leaves in zip(*leaves_by_item, strict=True):  # the same leaf of all items
-        if len({(np.shape(leaf), jnp.result_type(leaf)) for leaf in leaves}) > 1:
-            raise InputError(
-                argument, got="arrays of different shapes or dtypes", expected="the same shapes and dtypes in all runs"
-            )
-        stacked = jnp.stack([jnp.asarray(leaf) for leaf in leaves])
+    for corresponding_leaves in zip(*leaves_by_item, strict=True):
+        shapes_and_dtypes = {(np.shape(leaf), jnp.result_type(leaf)) for leaf in corresponding_leaves}
+        if len(shapes_and_dtypes) > 1:
+            expected = "the same shapes and dtypes in all runs"
+            raise InputError(argument, got="arrays of different shapes or dtypes", expected=expected)
+        stacked = jnp.stack([jnp.asarray(leaf) for leaf in corresponding_leaves])
         stacked_leaves.append(jnp.repeat(stacked, repeats, axis=0))
-    return statics[0].join(stacked_leaves)
+    return static_parts[0].join(stacked_leaves)
 
 
 @functools.partial(BoundedCacheJit, static=("static", "plan"))
@@ -339,49 +340,57 @@ def _advance_all_runs(
     static: StaticPart,
     plan: Plan,
 ) -> tuple[Carry, Array, Array]:
-    """Advance all runs together from `step` to `until`, or until all have ended.
+    """Advance all runs together from `step` to `until`, or until all runs have ended.
 
-    `carry` has the loop state of every run on a leading axis; a run has ended when its `monitor.code` is positive.
-    `static.join(leaves)` rebuilds the shared problem and the stacked solvers and settings. The records go to `table`,
-    of shape (rows + 1, runs, quantities), whose row 0 takes record number `first_row`.
+    **Arguments:**
+    - `carry`: the loop states of all runs, stacked on a leading axis.
+    - `table`: receives the records, in the shape (rows, runs, quantities). Row 0 gets record number `first_row`.
+    - `leaves`, `static`: the arrays and the static rest of the problem, the stacked solvers and the settings.
 
-    Return the new carry, the table, and the step reached.
+    **Returns:** the new carry, the table, and the step reached.
     """
     problem, solver, settings = static.join(leaves)
-    scratch_row = table.shape[0] - 1  # takes the records of the steps that are not recorded
+    scratch_row = table.shape[0] - 1  # The last row receives the records that are not kept.
 
     def step_one(solver: Solver, settings: Settings, carry: Carry, step: Array) -> tuple[Carry, Array, Array | None]:
         return take_step(carry, problem, solver, settings, plan, step, seconds)
 
-    # Each run has its own solver, key and carry; the other settings and the step number are shared.
+    # Each run has its own solver, key and carry. The other settings and the step number are shared.
     step_all = jax.vmap(step_one, in_axes=(0, _SETTINGS_AXES, 0, None))
 
     def is_any_running(loop_state: tuple[Carry, Array, Array]) -> Array:
         carry, _, step = loop_state
         return (step < until) & jnp.any(carry.monitor.code <= Ending.RUNNING)
 
-    def body(loop_state: tuple[Carry, Array, Array]) -> tuple[Carry, Array, Array]:
-        carry, table, step = loop_state
-        step = step + 1
-        is_active = carry.monitor.code <= Ending.RUNNING
-        new_carry, records, keeps_record = step_all(solver, settings, carry, step)
+    def step_and_record(loop_state: tuple[Carry, Array, Array]) -> tuple[Carry, Array, Array]:
+        carry, table, previous_step = loop_state
+        step = previous_step + 1
+        is_running = carry.monitor.code <= Ending.RUNNING
+        stepped_carry, records, keeps_record = step_all(solver, settings, carry, step)
 
         # A run that has ended, or has no record at this step, gets NaN.
-        has_record = is_active if keeps_record is None else is_active & keeps_record
-        records = jnp.where(has_record[:, None], records, jnp.nan)
-
-        # Record number k belongs to step k · every.
-        row = step - first_row
-        if not plan.record_each_step:
-            is_due = jax.lax.rem(step, settings.every) == 0
-            row = jnp.where(is_due, jax.lax.div(step, settings.every) - first_row, scratch_row)
-        table = jax.lax.dynamic_update_slice(table, records[None], (row, jnp.int32(0), jnp.int32(0)))
+        has_record = is_running if keeps_record is None else is_running & keeps_record
+        valid_records = jnp.where(has_record[:, None], records, jnp.nan)
+        row = _find_record_row(step, settings, plan, first_row, scratch_row)
+        new_table = jax.lax.dynamic_update_slice(table, valid_records[None], (row, jnp.int32(0), jnp.int32(0)))
 
         # A run that has ended keeps its state.
-        carry = jax.tree.map(lambda new, old: _select_by_run(is_active, new, old), new_carry, carry)
-        return carry, table, step
+        new_carry = jax.tree.map(lambda new, old: _select_by_run(is_running, new, old), stepped_carry, carry)
+        return new_carry, new_table, step
 
-    return jax.lax.while_loop(is_any_running, body, (carry, table, step))
+    return jax.lax.while_loop(is_any_running, step_and_record, (carry, table, step))
+
+
+def _find_record_row(step: Array, settings: Settings, plan: Plan, first_row: Array, scratch_row: int) -> Array:
+    """Return the row of the table for the record of `step`, or `scratch_row` if this step is not recorded.
+
+    Record number k belongs to step k · every, and goes to row k − `first_row`.
+    """
+    row_if_all_recorded = step - first_row
+    if plan.record_each_step:
+        return row_if_all_recorded
+    is_due = jax.lax.rem(step, settings.every) == 0
+    return jnp.where(is_due, jax.lax.div(step, settings.every) - first_row, scratch_row)
 
 
 def _select_by_run(mask: Array, a: Array, b: Array) -> Array:
@@ -409,24 +418,37 @@ class _RunBatch:
         self.record_size = count * max(len(self.plan.record), 1)  # numbers in one record of all runs
 
     def run(self, start_time: float, shape: tuple[int, ...], title: str, progress: bool | str) -> Sweep:
-        """Execute all runs in compiled chunks of steps, and return their results with the leading axes `shape`.
+        """Execute all runs, and return their results with the leading axes `shape`.
 
-        `start_time` is the value of `time.perf_counter()` at the start of the call, and `title` labels the progress
-        bar.
+        `start_time` is the `time.perf_counter()` at the start of the call, and `title` labels the progress bar.
         """
-        setup = self.setup
         compile_seconds_before = compile_clock.seconds
         carry, first_record = _init_all_runs(self.leaves, self.initial_points, static=self.static, plan=self.plan)
         history = self._new_history(np.asarray(first_record))
 
-        # The table takes the records of one chunk, within a memory budget; `record_size` counts the numbers in one
-        # record of all runs. Its extra last row takes the records that are not kept.
-        rows = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.MAX_RECORDS_PER_CHUNK))
-        table = jnp.full((rows + 1, self.num_runs, len(self.plan.record)), jnp.nan, setup.dtype)
+        final_carry, stop_reason = self._run_chunks(carry, history, start_time, title, progress)
+        result = self._collect_results(final_carry, history, shape, stop_reason)
+
+        seconds = time.perf_counter() - start_time
+        compile_seconds = min(seconds, compile_clock.seconds - compile_seconds_before)
+        return dataclasses.replace(result, seconds=seconds, compile_seconds=compile_seconds)
+
+    def _run_chunks(
+        self, carry: Carry, history: History, start_time: float, title: str, progress: bool | str
+    ) -> tuple[Carry, Ending | None]:
+        """Advance all runs in compiled chunks of steps, and add their records to `history`.
+
+        **Returns:** the final loop state of all runs, and the reason for an early stop, such as Ctrl-C, or None.
+        """
+        setup = self.setup
+
+        # The table holds the records of one chunk. Its extra last row receives the records that are not kept.
+        num_rows = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.MAX_RECORDS_PER_CHUNK))
+        table = jnp.full((num_rows + 1, self.num_runs, len(self.plan.record)), jnp.nan, setup.dtype)
         step = 0
 
         def advance(until: int, first_row: int) -> tuple[int, np.ndarray]:
-            """Run one chunk up to the step `until`, and return the step reached and a host copy of the table."""
+            """Run one chunk up to the step `until`, and return the step reached and a copy of the table."""
             nonlocal carry, table
             seconds = np.asarray(time.perf_counter() - start_time, setup.dtype)
             scalars = (np.int32(step), np.int32(until), np.int32(first_row), seconds)
@@ -435,13 +457,14 @@ class _RunBatch:
             )
             return int(reached), np.array(table)
 
-        # Each item of `chunks` runs one chunk and adds its records to the history. `pace` sizes the chunks by the
-        # measured speed of this compiled program.
-        pace = pacing.get_chunk_pace(
-            self.static, self.plan, trees.shapes_and_dtypes((self.leaves, self.initial_points))
-        )
+        # The pace sizes the chunks by the measured speed of this compiled program.
+        input_shapes = trees.shapes_and_dtypes((self.leaves, self.initial_points))
+        pace = pacing.get_chunk_pace(self.static, self.plan, input_shapes)
         pace.plan_first_chunk()
-        chunks = pacing.iterate_chunks(advance, 0, setup.steps, int(setup.settings.every), rows, history, pace)
+        every = int(setup.settings.every)
+        chunks = pacing.iterate_chunks(
+            advance, step=0, steps=setup.steps, every=every, max_rows=num_rows, history=history, pace=pace
+        )
 
         def take_chunk() -> None:
             nonlocal step
@@ -450,16 +473,12 @@ class _RunBatch:
         def count_ended() -> int:
             return int(np.sum(np.asarray(carry.monitor.code) > Ending.RUNNING))
 
-        def view() -> ProgressView:
+        def view_progress() -> ProgressView:
             return ProgressView(step, note=f"{count_ended()} of {self.num_runs} runs have ended")
 
-        with HostLoop(title, setup.steps, view, display_options={"progress": progress}) as loop:
-            loop.run(take_chunk, lambda: step < setup.steps and count_ended() < self.num_runs)
-
-        result = self._collect_results(carry, history, shape, loop.stop_reason)
-        seconds = time.perf_counter() - start_time
-        compile_seconds = min(seconds, compile_clock.seconds - compile_seconds_before)
-        return dataclasses.replace(result, seconds=seconds, compile_seconds=compile_seconds)
+        with HostLoop(title, setup.steps, view_progress, display_options={"progress": progress}) as loop:
+            loop.run(take_chunk, is_running=lambda: step < setup.steps and count_ended() < self.num_runs)
+        return carry, loop.stop_reason
 
     def _new_history(self, first_record: np.ndarray) -> History:
         """Start a history whose memory is bounded, however many runs there are."""
@@ -477,50 +496,61 @@ class _RunBatch:
         `stop_reason` is the reason for which the whole sweep was cut short, such as Ctrl-C, or None.
         """
 
-        def reshape(tree: PyTree) -> PyTree:
+        def reshape_runs(tree: PyTree) -> PyTree:
             return jax.tree.map(lambda leaf: leaf.reshape(shape + leaf.shape[1:]), tree)
 
         setup = self.setup
         outcome = _finalize_all_runs(self.leaves, carry, static=self.static)
         endings = np.array(outcome.ending)
 
-        # `_finalize_all_runs` reports the step limit for every run that was still running. Give these the real reason.
+        # A run that was cut short has been reported as reaching the step limit. Give it the real reason.
         if stop_reason:
             is_unfinished = (endings == Ending.STEP_LIMIT) & (np.asarray(carry.monitor.code) <= Ending.RUNNING)
             endings[is_unfinished] = stop_reason
 
-        steps = reshape(np.asarray(carry.step))
+        steps = reshape_runs(np.asarray(carry.step))
         status = Status(
-            reshape(endings), steps, reshape(np.asarray(outcome.rule_index)), setup.names, setup.solver.name
+            code=reshape_runs(endings),
+            step=steps,
+            test=reshape_runs(np.asarray(outcome.rule_index)),
+            tests=setup.names,
+            solver=setup.solver.name,
         )
 
-        record_numbers, table = history.numbers_and_rows()  # of shape (records, runs, quantities)
-        columns = {name: reshape(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
+        # The table has the shape (records, runs, quantities).
+        record_numbers, table = history.numbers_and_rows()
+        columns = {name: reshape_runs(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
         columns["step"] = record_numbers * int(setup.settings.every)
 
         total_calls, cost = self._count_calls(outcome)
         return Sweep(
-            setup.rebuild(reshape(outcome.state.x)),
-            reshape(outcome.metrics),
-            status,
-            steps,
-            columns,
-            jax.tree.map(np.asarray, reshape(total_calls)),
-            state=reshape(outcome.state),
-            aux=reshape(outcome.aux),
-            cost=reshape(cost),
+            x=setup.rebuild(reshape_runs(outcome.state.x)),
+            measures=reshape_runs(outcome.metrics),
+            status=status,
+            steps=steps,
+            history=columns,
+            calls=jax.tree.map(np.asarray, reshape_runs(total_calls)),
+            state=reshape_runs(outcome.state),
+            aux=reshape_runs(outcome.aux),
+            cost=reshape_runs(cost),
         )
 
     def _count_calls(self, outcome: RunOutcome) -> tuple[Calls, np.ndarray | None]:
-        """Return all oracle calls of each run, and the cost of the solver's own; None if one of them has no price."""
+        """Return the total oracle calls of each run, and the cost of the solver's calls in each run.
+
+        The cost is None if the solver has called an oracle that has no price.
+        """
         problem = self.setup.problem
         solver_calls = true_counts_as_integers(outcome.state.calls, outcome.overflows)
 
-        # The loop's own calls are the rest. This difference is right also where both 32-bit counts have overflowed.
-        wrapped_counts = outcome.state.calls.counts
-        loop_counts = {name: np.asarray(n - wrapped_counts.get(name, 0)) for name, n in outcome.calls.counts.items()}
+        # The loop's calls are the total minus the solver's calls. Overflows of the 32-bit counts cancel in this
+        # difference.
+        solver_counts = outcome.state.calls.counts
+        loop_counts = {name: np.asarray(n - solver_counts.get(name, 0)) for name, n in outcome.calls.counts.items()}
         total_calls = solver_calls + Calls(**loop_counts)
 
-        if not solver_calls.counts.keys() <= problem.prices.keys():
+        are_all_priced = solver_calls.counts.keys() <= problem.prices.keys()
+        if not are_all_priced:
             return total_calls, None
-        return total_calls, np.zeros(self.num_runs) + solver_calls.cost(problem.prices, minibatch_fraction(problem))
+        cost = solver_calls.cost(problem.prices, minibatch_fraction(problem))
+        return total_calls, np.zeros(self.num_runs) + cost  # The sum broadcasts the cost to all runs.

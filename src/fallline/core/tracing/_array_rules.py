@@ -155,10 +155,9 @@ class ArrayRules:
         return float(bound)
 
     def _compute(self, eqn: jex.JaxprEqn, nodes: list[np.ndarray]) -> np.ndarray:
-        """Return the nodes of an arithmetic equation, given an array of nodes for each operand.
+        """Translate an arithmetic equation into an array of graph nodes.
 
-        The first group of rules acts entry by entry; the second reduces or accumulates along axes. A primitive without
-        a rule raises `Untranslatable`.
+        `nodes` has an array of nodes for each operand. A primitive without a rule raises `Untranslatable`.
         """
         name = eqn.primitive.name
         params = eqn.params
@@ -170,24 +169,36 @@ class ArrayRules:
 
         if name in self._scalar_rules:
             return np.broadcast_to(self._map_entries(self._scalar_rules[name], *nodes), result_type.shape)
-        if name == "round":  # two rules for ties must not share a node
+        if name == "round":
             # The rule for ties is stored in the node, so that roundings by different rules do not share a node.
             round_node = functools.partial(self.graph.apply, "round", parameter=int(params["rounding_method"]))
             return self._map_entries(round_node, *nodes)
         if name == "integer_pow":
-            return self._map_entries(functools.partial(self.graph.constant_power, exponent=params["y"]), nodes[0])
+            power_node = functools.partial(self.graph.constant_power, exponent=params["y"])
+            return self._map_entries(power_node, nodes[0])
         if name == "pow":
             return np.broadcast_to(self._pow(*nodes), result_type.shape)
+        return self._compute_along_axes(eqn, nodes)
+
+    def _compute_along_axes(self, eqn: jex.JaxprEqn, nodes: list[np.ndarray]) -> np.ndarray:
+        """Translate a reduction, a matrix product or a cumulative operation into an array of graph nodes.
+
+        `nodes` has an array of nodes for each operand. Any other primitive raises `Untranslatable`.
+        """
+        name = eqn.primitive.name
+        params = eqn.params
+        result_type = array_type(eqn.outvars[0])
 
         if name in ("argmin", "argmax"):
-            # Each row holds the entries along the reduced axis. A "label" is the node of the index that wins.
+            # Each row holds the entries along the reduced axis, and gives one index of the result.
             rows = _list_rows(nodes[0], params["axes"][:1])
-            return np.array([self._choices.add_label(name, row) for row in rows], object).reshape(result_type.shape)
+            index_nodes = [self._choices.add_label(name, row) for row in rows]
+            return np.array(index_nodes, object).reshape(result_type.shape)
         if name == "dot_general" and jnp.issubdtype(result_type.dtype, jnp.floating):
             return self._dot(nodes[0], nodes[1], params["dimension_numbers"]).reshape(result_type.shape)
         if name in _REDUCTIONS and nodes[0].size > 0:
             return self._reduce(_REDUCTIONS[name], nodes[0], params["axes"]).reshape(result_type.shape)
-        if name == "reduce_sum":  # of an empty array
+        if name == "reduce_sum":  # The operand is empty, so its sum is 0.
             return as_node_ids(self.graph, np.zeros(result_type.shape))
         if name in _CUMULATIVE:
             return self._accumulate(_CUMULATIVE[name], nodes[0], params["axis"], params["reverse"])
@@ -262,24 +273,25 @@ class ArrayRules:
         return np.moveaxis(slices[order], 0, axis)
 
     def _scatter(self, eqn: jex.JaxprEqn, operands: list[Value]) -> np.ndarray:
-        """Return the nodes of an array after updates are written, added or subtracted at constant indices."""
+        """Translate a scatter, which writes, adds or subtracts updates at constant indices, into graph nodes."""
         target, indices, updates = operands
         name = eqn.primitive.name
         if isinstance(indices, NodeArray):
             raise unsupported_operation_error("`scatter` with an index that depends on the point")
 
-        # Each update gets its position in the flattened target; −1 marks an update that JAX drops.
+        # Each update has a position in the flattened target. The position −1 marks an update that JAX drops.
         result = as_node_ids(self.graph, target).copy()
-        positions = find_scatter_positions(eqn, indices)
-        is_in_bounds = positions >= 0
+        all_positions = find_scatter_positions(eqn, indices)
+        is_in_bounds = all_positions >= 0
         update_nodes = as_node_ids(self.graph, updates).ravel()[is_in_bounds]
-        positions = positions[is_in_bounds]
+        positions = all_positions[is_in_bounds]
 
-        # In these cases JAX leaves the result of a repeated index unspecified.
-        needs_unique_indices = name == "scatter" or eqn.params["unique_indices"]
+        # JAX leaves the result of a repeated index unspecified for an overwrite, and for indices declared unique.
+        overwrites = name == "scatter"
+        needs_unique_indices = overwrites or eqn.params["unique_indices"]
         if needs_unique_indices and len(np.unique(positions)) < len(positions):
             raise unsupported_operation_error("`scatter` with a repeated index")
-        if name == "scatter":
+        if overwrites:
             result.flat[positions] = update_nodes
             return result
 

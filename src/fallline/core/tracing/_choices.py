@@ -46,39 +46,52 @@ class ArgmaxCases:
         self._cases_of: dict[int, tuple[int, ...]] = {}
 
     def add_label(self, name: str, keys: Sequence[int]) -> int:
-        """Add the "argmin" or "argmax" (`name`) of the nodes `keys` to the graph, and return the node of that index.
+        """Add an `argmin` or `argmax` to the expression graph, and return the node of the resulting index.
 
-        The index is registered as a label, so that later operations can be applied to each of its possible values in
-        turn. As in JAX, the first of equal keys wins, and NaN wins over numbers.
+        The index is registered as a label, so that later operations can be applied to each of its possible values.
+
+        **Arguments:**
+        - `name`: "argmin" or "argmax".
+        - `keys`: the nodes whose values are compared.
         """
         graph = self.graph
         if len(keys) > _MAX_CASES:
             raise unsupported_operation_error(f"`{name}` of more than {_MAX_CASES} numbers")
 
-        # Compare Euclidean norms by their squares, which have the same order and no kink.
-        if all(map(self._is_norm, keys)):
-            keys = [graph.nodes[key].operands[0] for key in keys]
+        # Euclidean norms are compared by their squares, which have the same order and no kink.
+        are_norms = all(map(self._is_norm, keys))
+        compared_keys = [graph.nodes[key].operands[0] for key in keys] if are_norms else keys
+        extreme = graph.min if name == "argmin" else graph.max
+        wins = self._compare_with_earlier_keys(name, compared_keys)
 
-        # Scan the keys from left to right. For each key but the first, `wins` gets the truth value that it beats all
-        # earlier keys. Only NaN differs from itself; a NaN key wins unless an earlier key was NaN too.
+        # The result is the index of the last key that beats all earlier keys, or 0 if there is no such key.
+        indices = [graph.constant(index) for index in range(len(compared_keys))]
+        label = self._select_winner(wins, indices)
+        self._labels.setdefault(label, _Label(keys=tuple(compared_keys), wins=tuple(wins), extreme=extreme))
+
+        # The label is itself a value that depends on the label. In case i, its value is the constant i.
+        self._register_cases(label, label, indices)
+        return label
+
+    def _compare_with_earlier_keys(self, name: str, keys: Sequence[int]) -> list[int]:
+        """Return for each key after the first a boolean node that tells whether the key beats all earlier keys.
+
+        `keys` are nodes of the graph. The smaller key wins if `name` is "argmin", and otherwise the larger key wins.
+        As in JAX, the first of equal keys wins, and NaN wins over numbers.
+        """
+        graph = self.graph
         extreme = graph.min if name == "argmin" else graph.max
         best = keys[0]
         wins = []
         for key in keys[1:]:
             is_better = graph.compare("lt", key, best) if name == "argmin" else graph.compare("lt", best, key)
+
+            # Only NaN differs from itself. A NaN key wins unless an earlier key was NaN too.
             key_is_number = graph.compare("eq", key, key)
             best_is_number = graph.compare("eq", best, best)
             wins.append(graph.select(key_is_number, if_false=best_is_number, if_true=is_better))
             best = extreme(best, key)
-
-        # The result is the index of the last key that wins, or 0 if none does.
-        indices = [graph.constant(index) for index in range(len(keys))]
-        label = self._select_winner(wins, indices)
-        self._labels.setdefault(label, _Label(tuple(keys), tuple(wins), extreme))
-
-        # Like any value that it selects, the label has a value in each case: in case i, the constant i.
-        self._register_cases(label, label, indices)
-        return label
+        return wins
 
     def _is_norm(self, index: int) -> bool:
         """Tell whether a node is the square root of a sum of squares."""

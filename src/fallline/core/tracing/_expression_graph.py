@@ -119,18 +119,24 @@ class ExpressionGraph:
         return number is not None and number.is_integer() and abs(number) < _MAX_EXACT_INTEGER
 
     def scale(self, factor: Fraction | int, operand: int) -> int:
-        """Return the node of a constant multiple. Nested factors are multiplied exactly."""
-        inner_factor, operand = self._split_factor(operand)
-        factor = Fraction(factor) if inner_factor == 1 else factor * inner_factor
-        if factor == 0 and self._is_defined_everywhere[operand]:
+        """Return the node of `factor` times the node `operand`.
+
+        Nested factors are merged in exact arithmetic, so that 2·(3·u) becomes 6·u.
+        """
+        inner_factor, base = self._split_factor(operand)
+        total_factor = Fraction(factor) if inner_factor == 1 else factor * inner_factor
+
+        # The product 0·u is 0 only where u has a value.
+        if total_factor == 0 and self._is_defined_everywhere[base]:
             return self.constant(0.0)
 
-        is_small_integer_factor = factor.denominator == 1 and abs(factor) < _MAX_EXACT_INTEGER
-        if is_small_integer_factor and self._is_small_integer(operand):
-            return self.constant(float(factor * self.nodes[operand].parameter))
-        if factor == 1:
-            return operand
-        return self.apply("scale", operand, parameter=factor)
+        is_small_integer_factor = total_factor.denominator == 1 and abs(total_factor) < _MAX_EXACT_INTEGER
+        if is_small_integer_factor and self._is_small_integer(base):
+            base_value = self.nodes[base].parameter
+            return self.constant(float(total_factor * base_value))
+        if total_factor == 1:
+            return base
+        return self.apply("scale", base, parameter=total_factor)
 
     def _split_factor(self, index: int) -> tuple[Fraction | int, int]:
         """Split a node into a constant factor and the node that it multiplies."""
@@ -153,23 +159,23 @@ class ExpressionGraph:
 
         A square and x·log x each become one node, since interval arithmetic would treat their factors as independent.
         """
-        # A product with a constant becomes an exact scaling, unless the constant is so extreme that factors could
-        # overflow or underflow. `number` returns None for a node that is not a finite constant.
+        # A product with a finite constant becomes an exact scaling, unless the constant could overflow or underflow.
         for candidate, other in ((a, b), (b, a)):
-            number = self.constant_value(candidate)
-            if number is not None and _is_safe_factor(number):
-                return self.scale(Fraction(number), other)
+            constant = self.constant_value(candidate)
+            if constant is not None and _is_safe_factor(constant):
+                return self.scale(Fraction(constant), other)
 
-        # Strip the constant factor from each operand, multiply what remains, and put the factors back at the end.
-        factor_a, a = self._split_factor(a)
-        factor_b, b = self._split_factor(b)
-        a, b = sorted((a, b))  # so that a·b and b·a share a node, and log(a) comes after a
-        if a == b:
-            product = self.constant_power(a, 2.0)
-        elif self.nodes[b] == Node("log", (a,)):
-            product = self.apply("xlogx", a)
+        factor_a, base_a = self._split_factor(a)
+        factor_b, base_b = self._split_factor(b)
+
+        # Sorting gives u·v and v·u the same node. It also puts log(u) second, since that node was made after u.
+        first, second = sorted((base_a, base_b))
+        if first == second:
+            product = self.constant_power(first, 2.0)
+        elif self.nodes[second] == Node("log", (first,)):
+            product = self.apply("xlogx", first)
         else:
-            product = self.apply("mul", a, b)
+            product = self.apply("mul", first, second)
         return self.scale(factor_a * factor_b, product)
 
     def div(self, a: int, b: int) -> int:

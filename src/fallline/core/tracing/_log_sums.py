@@ -14,26 +14,24 @@ __all__ = ["add", "log"]
 
 
 def log(graph: ExpressionGraph, argument: int) -> int:
-    """Return the node of a logarithm. From a sum of exponentials, pull out the terms s that all exponents share:
+    """Return the node of the logarithm of the node `argument`, and simplify it if it is a log-sum-exp.
+
+    A shift s that all exponents share is moved out of the logarithm:
 
         log Σ wᵢ exp(aᵢ + s) = s + log Σ wᵢ exp(aᵢ).
 
-    The same holds for log|Σ …|. With positive constant weights wᵢ, the rest becomes a chain of `logaddexp`.
+    The same holds for log|Σ …|. If the weights wᵢ are positive constants, the rest becomes a chain of `logaddexp`.
     """
-    # The rewrite needs a sum of at least two terms, all of the form w·exp(a). `inside_abs` is the node u if the
-    # argument is |u|, and None otherwise.
-    inside_abs = _match_unary(graph, argument, "abs")
-    terms = _list_summands(graph, argument if inside_abs is None else inside_abs)
-    matches = [_match_weighted_exponential(graph, term) for term in terms]
+    inside_abs = _match_unary(graph, argument, "abs")  # This is u if the argument is |u|, and otherwise None.
+    summands = _list_summands(graph, argument if inside_abs is None else inside_abs)
+    matches = [_match_weighted_exponential(graph, summand) for summand in summands]
     exponentials = [match for match in matches if match is not None]
-    if len(terms) < 2 or len(exponentials) < len(terms):
+    is_sum_of_exponentials = len(summands) >= 2 and len(exponentials) == len(summands)
+    if not is_sum_of_exponentials:
         return graph.apply("log", argument)
 
-    # Split each exponent into its summands. Those that occur exactly once in every exponent make up s.
     weights = [weight for weight, _ in exponentials]
-    exponent_terms = [_list_summands(graph, exponent) for _, exponent in exponentials]
-    shared = [term for term in set(exponent_terms[0]) if all(terms.count(term) == 1 for terms in exponent_terms)]
-    exponents = [graph.sum(term for term in terms if term not in shared) for terms in exponent_terms]
+    shift_terms, exponents = _extract_common_shift(graph, [exponent for _, exponent in exponentials])
 
     # With positive weights, wᵢ exp(aᵢ) = exp(aᵢ + log wᵢ), and the absolute value has no effect.
     if all(map(graph.is_positive_constant, weights)):
@@ -43,7 +41,27 @@ def log(graph: ExpressionGraph, argument: int) -> int:
     else:
         total = graph.sum(graph.mul(w, graph.apply("exp", a)) for w, a in zip(weights, exponents, strict=True))
         logarithm = graph.apply("log", total if inside_abs is None else graph.apply("abs", total))
-    return graph.sum([logarithm, *shared])
+    return graph.sum([logarithm, *shift_terms])
+
+
+def _extract_common_shift(graph: ExpressionGraph, exponents: list[int]) -> tuple[list[int], list[int]]:
+    """Split the nodes `exponents` into the form aᵢ + s, where the shift s is common to all of them.
+
+    The shift consists of the summands that occur exactly once in every exponent.
+
+    Return the summands of s, and the nodes aᵢ.
+    """
+    terms_by_exponent = [_list_summands(graph, exponent) for exponent in exponents]
+
+    shift_terms = []
+    for candidate in set(terms_by_exponent[0]):
+        if all(terms.count(candidate) == 1 for terms in terms_by_exponent):
+            shift_terms.append(candidate)
+
+    remainders = []
+    for terms in terms_by_exponent:
+        remainders.append(graph.sum(term for term in terms if term not in shift_terms))
+    return shift_terms, remainders
 
 
 def add(graph: ExpressionGraph, first: int, second: int) -> int:

@@ -11,7 +11,7 @@ import jax.extend.core as jex
 import jax.numpy as jnp
 import numpy as np
 
-from ._choices import ArgmaxCases
+from ._choices import ArgmaxCases, CaseTable
 from ._nodes import Constant, NodeArray, Value, as_node_ids, map_entries, unsupported_operation_error
 from ._traversal import apply_equation, array_type
 
@@ -80,43 +80,53 @@ def move_by_indices(choices: ArgmaxCases, eqn: jex.JaxprEqn, operands: list[Valu
 def _move_by_cases(
     choices: ArgmaxCases, eqn: jex.JaxprEqn, data: list[np.ndarray], indices: list[np.ndarray]
 ) -> np.ndarray:
-    """Apply `gather` or a dynamic slice whose indices depend on a label, the result of an `argmin` or `argmax`.
+    """Translate a `gather` or a dynamic slice whose indices depend on the result of an `argmin` or `argmax`.
 
-    A label has few possible values ("cases"), and in each case the indices are constants. So the operation is applied
-    once for each case, and every entry of the result then selects among these results by the label of its own index
-    vector. `data` and `indices` are the operands as arrays of nodes; so is the result.
+    That result is called a label, and each of its few possible values is a case. In a given case the indices are
+    constants. So the operation is applied once for each case, and the label selects among the results.
+
+    The operands `data` and `indices`, and the result, are arrays of graph nodes.
     """
     name = eqn.primitive.name
     is_gather = name == "gather"
 
-    # Lay the index vectors out along the last axis. A gather has them so already; a slice has one scalar per axis.
+    # The index vectors lie along the last axis. A slice has a single vector, which is given as one scalar per axis.
     index_vectors = indices[0] if is_gather else np.stack(indices)
+    tables = _tabulate_index_vectors(choices, name, index_vectors)
 
-    # The table of an index vector has its label, and a row of constant indices for each case. It is None if the vector
-    # depends on the point in any other way.
-    lookups = [choices.tabulate_cases(vector) for vector in index_vectors.reshape(-1, index_vectors.shape[-1]).tolist()]
-    tables = [table for table in lookups if table is not None]
-    if not tables or len(tables) < len(lookups):
-        raise unsupported_operation_error(f"`{name}` with an index that depends on the point")
-
-    # Apply the operation once for each case. A table with fewer cases repeats its rows; `select_case` ignores the
-    # excess.
+    # A table with fewer cases than the longest table repeats its rows. The extra results are never selected.
+    case_count = max(len(table.rows) for table in tables)
     results_by_case = []
-    for case in range(max(len(table.rows) for table in tables)):
+    for case in range(case_count):
         rows = [table.rows[case % len(table.rows)] for table in tables]
-        constants = np.array(rows, np.int32).reshape(index_vectors.shape)
-        results_by_case.append(_move_by_constants(choices, eqn, data, [constants] if is_gather else list(constants)))
+        constant_vectors = np.array(rows, np.int32).reshape(index_vectors.shape)
+        constant_indices = [constant_vectors] if is_gather else list(constant_vectors)
+        results_by_case.append(_move_by_constants(choices, eqn, data, constant_indices))
 
-    # Give the labels a shape that broadcasts against the result, in which a gather adds the axes of its slices.
+    # The labels must broadcast against the result, to which a gather adds the axes of its slices.
     labels = np.array([table.label for table in tables], object).reshape(index_vectors.shape[:-1])
     if is_gather:
         labels = np.expand_dims(labels, eqn.params["dimension_numbers"].offset_dims)
 
     def select_case(label: int | None, *cases: int) -> int:
-        """Select one entry among its cases. Without a label its index is constant, and all cases are equal."""
+        """Select the value of one entry. An entry without a label has the same value in all cases."""
         return cases[0] if label is None else choices.select_case(label, cases)
 
     return map_entries(select_case, labels, *results_by_case)
+
+
+def _tabulate_index_vectors(choices: ArgmaxCases, primitive_name: str, index_vectors: np.ndarray) -> list[CaseTable]:
+    """Return for each index vector a table of its values, with a row for each possible result of its `argmax`.
+
+    The vectors are graph nodes along the last axis of `index_vectors`. Raise `Untranslatable` if a vector depends on
+    the point other than through an `argmin` or `argmax`, or if there is no vector.
+    """
+    vectors = index_vectors.reshape(-1, index_vectors.shape[-1]).tolist()
+    lookups = [choices.tabulate_cases(vector) for vector in vectors]
+    tables = [table for table in lookups if table is not None]
+    if not tables or len(tables) < len(lookups):
+        raise unsupported_operation_error(f"`{primitive_name}` with an index that depends on the point")
+    return tables
 
 
 def _move_by_constants(

@@ -48,25 +48,24 @@ class NormFinder:
         self._producers = producers
 
     def match(self, eqn: jex.JaxprEqn) -> Norm | None:
-        """Return the Euclidean norm that an equation computes, or None if it computes none.
+        """Return the Euclidean norm that an equation computes, or None if the equation computes no norm.
 
-        Besides a plain square root of a sum of squares s, two guarded forms are recognized, which mask the root where s
-        = 0. A zero test is a predicate such as s > 0: it has the `norm` that it tests, and its truth value
-        `result_at_zero` where that norm is 0.
+        Let s be a sum of squares. Three forms are recognized: `sqrt(s)`, `where(s > 0, sqrt(s), 0)` and
+        `sqrt(s) * (s > 0)`. Another test of whether s is 0 may take the place of `s > 0`.
         """
         if is_square_root(eqn):
             return self._match_squares(eqn.invars[0])
 
-        # The form `where(s > 0, root, 0)`. The branches of `select_n` are those for False and for True, so a truth
-        # value can index them: the branch taken at zero must be 0, and the other one must be the tested norm.
+        # In the form with `where`, the branch that is taken at s = 0 must be 0, and the other branch must be the norm.
         if eqn.primitive.name == "select_n" and len(eqn.invars) == 3:
-            predicate, *branches = eqn.invars
+            predicate, if_false, if_true = eqn.invars
             zero_test = self._match_zero_test(predicate)
-            if zero_test is not None and self._is_zero(branches[zero_test.result_at_zero]):
-                nonzero_branch = branches[not zero_test.result_at_zero]
-                return self._match_guarded(nonzero_branch, zero_test.norm)
+            if zero_test is not None:
+                zero_branch, nonzero_branch = (if_true, if_false) if zero_test.result_at_zero else (if_false, if_true)
+                if self._is_zero(zero_branch):
+                    return self._match_guarded(nonzero_branch, zero_test.norm)
 
-        # `root * (s > 0)`, with the factors in either order.
+        # In the product, the mask must be False at s = 0. The factors may come in either order.
         if eqn.primitive.name == "mul":
             for mask, root in (eqn.invars, eqn.invars[::-1]):
                 zero_test = self._match_zero_test(mask)
@@ -89,51 +88,69 @@ class NormFinder:
         return isinstance(source, jex.Literal) and not np.any(source.val)
 
     def _match_squares(self, atom: Atom, nonzero: Norm | None = None) -> Norm | None:
-        """Recognize the array `atom` as a sum of squares, and return the `Norm` that is its square root, or None.
+        """Recognize the array `atom` as a sum of squares, and return its square root as a `Norm`, or else None.
 
-        A `Norm` lists the arrays that are squared, and for each the axes that are summed over; empty axes mean that the
-        squares are not summed yet. `nonzero` is a norm that is known not to be 0 here, if there is one. A `where` that
-        tests this norm for 0 is replaced by the branch that it then takes.
+        A `Norm` lists the arrays that are squared, and the axes over which each array is summed.
+
+        `nonzero` is a norm that is known to be positive here, or None. A `where` that tests this norm for 0 is replaced
+        by the branch for a positive norm.
         """
-        atom = self._skip_guard(atom, nonzero)
-        eqn = self._producer(atom)
+        unguarded = self._skip_guard(atom, nonzero)
+        eqn = self._producer(unguarded)
         if eqn is None or not eqn.invars or is_complex(eqn.invars[0]):
             return None
 
         name = eqn.primitive.name
         operand = eqn.invars[0]
-        shape = array_type(atom).shape
+        shape = array_type(unguarded).shape
         is_self_product = len(eqn.invars) == 2 and operand is eqn.invars[1]
         is_second_power = name == "integer_pow" and eqn.params["y"] == 2
 
-        # The base cases: entrywise squares, and the inner product of a vector with itself.
+        # Entrywise squares are not summed over any axis yet.
         if name == "square" or is_second_power or (name == "mul" and is_self_product):
             return Norm(arrays=(self._skip_guard(operand, nonzero),), axes=((),))
+
+        # The inner product of a vector with itself is summed over the vector's only axis.
         if name == "dot_general" and is_self_product and array_type(operand).ndim == 1 and not shape:
             return Norm(arrays=(self._skip_guard(operand, nonzero),), axes=((0,),))
+        return self._match_combined_squares(eqn, shape, nonzero)
 
-        # The other cases extend the sum of squares of an operand.
+    def _match_combined_squares(self, eqn: jex.JaxprEqn, shape: tuple[int, ...], nonzero: Norm | None) -> Norm | None:
+        """Recognize a reshape, a reduction or an addition of squares, and return its square root as a `Norm`.
+
+        `shape` is the shape of the equation's result. `nonzero` is a norm that is known to be positive here, or None.
+        Return None for any other equation.
+        """
+        name = eqn.primitive.name
+        operand = eqn.invars[0]
+
+        # A reshape is accepted only after the summation, since it changes the axes to which a later sum refers.
         if name in RESHAPES and math.prod(array_type(operand).shape) == math.prod(shape):
             operand_norm = self._match_squares(operand, nonzero)
+            is_summed = operand_norm is not None and all(operand_norm.axes)
+            return operand_norm if is_summed else None
 
-            # Accept a reshape only after the summation, since it changes the axes that a later sum refers to.
-            return operand_norm if operand_norm and all(operand_norm.axes) else None
+        # A reduction is accepted only for squares that have not been summed before.
         if name == "reduce_sum":
             operand_norm = self._match_squares(operand, nonzero)
-            if operand_norm and not any(operand_norm.axes):  # the squares have not been summed before
-                return Norm(operand_norm.arrays, (tuple(eqn.params["axes"]),) * len(operand_norm.arrays))
+            if operand_norm is None or any(operand_norm.axes):
+                return None
+            summed_axes = tuple(eqn.params["axes"])
+            return Norm(arrays=operand_norm.arrays, axes=(summed_axes,) * len(operand_norm.arrays))
+
         if name == "add" and all(array_type(term).shape == shape for term in eqn.invars):
             left, right = (self._match_squares(term, nonzero) for term in eqn.invars)
-
-            # Both terms must be sums of squares; otherwise the result is None.
-            return left and right and Norm(left.arrays + right.arrays, left.axes + right.axes)
+            if left is not None and right is not None:
+                return Norm(arrays=left.arrays + right.arrays, axes=left.axes + right.axes)
         return None
 
     def _match_zero_test(self, predicate: Atom) -> _ZeroTest | None:
-        """Recognize a boolean array that tests whether a norm is 0, and return None for any other array.
+        """Recognize a boolean array that tests whether a norm is 0.
 
-        The forms are a comparison of a norm or a sum of squares with 0, `all(x == 0)`, `any(x != 0)`, and their
-        negations. The result has the tested norm, and the truth value of the predicate where that norm is 0.
+        The recognized forms are a comparison of a norm or a sum of squares with 0, `all(x == 0)`, `any(x != 0)`, and
+        their negations.
+
+        Return the tested norm with the value that the predicate has where the norm is 0. Return None for other arrays.
         """
         eqn = self._producer(self._skip_reshapes(predicate))
         if eqn is None:
@@ -141,29 +158,39 @@ class NormFinder:
 
         name = eqn.primitive.name
         if name == "not":
-            negated_test = self._match_zero_test(eqn.invars[0])
-            return negated_test and _ZeroTest(negated_test.norm, not negated_test.result_at_zero)
+            inner_test = self._match_zero_test(eqn.invars[0])
+            if inner_test is None:
+                return None
+            return _ZeroTest(inner_test.norm, result_at_zero=not inner_test.result_at_zero)
         if name in ("reduce_and", "reduce_or"):
             return self._match_entrywise_test(eqn)
         if len(eqn.invars) != 2:
             return None
+        return self._match_comparison_with_zero(eqn)
 
-        # Bring the comparison into the form `compared <relation> 0`, by mirroring it if the 0 is on the left.
-        compared, other = eqn.invars
-        if self._is_zero(compared):
-            compared = other
-            name = _MIRRORED.get(name)
-        elif not self._is_zero(other):
+    def _match_comparison_with_zero(self, eqn: jex.JaxprEqn) -> _ZeroTest | None:
+        """Recognize a binary equation that compares a norm or a sum of squares with 0.
+
+        Return the tested norm with the result of the comparison where the norm is 0. Return None for other equations.
+        """
+        # Bring the comparison into the form `compared <relation> 0`. For example, 0 < s becomes s > 0.
+        left, right = eqn.invars
+        if self._is_zero(left):
+            compared, relation = right, _MIRRORED.get(eqn.primitive.name)
+        elif self._is_zero(right):
+            compared, relation = left, eqn.primitive.name
+        else:
             return None
-        if name not in _RESULT_AT_ZERO:  # only ==, !=, <= and > tell 0 from a positive number
+        if relation not in _RESULT_AT_ZERO:  # Only ==, !=, <= and > tell 0 from a positive number.
             return None
 
-        # A square root is 0 exactly where its radicand is, so look through it for the sum of squares.
-        compared_eqn = self._producer(self._skip_reshapes(compared))
-        if compared_eqn is not None and is_square_root(compared_eqn):
-            compared = compared_eqn.invars[0]
-        norm = self._match_squares(compared)
-        return norm and _ZeroTest(norm, _RESULT_AT_ZERO[name])
+        # A square root is 0 exactly where its argument is 0.
+        producer = self._producer(self._skip_reshapes(compared))
+        squares = producer.invars[0] if producer is not None and is_square_root(producer) else compared
+        norm = self._match_squares(squares)
+        if norm is None:
+            return None
+        return _ZeroTest(norm, result_at_zero=_RESULT_AT_ZERO[relation])
 
     def _match_entrywise_test(self, reduction: jex.JaxprEqn) -> _ZeroTest | None:
         """Match `all(x == 0)` or `any(x != 0)`, which test whether the norm of x along the reduced axes is 0."""

@@ -59,15 +59,17 @@ class FactoredGradient:
         return sum(math.prod(aval.shape) for aval in self._program.out_avals)
 
     def __call__(self, x: PyTree, row: PyTree) -> list[Array | OuterProductFactors]:
+        """Return the leaves of the gradient at `x` for the example `row`, with large outer products as factors."""
+        # The program has two consecutive outputs for a leaf that is an outer product, and one for any other leaf.
         outputs = iter(jex.jaxpr_as_fun(self._program)(*jax.tree.leaves((x, row))))
         leaves: list[Array | OuterProductFactors] = []
         for product in self._products:
             if product is None:
                 leaves.append(next(outputs))
             else:
-                leaves.append(
-                    OuterProductFactors(left=next(outputs).reshape(1, -1), right=next(outputs).reshape(1, -1))
-                )
+                left = next(outputs).reshape(1, -1)
+                right = next(outputs).reshape(1, -1)
+                leaves.append(OuterProductFactors(left=left, right=right))
         return leaves
 
     def as_leaf(self, index: int, matrix: Float[Array, "p q"]) -> Array:

@@ -184,28 +184,33 @@ class FlatProgram:
     def compares_only_in_hinges(self) -> bool:
         """Tell whether every comparison of real numbers affects the result only through hinges.
 
-        A hinge is a kink such as `where(z > 0, a, b)`: a comparison (a "switch"), and a chain of equations from it to
-        the hinge's result. Any other use of a comparison may make the function jump.
+        A hinge is a kink such as `where(z > 0, a, b)`. It consists of a comparison and a chain of equations that leads
+        from the comparison to the hinge's result. Any other use of a comparison may make the function jump.
         """
-        sites = self._kink_map.sites
+        sites = self._kink_map.sites  # The keys are the equations that depend on the point.
 
         # Hinges are not recognized inside loops and branches, so a use of a comparison there counts as a jump.
-        if any(body.kink_names & {"where", "comparison"} for site in sites.values() for body in site.inner_kink_maps):
-            return False
+        for site in sites.values():
+            if any(body.kink_names & {"where", "comparison"} for body in site.inner_kink_maps):
+                return False
 
-        # A use is a pair of a variable's id and an equation that reads it. A hinge may use its comparison, and each
-        # value derived from it, only in the next equation of its chain.
+        # A use is a pair (id of a variable, equation that reads the variable). Within a hinge, each intermediate value
+        # may be read only by the next equation of the chain.
         allowed_uses = set()
         for hinge in self.hinges.values():
             for producer, user in itertools.pairwise((hinge.comparison, *hinge.chain)):
                 allowed_uses.add((id(producer.outvars[0]), user))
 
-        # The results of all comparisons jump, and so do the intermediate values of the chains.
-        discontinuous_ids = {variable_id for variable_id, _ in allowed_uses}
-        discontinuous_ids.update(id(eqn.outvars[0]) for eqn, site in sites.items() if site.compares_reals)
+        # The discontinuous variables are the intermediate values of the hinges and the results of all comparisons.
+        intermediate_ids = {variable_id for variable_id, _ in allowed_uses}
+        comparison_ids = {id(eqn.outvars[0]) for eqn, site in sites.items() if site.compares_reals}
+        discontinuous_ids = intermediate_ids | comparison_ids
 
-        actual_uses = {(id(atom), eqn) for eqn in sites for atom in eqn.invars if id(atom) in discontinuous_ids}
-        return actual_uses <= allowed_uses
+        for eqn in sites:
+            for operand in eqn.invars:
+                if id(operand) in discontinuous_ids and (id(operand), eqn) not in allowed_uses:
+                    return False
+        return True
 
     def relaxed_operands(self, index: int, kinks: dict[int, Kink]) -> list[jex.Var]:
         """List the variables that an equation reads if these kinks are relaxed, which bypasses their patterns."""
@@ -219,21 +224,21 @@ class FlatProgram:
         return _select_variables(self.jaxpr.eqns[index].invars)
 
     def select_relaxable_kinks(self, hinges: frozenset[int]) -> dict[int, Kink]:
-        """Select the candidates that may be relaxed, and return them by the index of their equation.
+        """Select the kinks that may be relaxed, and return them by the index of their equation.
 
-        `hinges` has the indices of those hinges (kinks written with a comparison) that are continuous; other hinges are
-        dropped. A kink is also left unrelaxed where a discontinuous operation depends on it, or where it is a clip that
-        keeps an argument inside a domain, as in `log(maximum(p, 1e-9))`.
+        A kink is left unrelaxed in three cases:
+        - It is written with a comparison, and its index is not in `hinges`, the set of the continuous kinks of that
+          form.
+        - A discontinuous operation depends on it.
+        - It is a clip that keeps an argument inside a domain, as in `log(maximum(p, 1e-9))`.
         """
-        kinks = {
-            index: kink for index, kink in self.kink_candidates.items() if index in hinges or index not in self.hinges
-        }
+        discontinuous_hinges = self.hinges.keys() - hinges
+        kinks = {index: kink for index, kink in self.kink_candidates.items() if index not in discontinuous_hinges}
 
-        # One backward pass carries three sets of variables from results to operands: those that the outputs need, those
-        # that a discontinuous operation depends on, and those that must stay inside a restricted domain.
-        needed = set(_select_variables(self.jaxpr.outvars))
-        jump_inputs = set[jex.Var]()
-        domain_inputs = set[jex.Var]()
+        # One backward pass propagates three sets of variables from the results of each equation to its operands.
+        needed = set(_select_variables(self.jaxpr.outvars))  # The outputs depend on these variables.
+        jump_inputs = set[jex.Var]()  # A discontinuous operation depends on these variables.
+        domain_inputs = set[jex.Var]()  # These variables must stay inside a restricted domain.
         for index, eqn in reversed(list(enumerate(self.jaxpr.eqns))):
             # Skip an equation that the outputs do not need, or that does not depend on the point.
             if needed.isdisjoint(eqn.outvars) or self._varying.isdisjoint(eqn.outvars):
@@ -250,18 +255,19 @@ class FlatProgram:
             if feeds_jump or (feeds_domain and is_clip):
                 kinks.pop(index, None)
 
-            # Pass the three properties on to the variables that the equation reads in the relaxed program.
+            # Extend the three sets by the variables that the equation reads in the relaxed program.
             operands = self.relaxed_operands(index, kinks)
             needed.update(operands)
             if feeds_jump:
                 jump_inputs.update(operands)
 
-            # This holds for `log`, roots and powers, but not for the square root of a norm that is relaxed.
+            # Logarithms, roots and powers have a restricted domain. The square root in a relaxed norm is exempt.
             has_restricted_domain = name in _RESTRICTED_DOMAIN and index not in kinks
             if operands_feed_domain or has_restricted_domain:
                 domain_inputs.update(operands)
             if name == "div":
-                domain_inputs.update(_select_variables(eqn.invars[1:]))  # the divisor
+                _, divisor = eqn.invars
+                domain_inputs.update(_select_variables([divisor]))
         return kinks
 
 

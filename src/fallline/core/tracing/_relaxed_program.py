@@ -160,48 +160,63 @@ class RelaxedProgram:
         return jax.grad(weighted_results)(jnp.asarray(parameters.offsets))
 
     def _evaluate(self, parameters: Parameters, x: Array) -> tuple[Array, list[Array], _Reader]:
-        """Run the program at `x` with its kinks relaxed.
+        """Run the program at `x` with each kink replaced by its relaxation.
 
-        Each kink has the form sign · (b + σ(a − b)), where σ is a support function and a − b is called the gap.
-        `parameters` has the slopes θ, the penalties ρ and the added curvature (`stiffness`) as flat vectors with an
-        entry for each entry of the gaps, in the order of the equations.
+        A kink has the form sign · (b + σ(a − b)), where σ is a support function. The difference a − b is the kink's
+        gap. `parameters` holds the parameters of all relaxations, in the order of the equations.
 
-        Return the program's output, the gaps of each relaxed equation, and a function that reads the value of any
+        Return the program's output, the gaps of each relaxed equation, and a function that returns the value of any
         variable in this evaluation.
         """
-        gaps: list[Array] = []  # of the equations so far, with a row for each kink
+        gaps: list[Array] = []
 
         # A hinge is a kink that is written with a comparison. Its sign is +1 for a maximum and −1 for a minimum.
-        orientations = dict(zip(sorted(self.hinges), parameters.orientations, strict=True))
+        hinge_signs = dict(zip(sorted(self.hinges), parameters.orientations, strict=True))
 
         def relax(index: int, read: _Reader) -> Array:
-            """Compute the relaxed result of equation number `index`, and append its gaps to `gaps`."""
-            # `block` has the set of slopes, and the number and length of this equation's gaps. The equations run in
-            # order, so its parameters start after those of all gaps so far.
-            block = self.kinks[index].block
-            entries_before = sum(gap.size for gap in gaps)
-            slopes = _slice_block(parameters.slopes, entries_before, block)
-            penalties = _slice_block(parameters.penalties, entries_before, block)
-            stiffness = _slice_block(parameters.stiffness, entries_before, block)
-
-            sign, a, b = self._split_kink(index, read, orientations.get(index))
-            a = _clip_infinite(a)
-            b = _clip_infinite(b)
-            result = self._relax_support(block.slopes, a, b, slopes, penalties)
-
-            # This term has the value 0 and the gradient 0; it only adds curvature along the gaps.
-            result = result + _make_curvature_term(block.slopes, a - b, slopes, stiffness)
-
-            # Differentiating with respect to these offsets, one for each kink, gives the weight of each kink.
-            if parameters.offsets is not None:
-                kinks_before = sum(map(len, gaps))
-                result = result + jnp.asarray(parameters.offsets)[kinks_before : kinks_before + block.number]
-
-            gaps.append(a - b)
-            return jnp.asarray(sign * result)
+            """Compute the relaxed result of equation number `index`, and append the equation's gaps to `gaps`."""
+            result, new_gaps = self._relax_equation(index, read, parameters, hinge_signs.get(index), earlier_gaps=gaps)
+            gaps.append(new_gaps)
+            return result
 
         read = self.trace.run(parameters.data, x, self.kinks, relax)
-        return read(self.trace.program.jaxpr.outvars[0]), gaps, read
+        output = read(self.trace.program.jaxpr.outvars[0])
+        return output, gaps, read
+
+    def _relax_equation(
+        self, index: int, read: _Reader, parameters: Parameters, hinge_sign: ArrayLike | None, earlier_gaps: list[Array]
+    ) -> tuple[Array, Array]:
+        """Relax the kinks sign · (b + σ(a − b)) of one equation, and return the relaxed result and the gaps a − b.
+
+        **Arguments:**
+        - `index`: the position of the equation in the program.
+        - `read`: a function that returns the value of a variable.
+        - `parameters`: flat vectors with the parameters of all relaxed equations, in the order of the equations.
+        - `hinge_sign`: the sign of a kink that is written with a comparison, and otherwise None.
+        - `earlier_gaps`: the gaps of each earlier equation, with a row for each kink. They locate this equation's
+          part of `parameters`.
+        """
+        block = self.kinks[index].block
+        entries_before = sum(gap.size for gap in earlier_gaps)
+        slopes = _slice_block(parameters.slopes, entries_before, block)
+        penalties = _slice_block(parameters.penalties, entries_before, block)
+        stiffness = _slice_block(parameters.stiffness, entries_before, block)
+
+        sign, unclipped_a, unclipped_b = self._split_kink(index, read, hinge_sign)
+        a = _clip_infinite(unclipped_a)
+        b = _clip_infinite(unclipped_b)
+        relaxation = self._relax_support(block.slopes, a, b, slopes, penalties)
+
+        # The added term has the value 0 and the gradient 0. It only adds curvature along the gaps.
+        result = relaxation + _make_curvature_term(block.slopes, a - b, slopes, stiffness)
+
+        # Each kink gets an additive offset, so that the derivative with respect to the offset is the kink's weight.
+        if parameters.offsets is not None:
+            kinks_before = sum(map(len, earlier_gaps))
+            result = result + jnp.asarray(parameters.offsets)[kinks_before : kinks_before + block.number]
+
+        gaps = a - b
+        return jnp.asarray(sign * result), gaps
 
     def _split_kink(self, index: int, read: _Reader, orientation: ArrayLike | None) -> tuple[ArrayLike, Array, Array]:
         """Write the kinks of equation number `index` as sign · (b + σ(a − b)), and return (sign, a, b).
@@ -245,28 +260,30 @@ class RelaxedProgram:
         return sign, a, b
 
     def _relax_support(self, slope_set: SubgradientSet, a: Array, b: Array, slopes: Array, penalties: Array) -> Array:
-        """Compute the relaxation of the kink b + σ(a − b) for each row of `a` and `b`:
+        """Compute the relaxation of the kink b + σ(a − b) for each row of `a` and `b`.
 
-            b + max {s·(a − b) − ‖s − θ‖² / (2ρ) : s ∈ C},
+        Here σ is the support function of the convex set C (`slope_set`). With the `slopes` θ and the `penalties` ρ,
+        the relaxation is
 
-        where C is `slope_set`, θ are the `slopes` and ρ the `penalties`. The maximizer s is the projection of θ + ρ (a
-        − b) on C. With `is_linear` it is fixed at θ instead.
+            b + max {s·(a − b) − ‖s − θ‖² / (2ρ) : s ∈ C}.
+
+        The maximizer s is the projection of θ + ρ (a − b) on C. If `self.is_linear`, then s is fixed at θ instead.
         """
         gaps = a - b
-        if slope_set is SubgradientSet.SIMPLEX:  # a common shift does not change the projection, and keeps it accurate
+        if slope_set is SubgradientSet.SIMPLEX:
+            # Subtracting the largest gap does not change the projection, and keeps it accurate.
             gaps = gaps - jax.lax.stop_gradient(jnp.max(gaps, axis=1, keepdims=True))
 
-        if not self.is_linear:
-            maximizer = slope_set.project(slopes + _clip_infinite(penalties * gaps))
-        elif slope_set is SubgradientSet.BALL:  # a norm has no linear pieces, so it is kept as it is; b is 0 here
+        # A Euclidean norm has no linear pieces, so it stays exact. For a norm, b is 0.
+        if self.is_linear and slope_set is SubgradientSet.BALL:
             return jnp.linalg.norm(a, axis=1)
-        else:
-            maximizer = slopes
+
+        maximizer = slopes if self.is_linear else slope_set.project(slopes + _clip_infinite(penalties * gaps))
 
         # Where ρ = 0 the quadratic term is dropped. The inner `where` avoids a division by zero.
         inverse_penalties = jnp.where(penalties > 0, 1 / jnp.where(penalties > 0, penalties, 1), 0)
 
-        # This equals b + s·(a − b), but a huge operand with the weight 0 costs no digits in this form.
+        # This form of b + s·(a − b) avoids cancellation when a huge operand has the weight 0.
         linear_part = maximizer * a + (1 - maximizer) * b
         return jnp.sum(linear_part - inverse_penalties / 2 * (maximizer - slopes) ** 2, axis=1)
 

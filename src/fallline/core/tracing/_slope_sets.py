@@ -46,9 +46,9 @@ class SubgradientSet(enum.Enum):
         if self is SubgradientSet.BALL:
             return v / xp.sqrt(xp.maximum(xp.sum(v * v, axis=1, keepdims=True), 1))
 
-        # The projection on the simplex is max(v − τ, 0), where the threshold τ is the largest of the candidates (sum of
-        # the k largest entries − 1) / k (Held, Wolfe and Crowder 1974). First find the entries above τ, with the
-        # gradient stopped, so that the sort is not differentiated.
+        # The projection on the simplex is max(v − τ, 0) (Held, Wolfe and Crowder 1974), with the threshold
+        #     τ = max over k of (sum of the k largest entries − 1) / k.
+        # First find the entries above τ. The gradient is stopped, so that the sort is not differentiated.
         detached = jax.lax.stop_gradient(v) if isinstance(v, jax.Array) else v
         sums_of_largest = xp.cumsum(-xp.sort(-detached, axis=1), axis=1)
         candidate_thresholds = (sums_of_largest - 1) / xp.arange(1, v.shape[1] + 1, dtype=v.dtype)

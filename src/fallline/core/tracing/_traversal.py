@@ -75,15 +75,24 @@ def apply_equation(eqn: jex.JaxprEqn, operands: Sequence[ArrayLike]) -> list[Arr
 
 
 def find_used_variables(jaxpr: jex.Jaxpr) -> tuple[set[jex.Var], set[jex.Var]]:
-    """The variables on which the outputs depend, and those of them on which they depend without `stop_gradient`."""
+    """Find the variables on which the outputs of a program depend, by one backward pass.
+
+    Return two sets. The first set has all such variables. The second set has the variables that reach an output
+    without passing through `stop_gradient`.
+    """
     needed = {atom for atom in jaxpr.outvars if not isinstance(atom, jex.Literal)}
     differentiated = set(needed)
     for eqn in reversed(jaxpr.eqns):
         operands = [atom for atom in eqn.invars if not isinstance(atom, jex.Literal)]
+
+        # An equation that writes to a mutable array can affect the outputs even if its results are unused.
         may_write = uses_mutable_array(eqn)
-        if may_write or not needed.isdisjoint(eqn.outvars):
+        has_needed_result = any(result in needed for result in eqn.outvars)
+        has_differentiated_result = any(result in differentiated for result in eqn.outvars)
+        passes_gradient = eqn.primitive.name != "stop_gradient" and has_differentiated_result
+        if may_write or has_needed_result:
             needed.update(operands)
-        if may_write or (eqn.primitive.name != "stop_gradient" and not differentiated.isdisjoint(eqn.outvars)):
+        if may_write or passes_gradient:
             differentiated.update(operands)
     return needed, differentiated
 

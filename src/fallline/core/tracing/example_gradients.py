@@ -58,40 +58,49 @@ def _predict_one(predict: Callable[[PyTree, PyTree], Array], params: PyTree, exa
 def gradient_gram(
     predict: Callable[[PyTree, PyTree], Array], params: PyTree, inputs: PyTree
 ) -> Float[Array, "outputs outputs"]:
-    """Compute the inner products between the gradients of all n · k outputs.
+    """Compute the inner products between the gradients of all n · k outputs, for n examples with k outputs each.
 
     Memory is bounded: for a large model the gradients are computed in blocks of examples, several times each.
 
     **Arguments:** `predict(params, inputs)` returns an array of shape `(n,)` or `(n, k)`, in which each row depends on
     its own example alone.
     """
-    # There are n examples with k outputs each. `differentiate` maps one example to the gradients of its outputs.
     n = len(jax.tree.leaves(inputs)[0])
     k = max(1, jax.eval_shape(predict, params, inputs).size // n)
     first_example = jax.tree.map(lambda leaf: leaf[0], inputs)
-    differentiate = _make_gradient_function(predict, params, first_example)
+    gradients_of_example = _make_gradient_function(predict, params, first_example)
 
-    # Choose the number of examples in a block so that the gradients of two blocks fit the memory budget.
-    entries_per_example = sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(differentiate, first_example)))
+    # The gradients of two blocks of examples must fit the memory budget together.
+    gradient_shapes = jax.eval_shape(gradients_of_example, first_example)
+    entries_per_example = sum(leaf.size for leaf in jax.tree.leaves(gradient_shapes))
     block_size = max(1, min(n, _MAX_ENTRIES // max(1, 2 * entries_per_example)))
     if block_size == n:
-        gradients = jax.vmap(differentiate)(inputs)
+        gradients = jax.vmap(gradients_of_example)(inputs)
         return _multiply_gradients(gradients, gradients)
+    return _compute_gram_in_blocks(gradients_of_example, inputs, n=n, k=k, block_size=block_size)
 
-    # Copies of the last example fill up the last block.
+
+def _compute_gram_in_blocks(
+    gradients_of_example: Callable[[PyTree], _Gradients], inputs: PyTree, *, n: int, k: int, block_size: int
+) -> Float[Array, "outputs outputs"]:
+    """Compute the Gram matrix of the gradients tile by tile, with one tile for each pair of blocks of examples.
+
+    `inputs` holds n examples. `gradients_of_example` maps one example to the gradients of its k outputs.
+    """
+    # Each row of `blocks` has the indices of one block. Copies of the last example pad the last block.
     block_count = math.ceil(n / block_size)
     blocks = jnp.minimum(jnp.arange(block_count * block_size), n - 1).reshape(block_count, block_size)
 
     def differentiate_block(indices: Array) -> _Gradients:
-        return jax.vmap(differentiate)(jax.tree.map(lambda leaf: jnp.asarray(leaf)[indices], inputs))
+        examples = jax.tree.map(lambda leaf: jnp.asarray(leaf)[indices], inputs)
+        return jax.vmap(gradients_of_example)(examples)
 
     def compute_block_row(indices: Array) -> Array:
-        """Compute the tiles of the Gram matrix between one block of examples and every block."""
+        """Compute the tiles between one block of examples and every block."""
         left = differentiate_block(indices)
-        return jax.lax.map(lambda others: _multiply_gradients(left, differentiate_block(others)), blocks)
+        return jax.lax.map(lambda right_indices: _multiply_gradients(left, differentiate_block(right_indices)), blocks)
 
-    # The tiles have the shape (block_count, block_count, block_size · k, block_size · k). Join them to one matrix, and
-    # cut off the rows and columns of the padding.
+    # The tiles have the shape (block_count, block_count, block_size · k, block_size · k).
     tiles = jax.lax.map(compute_block_row, blocks)
     padded_gram = jnp.swapaxes(tiles, 1, 2).reshape(block_count * block_size * k, -1)
     return padded_gram[: n * k, : n * k]
@@ -100,53 +109,70 @@ def gradient_gram(
 def _make_gradient_function(
     predict: Callable[[PyTree, PyTree], Array], params: PyTree, example: PyTree
 ) -> Callable[[PyTree], _Gradients]:
-    """Make a function that maps one example to the gradients of the model's outputs, with dense layers kept factored.
+    """Make a function that maps one example to the gradients of the model's outputs with respect to `params`.
 
-    The gradient for the weights W of a dense layer z = W a is the outer product of a and the gradient for z, so only
-    these two factors are computed. To get the gradient for z, a zero "shift" is added to z and differentiated. All
-    other leaves of `params` are differentiated as usual. `example` only supplies the shapes for tracing.
+    For a dense layer z = W a, the gradient for W is the outer product of the gradient for z and the input a. Only these
+    two factors are computed. The gradient for z is obtained as the gradient for a zero shift that is added to z. All
+    other leaves of `params` are differentiated as usual.
+
+    `example` only supplies the shapes for tracing.
     """
     traced_model = jax.make_jaxpr(functools.partial(_predict_one, predict))(params, example)
     leaves = [jnp.asarray(leaf) for leaf in jax.tree.leaves(params)]
 
-    # This maps the leaf index of each dense layer's weights to the shape and dtype of its output z.
+    # All dictionaries below are keyed by the index of a leaf. This one has the shape and dtype of each z.
     dense_layers = _find_dense_layers(traced_model, leaves, jax.tree.leaves(example))
 
     def predict_with_shifts(
         shifts: dict[int, Array], other_leaves: dict[int, Array], example: PyTree
     ) -> tuple[Array, list[Array]]:
-        """Return the model's outputs, and the input of each dense layer. Both dictionaries are keyed by leaf index."""
-        layer_inputs: dict[int, Array] = {}
-
-        def shift_product(
-            operation: Operation, operands: list[Array], leaf_indices: list[int | None]
-        ) -> tuple[list[Array] | None, int | None]:
-            """Handle an operation on dense weights: record the layer's input, and add the shift to its output.
-
-            `leaf_indices` has the leaf index of the operand that holds the weights, and None for the other. Return the
-            results (None to compute them as usual), and the leaf index that the result carries on.
-            """
-            if operation.name in _REARRANGEMENTS:  # transposed or reshaped weights are still the same leaf
-                return None, leaf_indices[0]
-            (layer,) = (index for index in leaf_indices if index is not None)
-            layer_inputs[layer] = operands[leaf_indices.index(None)]
-            return [operation.apply(operands)[0] + shifts[layer]], None
-
-        # Run the model with the dense weights marked by their index; `shift_product` sees every operation on them.
-        args = [other_leaves.get(index, leaf) for index, leaf in enumerate(leaves)] + jax.tree.leaves(example)
-        marks = [index if index in dense_layers else None for index in range(len(args))]
-        (outputs,), _ = follow_marks(traced_model, args, marks, shift_product)
+        """Return the model's outputs, and the input of each dense layer."""
+        model_leaves = [other_leaves.get(index, leaf) for index, leaf in enumerate(leaves)]
+        outputs, layer_inputs = _run_with_shifts(traced_model, model_leaves + jax.tree.leaves(example), shifts)
         return outputs, [layer_inputs[index] for index in dense_layers]
 
     def differentiate(example: PyTree) -> _Gradients:
         shifts = {index: jnp.zeros(output.shape, output.dtype) for index, output in dense_layers.items()}
         other_leaves = {index: leaf for index, leaf in enumerate(leaves) if index not in dense_layers}
         jacobian = jax.jacrev(predict_with_shifts, argnums=(0, 1), has_aux=True)
-        (output_gradients, other_gradients), layer_inputs = jacobian(shifts, other_leaves, example)
-        dense_gradients = [output_gradients[index] for index in dense_layers]
-        return _Gradients(dense_gradients, layer_inputs, list(other_gradients.values()))
+        (shift_gradients, other_gradients), layer_inputs = jacobian(shifts, other_leaves, example)
+        return _Gradients(
+            output_gradients=[shift_gradients[index] for index in dense_layers],
+            layer_inputs=layer_inputs,
+            formed=list(other_gradients.values()),
+        )
 
     return differentiate
+
+
+def _run_with_shifts(
+    traced_model: jex.ClosedJaxpr, args: list[Array], shifts: dict[int, Array]
+) -> tuple[Array, dict[int, Array]]:
+    """Run a traced model on `args`, with each dense layer W a replaced by W a + shift.
+
+    `shifts` maps the position of each W in `args` to the layer's shift.
+
+    Return the model's outputs, and a dictionary that maps the position of each W to the layer's input a.
+    """
+    layer_inputs: dict[int, Array] = {}
+
+    def shift_product(
+        operation: Operation, operands: list[Array], operand_marks: list[int | None]
+    ) -> tuple[list[Array] | None, int | None]:
+        """Return the results of an operation on weights (None to compute them as usual), and the results' mark."""
+        if operation.name in _REARRANGEMENTS:  # Transposed or reshaped weights keep their mark.
+            return None, operand_marks[0]
+
+        # The operation is the product W a, in which only W has a mark.
+        (position,) = (mark for mark in operand_marks if mark is not None)
+        layer_inputs[position] = operands[operand_marks.index(None)]
+        product = operation.apply(operands)[0]
+        return [product + shifts[position]], None
+
+    # Each W is marked by its position. `follow_marks` calls `shift_product` for every operation on a marked array.
+    marks = [position if position in shifts else None for position in range(len(args))]
+    (outputs,), _ = follow_marks(traced_model, args, marks, shift_product)
+    return outputs, layer_inputs
 
 
 def _find_dense_layers(

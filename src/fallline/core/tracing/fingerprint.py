@@ -170,11 +170,8 @@ def _list_python_parts(value: object) -> tuple[object, ...]:
 
 def _feed_array(running_hash: _Hash, array: PyTree) -> None:
     """Add the dtype, shape and bytes of an array to a running hash. The array may be spread over several hosts."""
-    if is_multiprocess_array(array):  # each process hashes its own shards, and all of them combine the hashes
-        local_hash = hashlib.sha256()
-        for shard in sorted(array.addressable_shards, key=lambda shard: str(shard.index)):
-            local_hash.update(np.ascontiguousarray(shard.data).tobytes())
-        content = np.asarray(multihost_utils.process_allgather(np.frombuffer(local_hash.digest(), np.uint8)))
+    if is_multiprocess_array(array):
+        content = _gather_shard_hashes(array)
     elif trees.is_random_key(array):
         content = np.asarray(jax.random.key_data(array))
     else:
@@ -183,8 +180,18 @@ def _feed_array(running_hash: _Hash, array: PyTree) -> None:
     running_hash.update(f"{array.dtype}{array.shape}".encode())
     if content.dtype == object:
         running_hash.update(repr(content.tolist()).encode())
-    else:  # as a view of bytes, without a copy
-        running_hash.update(np.ascontiguousarray(content).reshape(-1).view(np.uint8))
+    else:
+        byte_view = np.ascontiguousarray(content).reshape(-1).view(np.uint8)
+        running_hash.update(byte_view)
+
+
+def _gather_shard_hashes(array: jax.Array) -> np.ndarray:
+    """Hash this process's shards of a distributed array, and return the hashes of all processes as bytes."""
+    local_hash = hashlib.sha256()
+    for shard in sorted(array.addressable_shards, key=lambda shard: str(shard.index)):
+        local_hash.update(np.ascontiguousarray(shard.data).tobytes())
+    local_digest = np.frombuffer(local_hash.digest(), np.uint8)
+    return np.asarray(multihost_utils.process_allgather(local_digest))
 
 
 def _read_closure(function: types.FunctionType) -> Iterator[object]:

@@ -155,13 +155,22 @@ class _LayerFinder:
         activation: _Activation,
         parameter_side: int,
     ) -> _Activation:
-        """Record an operation on a parameter and an activation as a new layer, or as the bias of the layer before."""
-        product = None if parameter.axes is None else _match_product(operation, operands, parameter_side)
-        if parameter.axes is not None and product is not None:
-            contracted_axes, input_rows = product
-            self.layers.append(Layer(parameter.leaf, tuple(parameter.axes[axis] for axis in contracted_axes)))
-            self.inputs.append(input_rows)
-            return _Activation(layer=len(self.layers) - 1)
+        """Record an operation on a model parameter and an activation, if the operation belongs to a layer.
+
+        A matrix product or a convolution is recorded as a new layer. An addition to the output of a layer is recorded
+        as that layer's bias. `parameter_side` is the position of the parameter among the two `operands`.
+
+        Return the mark of the result, which holds the index of the new layer if there is one.
+        """
+        if parameter.axes is not None:
+            product = _match_product(operation, operands, parameter_side)
+            if product is not None:
+                # The weights may have been transposed, so map the contracted axes back to those of the stored array.
+                contracted_axes, input_rows = product
+                stored_axes = tuple(parameter.axes[axis] for axis in contracted_axes)
+                self.layers.append(Layer(weights=parameter.leaf, axes=stored_axes))
+                self.inputs.append(input_rows)
+                return _Activation(layer=len(self.layers) - 1)
 
         if operation.name == "add" and activation.layer is not None:
             self._add_bias(activation.layer, parameter.leaf)

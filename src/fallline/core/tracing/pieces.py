@@ -126,17 +126,29 @@ class Pieces(Interpreter[Array]):
         return evaluate_on_sides(sides, *operands)
 
     def _collect_inner_gaps(self, eqn: jex.JaxprEqn, bodies: list[KinkMap], operands: list[Array]) -> None:
-        """Record the gaps of the programs inside a branch or a loop. Their sides cannot be given."""
-        if not any(body.kink_names or body.has_real_comparison for body in bodies):
+        """Record the gaps of the kinks inside the bodies of a `cond` or a `scan`.
+
+        `bodies` describes the kinks of each inner program of `eqn`. The gaps inside other loops cannot be computed, so
+        the names of their kinks are added to `unlocated_kinks`.
+        """
+        has_inner_kinks = any(body.kink_names or body.has_real_comparison for body in bodies)
+        if not has_inner_kinks:
             return
+
         name = eqn.primitive.name
-        scan_layout = count_scan_operands(eqn) if name == "scan" else None
         if name == "cond":
-            self._collect_branch_gaps(bodies, operands[0], operands[1:])
-        elif scan_layout is not None:
-            self._collect_scan_gaps(eqn, bodies[0], operands, *scan_layout)
-        else:
-            self.unlocated_kinks += [f"{kink} in {name}" for body in bodies for kink in sorted(body.kink_names)]
+            branch_index, *branch_operands = operands
+            self._collect_branch_gaps(bodies, branch_index, branch_operands)
+            return
+
+        scan_layout = count_scan_operands(eqn) if name == "scan" else None
+        if scan_layout is not None:
+            constant_count, carry_count = scan_layout
+            self._collect_scan_gaps(eqn, bodies[0], operands, constant_count, carry_count)
+            return
+
+        for body in bodies:
+            self.unlocated_kinks += [f"{kink} in {name}" for kink in sorted(body.kink_names)]
 
     def _collect_branch_gaps(self, branches: list[KinkMap], taken_branch: Array, operands: list[Array]) -> None:
         """Record the gaps of all branches of a `cond`. Those of a branch that is not taken are infinite."""
@@ -203,12 +215,12 @@ class Kinked(Problem):
         return jnp.concatenate([jnp.zeros(0, trees.real_dtype(x)), *Pieces().gaps(self.objective, x)])
 
     def with_twins(self, x: PyTree) -> tuple[Float[Array, " gaps"], Int[Array, " gaps"]]:
-        """Compute the gaps, and group the "twins": gaps that are the same function around `x`.
+        """Compute the gaps at `x`, and group the gaps that are the same function near `x` ("twins").
 
-        Repeated examples share their kinks; so do all those whose signal ends in an earlier layer. Twins are recognized
-        by equal values and equal derivatives along random directions.
+        For example, repeated examples share their kinks, and so do examples whose signal ends in an earlier layer of a
+        network. Twins are recognized by equal values and equal derivatives along random directions.
 
-        **Returns:** the gaps, and for each the index of the gap that represents its group.
+        **Returns:** the gaps, and for each gap the index of the gap that represents its group.
         """
         flat_x = trees.flatten(x)
         directions = jnp.asarray(np.random.default_rng(0).standard_normal((_NUM_PROBES, flat_x.size)), flat_x.dtype)
@@ -218,26 +230,34 @@ class Kinked(Problem):
 
         gaps, derivatives = jax.vmap(differentiate_gaps, out_axes=(None, 0))(directions)
 
-        # A gap's signature is the column of its derivatives and its value. Sorted by one derivative, twins are
-        # neighbors.
+        # Each column holds the derivatives and the value of one gap. Sorting by one derivative makes twins neighbors.
         order = jnp.argsort(derivatives[0])
-        signatures = jnp.concatenate([derivatives, gaps[None]])[:, order]
+        sorted_columns = jnp.concatenate([derivatives, gaps[None]])[:, order]
+        group_starts = self._find_group_starts(sorted_columns, flat_x.dtype)
 
-        # Compare each signature with the one before it, up to rounding errors relative to the mean magnitude of each
-        # row. `self.gaps` has replaced infinity by the largest float; such entries are left out, and match nothing.
-        is_infinite = jnp.abs(signatures) >= jnp.finfo(flat_x.dtype).max / 4
-        row_scales = jnp.mean(jnp.where(is_infinite, 0, jnp.abs(signatures)), axis=1, keepdims=True)
-        is_within_rounding = jnp.abs(jnp.diff(signatures, axis=1)) <= 16 * jnp.finfo(flat_x.dtype).eps * row_scales
-        differs_from_previous = ~(is_within_rounding & ~is_infinite[:, 1:]).all(axis=0)
-
-        # Each group is represented by its first member, whose position a running maximum carries through the group. The
-        # slice drops the leading True if there are no gaps at all.
-        starts_group = jnp.concatenate([jnp.ones(1, bool), differs_from_previous])[: order.size]
-        group_start = jax.lax.cummax(jnp.where(starts_group, jnp.arange(order.size), 0))
-
-        # Undo the sorting.
-        representatives = order[group_start]
+        # The first member of a group represents the group. The assignment undoes the sorting.
+        representatives = order[group_starts]
         return gaps, jnp.zeros_like(order).at[order].set(representatives)
+
+    @staticmethod
+    def _find_group_starts(columns: Array, dtype: np.dtype) -> Array:
+        """Group consecutive equal columns of a matrix, and return for each column the first index of its group.
+
+        For example, the columns a, a, b, b, c give 0, 0, 2, 2, 4. Entries count as equal up to rounding errors in
+        `dtype`, relative to the mean magnitude of their row.
+        """
+        column_count = columns.shape[1]
+
+        # Entries near the largest float stand for infinity, and match nothing.
+        is_infinite = jnp.abs(columns) >= jnp.finfo(dtype).max / 4
+        row_scales = jnp.mean(jnp.where(is_infinite, 0, jnp.abs(columns)), axis=1, keepdims=True)
+        is_within_rounding = jnp.abs(jnp.diff(columns, axis=1)) <= 16 * jnp.finfo(dtype).eps * row_scales
+        equals_previous = (is_within_rounding & ~is_infinite[:, 1:]).all(axis=0)
+        differs_from_previous = ~equals_previous
+
+        # The first column always starts a group. The slice only matters for a matrix without columns.
+        starts_group = jnp.concatenate([jnp.ones(1, bool), differs_from_previous])[:column_count]
+        return jax.lax.cummax(jnp.where(starts_group, jnp.arange(column_count), 0))
 
     def along(self, x: PyTree, change: Float[Array, " n"], shares: Float[Array, " k"]) -> Float[Array, " k"]:
         """Evaluate the objective after each of the fractions `shares` of a change of the flat point."""

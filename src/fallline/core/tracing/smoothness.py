@@ -75,13 +75,18 @@ def _is_only_used_smoothly(absolute: jex.Var, jaxpr: jex.Jaxpr) -> bool:
 
 
 def _removes_kink_of_abs(eqn: jex.JaxprEqn, positions: list[int]) -> bool:
-    """Tell whether an equation is smooth in z, if its operands at these positions are |z|."""
+    """Tell whether an equation that takes |z| as an operand is nevertheless smooth in z.
+
+    This holds for even powers of |z|, for |z|·|z|, and for log|z|. `positions` are the indices of the operands that
+    are |z|.
+    """
     name = eqn.primitive.name
-    if name == "jit":  # jnp.square, for one, is jitted
-        called = list_inner_programs(eqn, [True] * len(eqn.invars))
-        if not called:
+    if name == "jit":  # Functions such as `jnp.square` are jitted, so the called program is inspected.
+        called_programs = list_inner_programs(eqn, [True] * len(eqn.invars))
+        if not called_programs:
             return False
-        body = called[0][0].jaxpr
+        closed_body, _ = called_programs[0]
+        body = closed_body.jaxpr
         return all(_is_only_used_smoothly(body.invars[position], body) for position in positions)
 
     is_even_power = name == "integer_pow" and eqn.params.get("y", 1) % 2 == 0
@@ -185,44 +190,59 @@ def _compares_reals(eqn: jex.JaxprEqn) -> bool:
 def classify_equation(
     eqn: jex.JaxprEqn, operand_varies: list[bool], differentiated: set[jex.Var], jaxpr: jex.Jaxpr
 ) -> tuple[str, bool]:
-    """Return the name of the kink that an equation itself may have, or "", and whether its results vary with the point.
+    """Determine whether an equation may have a kink, and whether its results vary with the point.
 
-    **Arguments:** `operand_varies` says which of its operands vary; `differentiated` has the variables that reach an
-    output of the enclosing `jaxpr` without `stop_gradient`.
+    **Arguments:**
+    - `operand_varies`: for each operand, whether the operand varies with the point.
+    - `differentiated`: the variables that reach an output without passing through `stop_gradient`.
+    - `jaxpr`: the program that contains the equation.
+
+    **Returns:** the name of the kink, or "" if there is none, and whether the results vary.
     """
     name = eqn.primitive.name
-
-    # These results count as constants.
     if name in ("stop_gradient", "is_finite"):
         return "", False
+
+    # Log-sum-exp and softmax subtract a maximum that is not differentiated. That maximum cancels in their result.
     if name == "reduce_max" and differentiated.isdisjoint(eqn.outvars):
-        return "", False  # the maximum that log-sum-exp and softmax subtract, and which cancels
-    if name in COMPARISONS:  # its jump is reported where its result selects between values
-        # Only a test for NaN compares a value with itself.
+        return "", False
+
+    # The jump of a comparison is reported later, at the equation that uses the comparison to select a value.
+    if name in COMPARISONS:
         is_test_for_nan = eqn.invars[0] is eqn.invars[1]
         return "", not is_test_for_nan
 
     # |z|² and log|z| are smooth where they are defined.
     if name == "abs" and _is_only_used_smoothly(eqn.outvars[0], jaxpr):
         return "", True
+    return _name_possible_kink(eqn, operand_varies), True
 
-    # An unknown primitive is assumed to have a kink.
+
+def _name_possible_kink(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> str:
+    """Return the name of the kink or jump that an equation may have, or "" if the equation is smooth.
+
+    `operand_varies` says for each operand whether the operand varies with the point.
+    """
+    name = eqn.primitive.name
+
+    # A primitive that is unknown, or whose inner programs cannot be read, is assumed to have a kink.
     if name in NONSMOOTH_PRIMITIVES or name not in KNOWN_PRIMITIVES:
-        return name, True
-    if name in _NESTED and not _pair_bodies_with_inputs(eqn, operand_varies):  # its inner programs cannot be read
-        return name, True
+        return name
+    if name in _NESTED and not _pair_bodies_with_inputs(eqn, operand_varies):
+        return name
 
-    # The first operand of `cond` and `select_n` chooses the branch. If it varies, the result may jump.
+    # The first operand of `cond` and `select_n` chooses the branch. If that operand varies, the result may jump.
     if name == "cond" and operand_varies[0]:
-        return "cond", True
+        return "cond"
     if name == "select_n" and operand_varies[0]:
-        return "where", True
+        return "where"
+
     if name == "convert_element_type":
         if jnp.issubdtype(array_type(eqn.invars[0]).dtype, jnp.bool_):
-            return "comparison", True
+            return "comparison"
         if not jnp.issubdtype(array_type(eqn.outvars[0]).dtype, jnp.inexact):
-            return "cast to integer", True
-    return "", True
+            return "cast to integer"
+    return ""
 
 
 def is_square_root(eqn: jex.JaxprEqn) -> bool:
@@ -258,22 +278,24 @@ def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[t
 
 
 def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
-    """Return each inner program of an equation together with a flag for each of its inputs: whether that input varies.
+    """Pair each inner program of an equation with flags that say which of the program's inputs vary with the point.
 
     `operand_varies` has these flags for the equation's operands. Return an empty list if the operands of a call or a
     branch cannot be matched one to one with the inputs of its programs.
     """
     name = eqn.primitive.name
     programs = inner_programs(eqn)
-    if name == "cond":
-        input_varies = operand_varies[1:]  # the first operand selects the branch
-    elif name not in CALL_PRIMITIVES:  # a loop or the like, in which all inputs are assumed to vary
+    is_branch = name == "cond"
+    is_call = name in CALL_PRIMITIVES
+
+    # In a loop or any other construct, all inputs are assumed to vary.
+    if not (is_branch or is_call):
         return [(body, [True] * len(body.jaxpr.invars)) for body in programs]
-    elif len(programs) == 1:
-        input_varies = operand_varies
-    else:
+    if not is_branch and len(programs) != 1:
         return []
 
+    # The first operand of a `cond` selects the branch, and is no input of the branches.
+    input_varies = operand_varies[1:] if is_branch else operand_varies
     if any(len(body.jaxpr.invars) != len(input_varies) for body in programs):
         return []
     return [(body, input_varies) for body in programs]

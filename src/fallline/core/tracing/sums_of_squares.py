@@ -117,19 +117,24 @@ def _match_even_power(eqn: jex.JaxprEqn) -> int | None:
 
 
 def _match_positive_factor(eqn: jex.JaxprEqn) -> tuple[float, Atom] | None:
-    """Return c and v if an equation computes c · v for a positive number c, perhaps by a division; otherwise None."""
+    """Return the pair (c, v) if an equation multiplies a variable v by a positive constant c, and otherwise None.
+
+    The recognized forms are v · c, c · v, and v / d with c = 1 / d.
+    """
     name = eqn.primitive.name
     if name not in ("mul", "div"):
         return None
-    left, right = eqn.invars
-    left_number = _read_number(left)
-    right_number = _read_number(right)
 
-    if left_number is None and right_number is not None and right_number > 0:
-        factor = right_number if name == "mul" else 1 / right_number
-        return (factor, left) if factor > 0 else None  # a division by infinity gives 0
-    if name == "mul" and right_number is None and left_number is not None and left_number > 0:
-        return left_number, right
+    # `_read_number` returns None for an operand that is not a constant number.
+    left, right = eqn.invars
+    left_constant = _read_number(left)
+    right_constant = _read_number(right)
+
+    if left_constant is None and right_constant is not None and right_constant > 0:
+        factor = right_constant if name == "mul" else 1 / right_constant
+        return (factor, left) if factor > 0 else None  # A division by infinity gives the factor 0.
+    if name == "mul" and right_constant is None and left_constant is not None and left_constant > 0:
+        return left_constant, right
     return None
 
 

@@ -89,21 +89,24 @@ class ResidualEvaluator:
             self._detect_fast_evaluation(trial_points[:_SHORTCUT_TRIALS])
 
     def _probe_model(self, problem: Residuals, trial_points: np.ndarray) -> tuple[Residuals, np.ndarray]:
-        """Find the form of the inputs that the model accepts, and the trials at which it works. Record its cost.
+        """Find the form of the inputs that the model accepts, and record the model's cost.
 
-        If every trial runs into the limit on Python calls, the limit is raised and they are repeated.
+        Each evaluation may make only a limited number of Python calls. If no trial works and some trial has exceeded
+        that limit, the limit is raised and the trials are repeated.
+
+        Return the problem with the accepted inputs, and the rows of `trial_points` at which the model works.
         """
-        limit = CallLimit(_FIRST_CALL_LIMIT)
+        call_limit = CallLimit(_FIRST_CALL_LIMIT)
         errors = list[Exception]()
         while True:
             for variant in problem.variants():
-                usable_trials, call_counts = _run_trials(variant, trial_points[:_MAX_TRIALS], limit, errors)
+                usable_trials, call_counts = _run_trials(variant, trial_points[:_MAX_TRIALS], call_limit, errors)
                 if usable_trials:
-                    self._record_cost(call_counts, limit, has_timed_out=_has_timeout(errors))
+                    self._record_cost(call_counts, call_limit, has_timed_out=_has_timeout(errors))
                     return variant, trial_points[usable_trials]
-            if limit.limit > _MAX_CALL_LIMIT or not _has_timeout(errors):
+            if call_limit.limit > _MAX_CALL_LIMIT or not _has_timeout(errors):
                 raise errors[0]
-            limit.limit *= 8
+            call_limit.limit *= 8
 
     def _record_cost(self, call_counts: list[int], limit: CallLimit, has_timed_out: bool) -> None:
         """Record the model's overhead, and keep the limit on its Python calls if their number varies."""
@@ -116,40 +119,48 @@ class ResidualEvaluator:
     def _detect_fast_evaluation(self, trial_points: np.ndarray) -> None:
         """Test at the `trial_points` which quicker ways to evaluate the model give the same residuals.
 
-        This sets three flags: `_is_pointwise` if the model can be evaluated on a subset of the data points,
-        `is_vectorized` if it also takes many rows of parameters in one call, and `work_tally.can_broadcast` if it takes
-        parameters of different shapes.
+        This sets three flags:
+        - `_is_pointwise`: the model can be evaluated on a subset of the data points.
+        - `is_vectorized`: the model also takes many rows of parameters in one call.
+        - `work_tally.can_broadcast`: the model takes parameters of different shapes.
         """
         reference = self(trial_points)
         if not np.isfinite(reference).any():
             return
-
-        # The subset is random, but includes the points at which the trials differ most, such as those of a narrow peak.
-        # For complex data, the modulo maps the index of an imaginary part to its data point.
-        subset_size = min(self.num_points // 2 + 1, _THINNED_POINTS)
-        random_points = np.random.default_rng(0).permutation(self.num_points)[:subset_size]
-        differences = np.abs(np.nan_to_num(reference - reference[::-1]))
-        subset = np.union1d(random_points, np.argmax(differences, axis=1) % self.num_points)
+        subset = self._choose_test_subset(reference)
         expected = reference[:, self._index_residuals(subset)]
 
         def agrees(residuals: np.ndarray) -> bool:
             return np.allclose(residuals, expected, rtol=1e-9, atol=0, equal_nan=True)
 
-        # Try the subset with all trials in one call, and else with one call each.
+        # Try the subset with all trials in one call, and then with one call for each trial.
         for is_vectorized in (True, False):
             on_subset = self._restrict_to_points(subset)
             on_subset.is_vectorized = is_vectorized
-            if agrees(on_subset(trial_points)):
-                self._is_pointwise = True
-                self.is_vectorized = is_vectorized
+            if not agrees(on_subset(trial_points)):
+                continue
+            self._is_pointwise = True
+            self.is_vectorized = is_vectorized
 
-                # From now on, use the form of the data that the test has covered: padded, and without missing points.
-                self._residuals = self._restrict_to_points(np.arange(self.num_points))._residuals
+            # From now on, use the form of the data that the test has covered: padded, and without missing points.
+            on_all_points = self._restrict_to_points(np.arange(self.num_points))
+            self._residuals = on_all_points._residuals
 
-                # Test broadcasting on a grid whose first column has the trials.
-                grid_residuals = on_subset.evaluate_grid(np.stack([trial_points, trial_points[::-1]], axis=1))
-                self.work_tally.can_broadcast &= agrees(grid_residuals[:, 0])
-                return
+            # Test broadcasting on a grid whose first column has the trials.
+            grid = np.stack([trial_points, trial_points[::-1]], axis=1)
+            grid_residuals = on_subset.evaluate_grid(grid)
+            self.work_tally.can_broadcast &= agrees(grid_residuals[:, 0])
+            return
+
+    def _choose_test_subset(self, trial_residuals: np.ndarray) -> np.ndarray:
+        """Choose random data points, plus the points where the rows of residuals differ most, as at a narrow peak."""
+        subset_size = min(self.num_points // 2 + 1, _THINNED_POINTS)
+        random_points = np.random.default_rng(0).permutation(self.num_points)[:subset_size]
+
+        # For complex data, the modulo maps the index of an imaginary part to its data point.
+        differences = np.abs(np.nan_to_num(trial_residuals - trial_residuals[::-1]))
+        sensitive_points = np.argmax(differences, axis=1) % self.num_points
+        return np.union1d(random_points, sensitive_points)
 
     @property
     def cost_per_row(self) -> float:
@@ -215,18 +226,18 @@ class ResidualEvaluator:
         """Compute the residuals for a grid of parameter vectors, `points`, of shape (rows, columns, parameters).
 
         The result has the shape (rows, columns, residuals). If the model allows it, the grid is evaluated by
-        broadcasting, which computes each term only as often as its own parameters change.
+        broadcasting, which computes each term of the model only as often as the term's parameters change.
         """
         rows, columns, parameter_count = points.shape
-        if rows and self.is_vectorized and self.work_tally.can_broadcast and not self._needs_padding:
+        may_broadcast = self.is_vectorized and self.work_tally.can_broadcast and not self._needs_padding
+        if rows and may_broadcast:
             try:
                 residuals = self._broadcast_over_grid(points)
-            except Exception:  # for example, the model adds in place to an array that is too small
+            except Exception:  # For example, the model adds in place to an array that is too small.
                 self.work_tally.can_broadcast = False
             else:
-                self.work_tally.work += (
-                    rows * columns * self.cost_per_row / 2
-                )  # broadcasting saves about half of the work
+                # Broadcasting saves about half of the work.
+                self.work_tally.work += rows * columns * self.cost_per_row / 2
                 return self._apply_weights(residuals.reshape(rows, columns, -1))
 
         residuals = self(points.reshape(rows * columns, parameter_count))

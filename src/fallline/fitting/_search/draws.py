@@ -85,22 +85,14 @@ class ParameterSampler:
         """Draw one random value for each row of `units`, with a magnitude that suits that unit and the data.
 
         A unit is a row of powers of the data's columns (the inputs, and then the targets), followed by a constant
-        factor. The fraction `any_magnitude_fraction` of the values is also scaled by a random power of ten, for a unit
-        that is hidden in a constant of the model.
+        factor. `any_magnitude_fraction` is the fraction of the values that are also scaled by a random power of ten,
+        since a constant in the model may hide a unit.
         """
         random = self.random
         count = len(units)
         powers = units[:, :-1]
         factors = units[:, -1]
-
-        # Draw a log-uniform magnitude for each column, in the range that its data suggest, and raise it to the unit's
-        # power. A number without a unit is a fraction a little below 1, or else log-uniform between 0.1 and 10.
-        log_min, log_max = self._log_magnitude_ranges.T
-        magnitudes = np.exp(np.sum(powers * random.uniform(log_min, log_max, powers.shape), axis=1))
-        is_fraction = random.random(count) < _FRACTION_PROBABILITY
-        pure_numbers = np.where(is_fraction, random.uniform(0.3, 1, count), 10 ** random.uniform(-1, 1, count))
-        signs = np.where(random.random(count) < _POSITIVE_PROBABILITY, 1, -1)
-        values = np.where(powers.any(axis=1), magnitudes, pure_numbers) * signs
+        values = self._draw_signed_magnitudes(powers)
 
         # If the unit is that of one column, half of the draws are values from that column, as the position of a peak or
         # the height of a plateau would be.
@@ -110,8 +102,23 @@ class ParameterSampler:
             values = np.where(is_data_value & (powers[:, column] == 1), random.choice(data_values, count), values)
 
         decades = random.uniform(-1, 1, count) * random.choice(_ANY_MAGNITUDE_DECADES, count)
-        is_wild = random.random(count) < any_magnitude_fraction
-        return values * factors * 10 ** (decades * is_wild)
+        is_rescaled = random.random(count) < any_magnitude_fraction
+        return values * factors * 10 ** (decades * is_rescaled)
+
+    def _draw_signed_magnitudes(self, powers: np.ndarray) -> np.ndarray:
+        """Draw ±∏ⱼ mⱼ^powers[i, j] for each row i, where mⱼ is log-uniform over the magnitudes of data column j.
+
+        A row whose powers are all 0 gets a fraction between 0.3 and 1, or a log-uniform number between 0.1 and 10.
+        """
+        random = self.random
+        count = len(powers)
+        log_min, log_max = self._log_magnitude_ranges.T
+        magnitudes = np.exp(np.sum(powers * random.uniform(log_min, log_max, powers.shape), axis=1))
+
+        is_fraction = random.random(count) < _FRACTION_PROBABILITY
+        pure_numbers = np.where(is_fraction, random.uniform(0.3, 1, count), 10 ** random.uniform(-1, 1, count))
+        signs = np.where(random.random(count) < _POSITIVE_PROBABILITY, 1, -1)
+        return np.where(powers.any(axis=1), magnitudes, pure_numbers) * signs
 
     def draw_at_features(
         self, parameter_indices: Sequence[int], count: int, features: ResidualFeatures
@@ -262,35 +269,41 @@ def _derive_units(formula: Formula, names: Sequence[str], columns: list[str]) ->
 def _analyze_dimensions(tree: Tree, columns: list[str]) -> dict[str, np.ndarray]:
     """Find the unit of each parameter in a formula's tree by dimensional analysis.
 
-    A unit is an array of its powers of the input `columns`, its power of the targets, and a constant factor. A very
-    large or small number that multiplies or divides in the formula, such as Boltzmann's constant, is taken to have a
-    unit of its own. The powers of such numbers in a parameter's unit make up its factor.
+    A unit is an array of the powers of the input `columns`, the power of the targets, and a constant factor. A very
+    large or small number in the formula, such as Boltzmann's constant, is taken to have a unit of its own. The powers
+    of such numbers make up the constant factor.
     """
     constants: dict[str, float] = {}
-
-    def name_constants(tree: Tree, is_factor: bool = False) -> Tree:
-        """Replace each extreme factor or divisor by a name, and record its magnitude in `constants`."""
-        if isinstance(tree, tuple):
-            operator, *operands = tree
-            return (operator, *(name_constants(operand, operator in ("*", "/")) for operand in operands))
-        if isinstance(tree, str) or not is_factor:
-            return tree
-        if tree == 0 or 1 / _MAX_PLAIN_CONSTANT <= abs(tree) <= _MAX_PLAIN_CONSTANT:
-            return tree
-        name = f"(constant {len(constants)})"
-        constants[name] = abs(tree)
-        return name
-
-    # Each result lists the powers of the columns, then of the constants, and last of the formula's value.
-    named_tree = name_constants(tree)
+    named_tree = _name_extreme_constants(tree, constants)
     powers_by_name = Formula("", named_tree, names_in(named_tree)).derive_units([*columns, *constants])
     magnitudes = np.array(list(constants.values()))
 
     units = {}
     for name, powers in powers_by_name.items():
-        factor = np.prod(magnitudes ** powers[len(columns) : -1])
-        units[name] = np.r_[powers[: len(columns)], powers[-1], factor]
+        column_powers = powers[: len(columns)]
+        constant_powers = powers[len(columns) : -1]
+        target_power = powers[-1]
+        units[name] = np.r_[column_powers, target_power, np.prod(magnitudes**constant_powers)]
     return units
+
+
+def _name_extreme_constants(tree: Tree, constants: dict[str, float], is_factor: bool = False) -> Tree:
+    """Replace each very large or small factor or divisor in a formula's tree by a new name.
+
+    The magnitude of each replaced number is added to `constants` under that name. `is_factor` says that `tree` is an
+    operand of a product or a quotient.
+    """
+    if isinstance(tree, tuple):
+        operator, *operands = tree
+        are_factors = operator in ("*", "/")
+        return (operator, *(_name_extreme_constants(operand, constants, are_factors) for operand in operands))
+    if isinstance(tree, str) or not is_factor:
+        return tree
+    if tree == 0 or 1 / _MAX_PLAIN_CONSTANT <= abs(tree) <= _MAX_PLAIN_CONSTANT:
+        return tree
+    name = f"(constant {len(constants)})"
+    constants[name] = abs(tree)
+    return name
 
 
 def _drop_fitted_exponents(tree: Tree) -> Tree:

@@ -92,25 +92,32 @@ class _PeakResponse(NamedTuple):
 def _find_peaks(residual_parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Find the strongest distinct peaks of residuals, and return their positions, standard deviations and strengths.
 
-    `x` is the sorted input. `residual_parts` has the residuals as one row, or as two for real and imaginary parts. A
-    peak's strength is the sum of squares that it explains.
+    `x` is the sorted input. `residual_parts` has the residuals as one row, or as two rows for real and imaginary parts.
+    A peak's strength is the sum of squares that the peak explains.
     """
-    # A response is (strength, center, width), measured in points. Go through them from the strongest down, and skip
-    # those that are an earlier peak seen at a similar width.
+    # Go through the filter's responses from the strongest down, and skip each response that repeats an earlier peak.
     peaks: list[_PeakResponse] = []
     for response in sorted(_scan_for_peaks(residual_parts), reverse=True):
         is_new = not any(response.is_same_peak(peak) for peak in peaks)
         if is_new and response.strength > 0 and len(peaks) < _MAX_PEAKS:
             peaks.append(response)
-    strengths, centers, widths = np.array(peaks).reshape(-1, 3).T
+    strengths, center_indices, widths_in_points = np.array(peaks).reshape(-1, 3).T
 
-    # A width in points becomes one in x by the mean spacing under the peak. Among replicates that spacing is 0.
-    left = np.clip(centers - (widths + 1) // 2, 0, len(x) - 1).astype(int)
-    right = np.clip(centers + (widths + 1) // 2, 0, len(x) - 1).astype(int)
+    spacing = _estimate_local_spacing(x, center_indices, widths_in_points)
+    standard_deviations = spacing * widths_in_points / _WINDOW_PER_SIGMA
+    return x[center_indices.astype(int)], standard_deviations, strengths
+
+
+def _estimate_local_spacing(x: np.ndarray, center_indices: np.ndarray, widths: np.ndarray) -> np.ndarray:
+    """Return the mean spacing of the sorted `x` in windows with these centers and widths, counted in points.
+
+    A window in which all x are equal gets the mean spacing of all points.
+    """
+    half_widths = (widths + 1) // 2
+    left = np.clip(center_indices - half_widths, 0, len(x) - 1).astype(int)
+    right = np.clip(center_indices + half_widths, 0, len(x) - 1).astype(int)
     spacing = (x[right] - x[left]) / np.maximum(right - left, 1)
-    spacing = np.where(spacing > 0, spacing, np.ptp(x) / len(x))
-    standard_deviations = spacing * widths / _WINDOW_PER_SIGMA
-    return x[centers.astype(int)], standard_deviations, strengths
+    return np.where(spacing > 0, spacing, np.ptp(x) / len(x))
 
 
 def _scan_for_peaks(residual_parts: np.ndarray) -> list[_PeakResponse]:

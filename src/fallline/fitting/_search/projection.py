@@ -138,21 +138,26 @@ class VariableProjection:
         return np.concatenate(solved_points), np.concatenate(values)
 
     def differentiate(self, projected: ProjectedFits, parameter_indices: list[int]) -> np.ndarray:
-        """Differentiate the residuals at each of `projected.points` by the `parameter_indices` with these indices.
+        """Differentiate the residuals at each of `projected.points` with respect to the parameters with these indices.
 
         The derivatives are forward differences, with the linear parameters held. They have the shape (points,
         parameters, residuals).
         """
-        steps = self._choose_difference_steps(projected.points[:, parameter_indices], self.upper[parameter_indices])
-        derivatives = np.empty((len(projected.points), len(parameter_indices), projected.residuals.shape[1]))
+        points = projected.points
+        num_parameters = len(parameter_indices)
+        steps = self._choose_difference_steps(points[:, parameter_indices], self.upper[parameter_indices])
+        derivatives = np.empty((len(points), num_parameters, projected.residuals.shape[1]))
 
-        # A vectorized model takes a few parameters at a time, so that the terms of the others are computed once.
-        group_count = max(len(parameter_indices) // _PARAMETERS_PER_CALL, 1) if self.evaluator.is_vectorized else 1
-        for group in np.array_split(np.arange(len(parameter_indices)), group_count):
-            # The first column of the grid is the point itself, and each further one moves one parameter.
-            grid = np.repeat(projected.points[:, None], len(group) + 1, axis=1)
-            grid[:, 1 + np.arange(len(group)), np.array(parameter_indices, int)[group]] += steps[:, group]
-            residuals = self.evaluator.evaluate_grid(grid)
+        # A vectorized model varies only a few parameters in each call, so that the unchanged terms are computed once.
+        group_count = max(num_parameters // _PARAMETERS_PER_CALL, 1) if self.evaluator.is_vectorized else 1
+        for group in np.array_split(np.arange(num_parameters), group_count):
+            # Copy 0 of each point stays unchanged. Each further copy takes a step in one parameter of the group.
+            copies = np.repeat(points[:, None], len(group) + 1, axis=1)
+            moved_copies = 1 + np.arange(len(group))
+            moved_parameters = np.array(parameter_indices, int)[group]
+            copies[:, moved_copies, moved_parameters] += steps[:, group]
+
+            residuals = self.evaluator.evaluate_grid(copies)
             derivatives[:, group] = (residuals[:, 1:] - residuals[:, :1]) / steps[:, group, None]
         return derivatives
 
@@ -175,39 +180,45 @@ class VariableProjection:
         """Minimize over the nonlinear parameters from each row of `points`, by Gauss–Newton with variable projection.
 
         All runs advance together, for at most `steps` iterations or until the relative gain is below `tolerance`.
+
         Return the final points, with their best linear parameters, and their objective values.
         """
         points = points.copy()
 
-        def compute_normal_equations(runs: np.ndarray, x: np.ndarray) -> NormalEquations:
-            """Return the value, JᵀJ and Jᵀr of the `runs` with these indices, at the nonlinear parameters `x`."""
-            trial_points = points[runs]
-            trial_points[:, parameter_indices] = x
-            projected = self(trial_points)
-            jacobian = self.differentiate(projected, parameter_indices)
-            design = projected.design
-            residuals = projected.residuals
-
-            # A robust loss becomes weighted least squares.
-            if self.loss != "linear":
-                jacobian = jacobian * projected.root_weights[:, None]
-                design = design * projected.root_weights[:, None]
-                residuals = residuals * projected.root_weights
-
-            # The linear parameters absorb the part of each derivative that lies in the span of the design.
-            jacobian = _project_out(jacobian, design)
-            return NormalEquations(
-                projected.objective_values, jacobian @ jacobian.mT, (jacobian @ residuals[..., None])[..., 0]
-            )
+        def evaluate_runs(run_indices: np.ndarray, nonlinear_values: np.ndarray) -> NormalEquations:
+            trial_points = points[run_indices]
+            trial_points[:, parameter_indices] = nonlinear_values
+            return self._compute_normal_equations(trial_points, parameter_indices)
 
         if parameter_indices and len(points):
             lower = self.lower[parameter_indices]
             upper = self.upper[parameter_indices]
-            x, _ = trust_region_in_batch(
-                compute_normal_equations, points[:, parameter_indices], lower, upper, steps, tolerance
-            )
-            points[:, parameter_indices] = x
+            starts = points[:, parameter_indices]
+            ends, _ = trust_region_in_batch(evaluate_runs, starts, lower, upper, steps, tolerance)
+            points[:, parameter_indices] = ends
         return self.solve_linear_parameters(points)
+
+    def _compute_normal_equations(self, points: np.ndarray, parameter_indices: list[int]) -> NormalEquations:
+        """Return the objective, JᵀJ and Jᵀr at each row of `points`, after solving for the linear parameters.
+
+        J is the Jacobian of the residuals r with respect to the nonlinear parameters with these indices.
+        """
+        projected = self(points)
+        jacobian = self.differentiate(projected, parameter_indices)
+        design = projected.design
+        residuals = projected.residuals
+
+        # A robust loss becomes weighted least squares.
+        if self.loss != "linear":
+            jacobian = jacobian * projected.root_weights[:, None]
+            design = design * projected.root_weights[:, None]
+            residuals = residuals * projected.root_weights
+
+        # The linear parameters absorb the part of each derivative that lies in the span of the design matrix.
+        reduced_jacobian = _project_out(jacobian, design)
+        gram = reduced_jacobian @ reduced_jacobian.mT
+        gradient = (reduced_jacobian @ residuals[..., None])[..., 0]
+        return NormalEquations(projected.objective_values, gram, gradient)
 
 
 def _normalize_rows(design: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -251,40 +262,41 @@ def solve_bounded_least_squares(
 ) -> LinearSolution:
     """For each problem along the first axis, find the coefficients c within bounds that minimize ‖offset + c·design‖.
 
-    `design` has the shape (problems, coefficients, residuals). A coefficient that passes its bound is fixed there, and
-    the others are solved for again. The result is feasible, and optimal unless a fixed coefficient should have left its
-    bound again. It has the coefficients, the residuals (NaN where the design is not finite), and the mask of the
-    coefficients that are at no bound.
+    `design` has the shape (problems, coefficients, residuals). This is an active-set method that never releases a
+    bound: a coefficient that passes its bound is fixed there, and the free coefficients are solved for again. So the
+    result is feasible, but not always optimal.
+
+    The residuals in the result are NaN where the design is not finite.
     """
     count = design.shape[1]
-    coefficients = np.zeros(design.shape[:2])
+    scaled_coefficients = np.zeros(design.shape[:2])
     is_free = np.ones(design.shape[:2], bool)
     if not count:
-        return LinearSolution(coefficients, offset, is_free)
+        return LinearSolution(scaled_coefficients, offset, is_free)
 
-    # With each row of the design scaled to a largest entry of 1, the coefficients and their bounds scale inversely.
+    # Each row of the design is divided by its largest entry, which multiplies its coefficient by the same scale.
     is_finite = np.isfinite(design.sum(axis=(1, 2)))
-    design, scales = _normalize_rows(design)
-    full_gram = _compute_gram(design)
+    scaled_design, scales = _normalize_rows(design)
+    full_gram = _compute_gram(scaled_design)
 
     # Each pass corrects the free coefficients by the normal equations of the current residuals. There are enough passes
     # to fix every coefficient in turn.
     gram = full_gram
     residuals = offset
     for iteration in range(count + 2):
-        gradient = (design @ residuals[..., None]) * is_free[..., None]
-        unclipped = coefficients - np.linalg.solve(gram, gradient)[..., 0]
-        coefficients = np.clip(unclipped, lower * scales, upper * scales)
-        residuals = offset + (coefficients[:, None] @ design)[:, 0]
+        gradient = (scaled_design @ residuals[..., None]) * is_free[..., None]
+        unclipped = scaled_coefficients - np.linalg.solve(gram, gradient)[..., 0]
+        scaled_coefficients = np.clip(unclipped, lower * scales, upper * scales)
+        residuals = offset + (scaled_coefficients[:, None] @ scaled_design)[:, 0]
 
-        is_clipped = np.abs(coefficients - unclipped) > 0
+        is_clipped = np.abs(scaled_coefficients - unclipped) > 0
         if is_clipped.any():
             # Decouple the fixed coefficients in the Gram matrix. Their gradient is masked, so they no longer move.
             is_free &= ~is_clipped
             are_both_free = is_free[:, None] & is_free[..., None]
             gram = full_gram * (are_both_free | np.eye(count, dtype=bool))
-        elif iteration > 0:  # always make a second pass, which recovers the digits that the Gram matrix loses
+        elif iteration > 0:  # A second pass is always made, to recover the digits that the Gram matrix loses.
             break
 
-    residuals = np.where(is_finite[:, None], residuals, np.nan)
-    return LinearSolution(np.clip(coefficients / scales, lower, upper), residuals, is_free)
+    coefficients = np.clip(scaled_coefficients / scales, lower, upper)
+    return LinearSolution(coefficients, np.where(is_finite[:, None], residuals, np.nan), is_free)

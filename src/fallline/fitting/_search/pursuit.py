@@ -58,28 +58,37 @@ class MatchingPursuit:
     def place_terms(self, point: np.ndarray, terms: list[Term]) -> Candidate:
         """Remove these terms of the model's sum from a point, place them anew one by one, and return the result.
 
-        `term.amplitude_indices` are the indices of a term's amplitudes, and `term.nonlinear_indices` those of its other
-        parameters. Terms that wait for their turn are switched off by amplitudes of 0. A term without amplitudes cannot
-        be switched off, and so is placed first.
+        Terms that wait for their turn are switched off by amplitudes of 0. A term without amplitudes cannot be switched
+        off, and so is placed first.
         """
         unplaced = sorted(terms, key=lambda term: bool(term.amplitude_indices))
         current = Candidate(point, np.inf)
         while unplaced:
-            # Terms with the same numbers of parameters are of one kind, such as the peaks beside a decaying background.
-            # Try the first term of each kind; going backward lets it overwrite the later ones.
-            first_by_kind = {
-                (len(term.nonlinear_indices), len(term.amplitude_indices)): term for term in reversed(unplaced)
-            }
-            choices = list(first_by_kind.values()) if unplaced[0].amplitude_indices else unplaced[:1]
             placements = []
-            for term in choices:
-                absent = [other for other in unplaced if other is not term]
-                placements.append((term, self._place_term(current.point, term, absent)))
+            for term in self._list_next_terms(unplaced):
+                absent_terms = [other for other in unplaced if other is not term]
+                placements.append((term, self._place_term(current.point, term, absent_terms)))
 
-            # Keep the simplest term that fits nearly as well as the best.
-            term, current = _choose_placement(placements)
-            unplaced.remove(term)
+            # Keep the simplest term that fits nearly as well as the best term.
+            placed_term, current = _choose_placement(placements)
+            unplaced.remove(placed_term)
         return current
+
+    @staticmethod
+    def _list_next_terms(unplaced: list[Term]) -> list[Term]:
+        """List the terms that compete for the next placement: the first unplaced term of each kind.
+
+        Terms are of one kind if they have the same numbers of nonlinear parameters and of amplitudes. A leading term
+        without amplitudes has no competitors.
+        """
+        if not unplaced[0].amplitude_indices:
+            return unplaced[:1]
+
+        # The loop runs backward, so that an earlier term overwrites a later term of its kind.
+        first_by_kind: dict[tuple[int, int], Term] = {}
+        for term in reversed(unplaced):
+            first_by_kind[len(term.nonlinear_indices), len(term.amplitude_indices)] = term
+        return list(first_by_kind.values())
 
     def find_widest_terms(self, point: np.ndarray) -> list[Term]:
         """Return the two terms that spread over the most data points. Such terms can stand in for each other."""
@@ -145,22 +154,25 @@ class MatchingPursuit:
         return self._refine_and_choose(candidate, split_point[None])
 
     def _split_term(self, point: np.ndarray, term: Term, spare_term: Term, norm: float) -> np.ndarray:
-        """Turn a term, whose values have this `norm`, and a spare term of the same form into a doublet.
+        """Split one peak into two neighboring peaks, and return the best point after refining the two.
 
-        It is not known which parameter is the position. So each is tried, and moved to both sides by as much as
-        changes the term by half. Return the best point after refining the two terms.
+        `term` is the peak, and `norm` is the norm of its values. `spare_term` has the same form, and becomes the second
+        peak. It is not known which parameter is the position, so each parameter is tried in turn.
         """
-        derivatives = self.projection.differentiate(self.projection(point[None]), term.nonlinear_indices)[0]
-        shifts = np.diag(np.nan_to_num(0.5 * norm / np.linalg.norm(derivatives, axis=1), posinf=0))
-        points = np.tile(point, (len(shifts), 1))
-        points[:, spare_term.nonlinear_indices] = point[term.nonlinear_indices] - shifts
-        points[:, term.nonlinear_indices] = point[term.nonlinear_indices] + shifts
-        points = np.clip(points, self.projection.lower, self.projection.upper)
+        # Each row of `shifts` moves one parameter far enough to change the term by half of its norm, to first order.
+        projected = self.projection(point[None])
+        (derivatives,) = self.projection.differentiate(projected, term.nonlinear_indices)
+        distances = np.nan_to_num(0.5 * norm / np.linalg.norm(derivatives, axis=1), posinf=0)
+        shifts = np.diag(distances)
 
-        points, values = self.projection.refine(
-            points, _list_nonlinear_indices([term, spare_term]), _REFINEMENT_STEPS, _REFINEMENT_TOLERANCE
-        )
-        return points[np.argmin(values)]
+        split_points = np.tile(point, (len(shifts), 1))
+        split_points[:, spare_term.nonlinear_indices] = point[term.nonlinear_indices] - shifts
+        split_points[:, term.nonlinear_indices] = point[term.nonlinear_indices] + shifts
+        starts = np.clip(split_points, self.projection.lower, self.projection.upper)
+
+        refined_indices = _list_nonlinear_indices([term, spare_term])
+        ends, values = self.projection.refine(starts, refined_indices, _REFINEMENT_STEPS, _REFINEMENT_TOLERANCE)
+        return ends[np.argmin(values)]
 
     def _refine_and_choose(self, incumbent: Candidate, points: np.ndarray) -> Candidate:
         """Refine all terms from these points, and return the best result, or the incumbent if none is better."""
@@ -172,22 +184,23 @@ class MatchingPursuit:
     def _swap_terms(self, candidate: Candidate) -> Candidate:
         """Try to exchange the nonlinear parameters of each pair of terms, such as a Gaussian and a Lorentzian.
 
-        The most promising exchanges are refined. Return the best result, or `candidate` if none is better.
+        The most promising exchanges are refined. Return the best result, or `candidate` if no result is better.
         """
         swapped_points = []
-        for first, second in itertools.combinations([term.nonlinear_indices for term in self.terms], 2):
-            # `first` and `second` are lists of indices. Exchange as many parameters as both terms have.
-            count = min(len(first), len(second))
+        for first, second in itertools.combinations(self.terms, 2):
+            # Exchange as many parameters as both terms have.
+            count = min(len(first.nonlinear_indices), len(second.nonlinear_indices))
+            first_indices = first.nonlinear_indices[:count]
+            second_indices = second.nonlinear_indices[:count]
             point = candidate.point.copy()
-            point[first[:count] + second[:count]] = point[second[:count] + first[:count]]
+            point[first_indices + second_indices] = point[second_indices + first_indices]
             swapped_points.append(np.clip(point, self.projection.lower, self.projection.upper))
         points, values = self.projection.solve_linear_parameters(np.array(swapped_points))
 
         # An exchange between terms of the same shape changes nothing, and is not refined.
         is_different = np.isfinite(values) & (np.abs(values - candidate.value) > MIN_RELATIVE_GAIN * candidate.value)
-
-        best_first = np.argsort(values[is_different])
-        return self._refine_and_choose(candidate, points[is_different][best_first[:_NUM_REFINED_DRAWS]])
+        best_first = points[is_different][np.argsort(values[is_different])]
+        return self._refine_and_choose(candidate, best_first[:_NUM_REFINED_DRAWS])
 
     def _switch_off_terms(self, point: np.ndarray, terms: list[Term]) -> tuple[np.ndarray, VariableProjection]:
         """Set the amplitudes of these terms to 0. Return the new point, and a projection that leaves them there."""
@@ -206,54 +219,65 @@ class MatchingPursuit:
     def _place_term(self, point: np.ndarray, term: Term, absent_terms: list[Term]) -> Candidate:
         """Find the best nonlinear parameters for one term of the sum, such as the position and the width of a peak.
 
-        The `absent_terms` terms are switched off, and all others ("present") stay and may adjust. Many placements are
-        drawn at the peaks and frequencies of what the present terms leave unexplained, and the best few are refined.
-        Return the best result, or `point` with an infinite value if none is finite. If no term is absent, all results
-        are complete fits, and are added to `self.candidates`.
+        The `absent_terms` are switched off if they have an amplitude. All other terms are present, and may adjust. Many
+        placements are drawn where the present terms fit badly, and the best few placements are refined.
+
+        Return the best result, or `point` with an infinite value if no result is finite.
         """
-        absent_terms = [
-            other for other in absent_terms if other.amplitude_indices
-        ]  # only a term with an amplitude can be switched off
-        present = [other for other in self.terms if other is not term and other not in absent_terms]
-        present_parameters = _list_nonlinear_indices(present)
+        switched_off = [other for other in absent_terms if other.amplitude_indices]
+        present_terms = [other for other in self.terms if other is not term and other not in switched_off]
+        present_indices = _list_nonlinear_indices(present_terms)
 
-        # Parameters that the term shares with a present one, such as a common width, are kept unless it has no others.
-        own_parameters = [i for i in term.nonlinear_indices if i not in present_parameters]
-        drawn_parameters = own_parameters or term.nonlinear_indices
+        # Parameters that the term shares with a present term, such as a common width, are kept unless it has no others.
+        own_indices = [i for i in term.nonlinear_indices if i not in present_indices]
+        drawn_indices = own_indices or term.nonlinear_indices
+        adjustable_indices = [i for i in present_indices if i not in drawn_indices]
 
-        # Fit the present terms alone. The tangents are the directions in which they can still change the residuals.
-        reduced_point, reduced_projection = self._switch_off_terms(point, [term, *absent_terms])
-        reduced_fit = reduced_projection(reduced_point[None])
-        adjustable = [i for i in present_parameters if i not in drawn_parameters]
-        tangents = np.concatenate([reduced_fit.design[0], reduced_projection.differentiate(reduced_fit, adjustable)[0]])
+        base_point, residuals, tangents = self._fit_without_terms(point, [term, *switched_off], adjustable_indices)
+        features = self._find_residual_features(residuals)
+        draws, feature_indices = self._draw_placements(base_point, drawn_indices, features)
 
-        # Draw placements at the features of the remaining residuals. Under a robust loss, outliers must not count as
-        # peaks.
-        residuals = reduced_fit.residuals[0]
-        if self.projection.loss != "linear":
-            residuals = remove_spikes(residuals, self.projection.evaluator.x)
-        features = find_features(residuals, self.projection.evaluator.x)
-        base_point = reduced_fit.points[0] if np.isfinite(reduced_fit.objective_values[0]) else reduced_point
-        draws, feature_indices = self._draw_placements(base_point, drawn_parameters, features)
-
-        # Score each draw on a sample of the data, by the sum of squares that is left once its amplitudes and, to first
-        # order, the present terms have adjusted.
-        _, full_projection = self._switch_off_terms(point, absent_terms)
+        # Score the draws on a sample of the data, and refine the most promising draws.
+        _, full_projection = self._switch_off_terms(point, switched_off)
         sample, tangent_basis = self._subsample(full_projection, tangents, features)
-        ranking = np.argsort(
-            _score_draws(sample.with_linear_indices(term.amplitude_indices), draws, tangent_basis), kind="stable"
-        )
+        scores = _score_draws(sample.with_linear_indices(term.amplitude_indices), draws, tangent_basis)
+        starts = draws[self._select_best_per_feature(scores, feature_indices)]
+        results = _refine_placements(starts, _list_nonlinear_indices([*present_terms, term]), sample, full_projection)
 
-        # Refine the best draw of each of the most promising features. `unique` finds each feature's first place in the
-        # ranking.
-        _, best_rank_by_feature = np.unique(feature_indices[ranking], return_index=True)
-        starts = draws[ranking[np.sort(best_rank_by_feature)[:_NUM_REFINED_DRAWS]]]
-        results = _refine_placements(starts, _list_nonlinear_indices([*present, term]), sample, full_projection)
-
-        if not absent_terms:
+        # With no term switched off, the results are fits of the whole model.
+        if not switched_off:
             self.candidates += results
         best = min(results, key=lambda candidate: candidate.value)
         return best if np.isfinite(best.value) else Candidate(point, np.inf)
+
+    def _fit_without_terms(
+        self, point: np.ndarray, terms: list[Term], adjustable_indices: list[int]
+    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Switch these terms off, and solve for the amplitudes of the remaining terms.
+
+        Return the new point, its residuals, and the tangents. The tangents are the derivatives of the residuals with
+        respect to the remaining amplitudes and to the nonlinear parameters `adjustable_indices`.
+        """
+        reduced_point, projection = self._switch_off_terms(point, terms)
+        fits = projection(reduced_point[None])  # This is a batch of one fit.
+        derivatives = projection.differentiate(fits, adjustable_indices)
+        tangents = np.concatenate([fits.design[0], derivatives[0]])
+        new_point = fits.points[0] if np.isfinite(fits.objective_values[0]) else reduced_point
+        return new_point, fits.residuals[0], tangents
+
+    def _find_residual_features(self, residuals: np.ndarray) -> ResidualFeatures:
+        """Find the peaks and frequencies of residuals. Under a robust loss, outliers do not count as peaks."""
+        x = self.projection.evaluator.x
+        if self.projection.loss != "linear":
+            return find_features(remove_spikes(residuals, x), x)
+        return find_features(residuals, x)
+
+    @staticmethod
+    def _select_best_per_feature(scores: np.ndarray, feature_indices: np.ndarray) -> np.ndarray:
+        """Return the indices of the few draws with the lowest scores, with at most one draw for each feature."""
+        ranking = np.argsort(scores, kind="stable")
+        _, best_rank_by_feature = np.unique(feature_indices[ranking], return_index=True)
+        return ranking[np.sort(best_rank_by_feature)[:_NUM_REFINED_DRAWS]]
 
     def _draw_placements(
         self, base_point: np.ndarray, parameter_indices: list[int], features: ResidualFeatures
@@ -273,21 +297,24 @@ class MatchingPursuit:
     def _subsample(
         self, full_projection: VariableProjection, tangents: np.ndarray, features: ResidualFeatures
     ) -> tuple[VariableProjection, np.ndarray]:
-        """Sample the data points that matter to the present terms and to the features of the residuals.
+        """Sample the data points that matter to the terms that are already placed, or to the peaks of the residuals.
 
-        `tangents` are the derivatives of the present terms. Also return an orthonormal basis of them on the sample.
+        The rows of `tangents` are the derivatives of the residuals with respect to the parameters of the placed terms.
+
+        Return the projection on the sample, and an orthonormal basis of the tangents on the sample.
         """
-        basis = _orthonormalize(tangents * full_projection.root_weights)
-        importance = np.sum(basis**2, axis=0)  # the leverages, so that a sample has the points under each narrow peak
-        if full_projection.evaluator.x is not None:
-            importance += np.tile(
-                features.weigh_points(full_projection.evaluator.x), full_projection.evaluator.num_parts
-            )
+        # A point's importance starts as its leverage, so that the sample has the points under each narrow peak.
+        full_basis = _orthonormalize(tangents * full_projection.root_weights)
+        importance = np.sum(full_basis**2, axis=0)
+        evaluator = full_projection.evaluator
+        if evaluator.x is not None:
+            importance += np.tile(features.weigh_points(evaluator.x), evaluator.num_parts)
 
         sample, indices = full_projection.subsample(importance, self.sampler.random)
-        if len(indices) < len(full_projection.root_weights):
-            basis = _orthonormalize(tangents[:, indices] * sample.root_weights * sample.evaluator.weights)
-        return sample, basis
+        is_subset = len(indices) < len(full_projection.root_weights)
+        if is_subset:
+            return sample, _orthonormalize(tangents[:, indices] * sample.root_weights * sample.evaluator.weights)
+        return sample, full_basis
 
 
 def _list_nonlinear_indices(terms: list[Term]) -> list[int]:

@@ -29,45 +29,51 @@ def find_linear_parameters(
 ) -> list[int]:
     """Find numerically a set of parameters in which the model is jointly linear, and return their indices.
 
-    Each of the `free_indices` parameters is added in turn if the second difference of the residuals still vanishes
-    along a
-    random direction in all parameters of the set. `evaluator` computes a row of residuals for each row of parameters,
-    and the test must hold at all rows of `trial_points` at which it is informative.
+    The set grows greedily from the `free_indices`. A parameter joins if the residuals stay linear along a random step
+    in all parameters of the enlarged set. The test is made at each row of `trial_points`.
     """
-    linear: list[int] = []
+    linear_indices: list[int] = []
     at_trials = evaluator(trial_points)
     for parameter in free_indices:
-        if is_stop_requested():  # after a time limit or Ctrl-C, a few trials give a rough answer soon
+        # After a time limit or Ctrl-C, a few trials give a rough answer soon.
+        if is_stop_requested():
             trial_points = trial_points[:_TRIALS_AFTER_STOP]
             at_trials = at_trials[:_TRIALS_AFTER_STOP]
 
-        tested = [*linear, parameter]
+        tested = [*linear_indices, parameter]
         step = trial_points[:, tested] * random.uniform(0.3, 1.9, (len(trial_points), len(tested)))
         forward = trial_points.copy()
         backward = trial_points.copy()
         forward[:, tested] += step
         backward[:, tested] -= step
-        at_forward = evaluator(forward)
-        at_backward = evaluator(backward)
+        if _second_differences_vanish(at_trials, evaluator(forward), evaluator(backward)):
+            linear_indices.append(parameter)
+    return linear_indices
 
-        first_difference = np.max(np.abs(at_forward - at_backward), axis=1)
-        second_difference = np.max(np.abs(at_forward + at_backward - 2 * at_trials), axis=1)
-        magnitude = np.max(np.abs(at_trials), axis=1)
 
-        # A trial counts only if the step has a visible effect. The tolerances allow for rounding errors.
-        is_informative = np.isfinite(first_difference + second_difference) & (first_difference > 1e-9 * magnitude)
-        is_straight = second_difference <= 1e-9 * first_difference + 1e-13 * magnitude
-        if is_informative.any() and is_straight[is_informative].all():
-            linear.append(parameter)
-    return linear
+def _second_differences_vanish(at_center: np.ndarray, at_forward: np.ndarray, at_backward: np.ndarray) -> bool:
+    """Return whether r(p + h) + r(p − h) − 2 r(p) is zero up to rounding, given a row of residuals r for each trial.
+
+    Only the trials at which the step h has a visible effect count, and there must be at least one such trial.
+    """
+    first_difference = np.max(np.abs(at_forward - at_backward), axis=1)
+    second_difference = np.max(np.abs(at_forward + at_backward - 2 * at_center), axis=1)
+    magnitude = np.max(np.abs(at_center), axis=1)
+
+    is_informative = np.isfinite(first_difference + second_difference) & (first_difference > 1e-9 * magnitude)
+    is_straight = second_difference <= 1e-9 * first_difference + 1e-13 * magnitude
+    return bool(is_informative.any() and is_straight[is_informative].all())
 
 
 def find_terms(projection: VariableProjection, trial_points: np.ndarray, nonlinear_indices: list[int]) -> list[Term]:
-    """Discover the terms of a model that is a sum, by changing each `nonlinear_indices` parameter at some trial points.
+    """Discover the terms of a model that is a sum, by changing each nonlinear parameter at the `trial_points`.
 
-    The residuals are offset + amplitudes · design, where the amplitudes are the linear parameters. Amplitudes whose
-    rows of the design depend on the same nonlinear parameters form one term. The offset is split into further terms,
-    which have no amplitudes. Terms may share parameters, as peaks of a common width do.
+    The linear parameters are the amplitudes in
+
+        residuals = offset + amplitudes · design.
+
+    Amplitudes whose rows of the design depend on the same nonlinear parameters form one term. The offset is split into
+    further terms, which have no amplitudes. Terms may share parameters, as peaks of a common width do.
     """
     # Find which rows of the design, and whether the offset, change with each parameter at any trial.
     offset, design = projection.linearize(trial_points)
@@ -79,26 +85,30 @@ def find_terms(projection: VariableProjection, trial_points: np.ndarray, nonline
         if _differ_beyond_rounding(new_offset, offset).any():
             changed_offsets[parameter] = new_offset
 
-    # Group the amplitudes. One that depends on no nonlinear parameter, such as a constant background, needs no search.
-    amplitudes_by_parameters: dict[tuple[int, ...], list[int]] = {}
-    for amplitude, mask in zip(projection.linear_indices, amplitude_depends_on, strict=True):
-        if mask.any():
-            parameters = tuple(np.flatnonzero(mask).tolist())
-            amplitudes_by_parameters.setdefault(parameters, []).append(amplitude)
-
-    terms = [Term(list(parameters), amplitudes) for parameters, amplitudes in amplitudes_by_parameters.items()]
-    terms += [
-        Term(group, amplitude_indices=[])
-        for group in _group_by_interaction(projection, trial_points, offset, changed_offsets)
-    ]
+    terms = _group_amplitudes(projection.linear_indices, amplitude_depends_on)
+    for group in _group_by_interaction(projection, trial_points, offset, changed_offsets):
+        terms.append(Term(group, amplitude_indices=[]))
 
     # Parameters that had no visible effect must still be searched for.
-    unassigned = [
-        parameter for parameter in nonlinear_indices if not any(parameter in term.nonlinear_indices for term in terms)
-    ]
+    assigned = {parameter for term in terms for parameter in term.nonlinear_indices}
+    unassigned = [parameter for parameter in nonlinear_indices if parameter not in assigned]
     if unassigned:
         terms.append(Term(unassigned, amplitude_indices=[]))
     return terms
+
+
+def _group_amplitudes(amplitude_indices: list[int], depends_on: np.ndarray) -> list[Term]:
+    """Make one term of all amplitudes that multiply functions of the same nonlinear parameters.
+
+    `depends_on` has a mask of these parameters for each amplitude. An amplitude with an empty mask, such as a constant
+    background, needs no search and gets no term.
+    """
+    amplitudes_by_parameters: dict[tuple[int, ...], list[int]] = {}
+    for amplitude, mask in zip(amplitude_indices, depends_on, strict=True):
+        if mask.any():
+            parameters = tuple(np.flatnonzero(mask).tolist())
+            amplitudes_by_parameters.setdefault(parameters, []).append(amplitude)
+    return [Term(list(parameters), amplitudes) for parameters, amplitudes in amplitudes_by_parameters.items()]
 
 
 def _group_by_interaction(

@@ -27,52 +27,63 @@ def normalize_signs(
 ) -> np.ndarray:
     """Flip signs of the parameters `point` toward those of `start`, wherever that leaves `curve(point)` unchanged.
 
-    Many models have such symmetries: a width may change its sign alone or with an area, and a frequency with its phase
-    and its amplitude. Only nonlinear parameters are corrected, the earlier ones first; where `start` is NaN, they are
-    to be positive. The result stays within the bounds. If nothing changes, `point` itself is returned.
+    Many models have such symmetries. For example, a·sin(w·x) stays the same if both a and w change their signs. Only
+    nonlinear parameters are corrected, the earlier ones first. A parameter whose `start` is NaN should be positive.
+
+    The result stays within the bounds. If nothing changes, `point` itself is returned.
     """
     desired_signs = np.sign(np.nan_to_num(start, nan=1.0))
     if not np.any(point * desired_signs < 0):
         return point
-
-    # `try_limited_call` returns None if the model fails or takes too long.
     curve_values = try_limited_call(curve, point)
-    if curve_values is None:
+    if curve_values is None:  # The model has failed, or has taken too long.
         return point
 
-    def scale(indices: list[int], factor: float) -> np.ndarray:
-        """Return a copy of the current point with the parameters of these indices multiplied by the factor."""
-        scaled = point.copy()
-        scaled[indices] *= factor
-        return scaled
-
-    def gives_curve(trial: np.ndarray, expected: np.ndarray, tolerance: float) -> bool:
-        """Tell whether the parameters `trial` are within the bounds, and give the expected values."""
+    def evaluate_within_bounds(trial: np.ndarray) -> np.ndarray | None:
         is_feasible = np.all((lower <= trial) & (trial <= upper))
-        trial_values = try_limited_call(curve, trial) if is_feasible else None
-        return trial_values is not None and bool(np.max(np.abs(trial_values - expected)) <= tolerance)
+        return try_limited_call(curve, trial) if is_feasible else None
 
     @functools.cache
     def is_linear(i: int) -> bool:
-        """Test whether the curve is linear in parameter i: at 3/4 of it, it must be halfway to that at 1/2."""
-        at_half = try_limited_call(curve, scale([i], 0.5))
+        """Test whether the curve changes half as much when parameter i shrinks by 1/4 as when it shrinks by 1/2."""
+        at_half = try_limited_call(curve, _scale_entries(point, [i], 0.5))
         if at_half is None:
             return False
         change = at_half - curve_values
-        return gives_curve(scale([i], 0.75), curve_values + change / 2, _LINEARITY_TOLERANCE * np.max(np.abs(change)))
+        at_three_quarters = evaluate_within_bounds(_scale_entries(point, [i], 0.75))
+        return _is_close(at_three_quarters, curve_values + change / 2, _LINEARITY_TOLERANCE * np.max(np.abs(change)))
 
     for i in range(len(point)):
         if point[i] * desired_signs[i] >= 0 or is_linear(i):
             continue
 
-        # Try to flip this parameter alone, with any one partner, or with two partners near it in the vector. An earlier
-        # nonlinear parameter whose sign is right already must not flip.
+        # An earlier nonlinear parameter whose sign is already right must not flip along with parameter i.
         others = [j for j in range(len(point)) if j != i and point[j] != 0]
         partners = [j for j in others if j > i or point[j] * desired_signs[j] <= 0 or is_linear(j)]
-        nearby_pairs = itertools.combinations([j for j in partners if abs(j - i) <= _NUM_NEIGHBORS], 2)
-        for companions in ((), *((j,) for j in partners), *nearby_pairs):
-            flipped = scale([i, *companions], -1)
-            if gives_curve(flipped, curve_values, _SAME_CURVE_TOLERANCE * np.max(np.abs(curve_values))):
+        for indices in _list_joint_flips(i, partners):
+            flipped = _scale_entries(point, indices, -1)
+            tolerance = _SAME_CURVE_TOLERANCE * np.max(np.abs(curve_values))
+            if _is_close(evaluate_within_bounds(flipped), curve_values, tolerance):
                 point = flipped
                 break
     return point
+
+
+def _scale_entries(point: np.ndarray, indices: list[int], factor: float) -> np.ndarray:
+    """Return a copy of a point in which the entries with these indices are multiplied by the factor."""
+    scaled = point.copy()
+    scaled[indices] *= factor
+    return scaled
+
+
+def _is_close(values: np.ndarray | None, expected: np.ndarray, tolerance: float) -> bool:
+    """Return whether there are values, and all are within an absolute tolerance of the expected values."""
+    return values is not None and bool(np.max(np.abs(values - expected)) <= tolerance)
+
+
+def _list_joint_flips(index: int, partners: list[int]) -> list[list[int]]:
+    """List the sets of parameters to flip: `index` alone, with any one partner, and with two partners near it."""
+    nearby_partners = [j for j in partners if abs(j - index) <= _NUM_NEIGHBORS]
+    with_one = [[index, j] for j in partners]
+    with_two = [[index, j, k] for j, k in itertools.combinations(nearby_partners, 2)]
+    return [[index], *with_one, *with_two]

@@ -71,30 +71,42 @@ class _MeasurementFailed(Exception):
 def measured_bowl(oracle: Oracle, x: np.ndarray, eps: float, *, is_global: bool = False) -> Bowl | None:
     """Measure the convex basin that `x` lies in. Return None where the function is flat, not finite or not convex.
 
-    **Arguments:** `oracle` returns a value, and a gradient or None; `eps` is its machine epsilon; with `is_global` the
-    function must look convex at `x`, and along the axes far beyond the minimum.
+    **Arguments:**
+    - `oracle`: returns the function's value, and its gradient or None.
+    - `eps`: the machine epsilon of the function.
+    - `is_global`: whether the function must also look convex at `x`, and along the axes far beyond the minimum.
     """
-    # Fit a quadratic model, move to the minimum along its Newton step, and repeat until the model predicts well.
     prober = _CurvatureProber(oracle, len(x), eps, is_global)
+    models, minimizer = _follow_newton_steps(prober, x)
+    if not models or not models[-1].is_convex or prober.has_found_nonconvexity:
+        return None
+
+    # A model's matrix maps coordinates of unit curvature to the user's coordinates. Shrink the last matrix, so that the
+    # curvature is at most 1 at all points on the way.
+    last = models[-1]
+    shrinkage = max(np.linalg.norm(np.linalg.solve(model.matrix, last.matrix), 2) for model in models)
+
+    # The distance to the minimum is taken to be at least the step length of the finite differences.
+    difference_step = last.level**0.5
+    distance = max(np.linalg.norm(np.linalg.solve(last.matrix, minimizer - x)), difference_step)
+    return Bowl(matrix=last.matrix / shrinkage, distance=float(distance * shrinkage))
+
+
+def _follow_newton_steps(prober: _CurvatureProber, x: np.ndarray) -> tuple[list[_LocalModel], np.ndarray]:
+    """Fit quadratic models and take their Newton steps from `x`, until a model predicts well or a measurement fails.
+
+    Return the models and the point reached.
+    """
     models: list[_LocalModel] = []
     point = x
     with np.errstate(all="ignore"), contextlib.suppress(_MeasurementFailed):
         for _ in range(_MAX_MEASURED_POINTS):
-            models.append(prober.fit_model_at(point))
-            point = point + models[-1].step
-            if models[-1].is_quadratic:
+            model = prober.fit_model_at(point)
+            models.append(model)
+            point = point + model.step
+            if model.is_quadratic:
                 break
-    if not models or not models[-1].is_convex or prober.has_found_nonconvexity:
-        return None
-
-    # A model's matrix maps coordinates of unit curvature to the user's. Shorten the axes of the last one, so that the
-    # curvature is at most 1 at all points on the way.
-    last = models[-1]
-    shortening = max(np.linalg.norm(np.linalg.solve(model.matrix, last.matrix), 2) for model in models)
-
-    # The distance to the minimum, in those coordinates, is at least the length of the differences' steps.
-    distance = max(np.linalg.norm(np.linalg.solve(last.matrix, point - x)), last.level**0.5)
-    return Bowl(last.matrix / shortening, float(distance * shortening))
+    return models, point
 
 
 class _CurvatureProber:
@@ -115,7 +127,11 @@ class _CurvatureProber:
         self.has_found_nonconvexity = False
 
     def fit_model_at(self, x: np.ndarray) -> _LocalModel:
-        """Fit a quadratic model at `x`, at the first level at which that succeeds."""
+        """Fit a quadratic model at `x` by finite differences, or raise `_MeasurementFailed`.
+
+        The steps are sized so that their second differences are a given fraction of |f(x)|. If the fit fails, it is
+        repeated with a larger fraction.
+        """
         self._x = x
         self._value, _ = self._evaluate(x)
         if not np.isfinite(self._value):
@@ -307,18 +323,22 @@ class _CurvatureProber:
         return hessian / self._target_difference
 
     def _search_line(self, step: np.ndarray) -> tuple[float, float]:
-        """Find the power of 2 whose multiple of `step` lowers the value from the current point about the most.
+        """Search the multiples 2^k · `step` from the current point for the largest decrease of the value.
 
-        Return that multiple and the decrease, or two zeros if no multiple lowers the value. The step is first doubled
-        and then halved, for as long as that helps.
+        Return the factor 2^k and the decrease, or two zeros if no multiple lowers the value.
         """
+        min_gain = 1.1  # A change of the length must improve the decrease by this factor.
         length = 1.0
         decrease = -self._value_change_along(step)
+
+        # First double the length for as long as that helps, and then halve it.
         for factor in (2.0, 0.5):
+            is_halving = factor < 1
             for _ in range(_MAX_DOUBLINGS):
                 new_decrease = -self._value_change_along(factor * length * step)
-                # Go on while that gains another tenth. Until the value has fallen at all, only halving makes sense.
-                should_continue = new_decrease > 1.1 * decrease if decrease > 0 else factor < 1
+
+                # Until the value has fallen at all, only halving makes sense.
+                should_continue = new_decrease > min_gain * decrease if decrease > 0 else is_halving
                 if not should_continue:
                     break
                 length = factor * length

@@ -170,14 +170,18 @@ class _ChangedSum(_Changed):
 def in_suitable_variables(
     suits: Suits, solver: Solver, problem: Problem, x: PyTree, kind: type[Variables] = Variables
 ) -> Solver:
-    """Wrap a solver in a change of variables that turns the problem into the one that the solver's defaults suit.
+    """Wrap a solver in a change of variables that rescales the problem to suit the solver's defaults.
 
-    `suits` gives the curvature of that ideal problem and the distance to its minimum. The solver then minimizes scale ·
-    f(origin + matrix · z), a change of the class `kind`. It comes from the convex basin ("bowl") around `x`, measured
-    by finite differences: in the coordinates of `bowl.matrix` the curvature is about 1, and the minimum is
-    `bowl.distance` away.
+    The wrapped solver minimizes
 
-    For a large or constrained problem, or without such a basin, the solver runs in the user's variables.
+        scale · f(origin + matrix · z).
+
+    The change comes from the convex basin ("bowl") around `x`, which is measured by finite differences. For a large or
+    constrained problem, or without such a basin, the solver runs in the user's variables.
+
+    **Arguments:**
+    - `suits`: the curvature and the distance to the minimum for which the solver's defaults were chosen.
+    - `kind`: the class that represents the change of variables.
     """
     has_gradient = "gradient" in solver.needs or "per_example" in solver.needs
     size = trees.flat_size(x)
@@ -193,28 +197,41 @@ def in_suitable_variables(
     bowl = measured_bowl(oracle, origin.astype(np.float64), eps, is_global=suits.is_global)
     calls = oracle.calls
     if bowl is None:
-        return Tuned(solver, Tuning(calls))  # changes nothing, but counts the calls
+        return Tuned(solver, Tuning(calls))  # This wrapper only counts the calls.
 
-    # Such a method takes its step size from the Hessian at the start, which must not exceed the curvature either.
+    # A local method takes its step size from the Hessian at the start, so this curvature must be limited too.
     if suits.is_local:
         bowl = _limit_local_curvature(bowl, problem, x)
         calls += Calls(hvp=size)
 
-    # Stretch the variables to give the suited distance, and scale the objective to give the suited curvature. A power
-    # of 2 keeps its values exact. Minibatches need shorter steps, for their noise and their larger curvature.
-    safety_factor = 2 + size / oracle.batch_size if oracle.batch_size else 1
+    scaling = _choose_scaling(bowl, suits, size, oracle.batch_size, np.dtype(dtype))
+    if scaling is None:
+        return Tuned(solver, Tuning(calls))
+    matrix, inverse, scale = scaling
+    gradient_tolerance = np.asarray(_choose_tolerance(bowl, suits, eps), dtype)
+    return Tuned(solver, kind(calls, origin, matrix, inverse, scale, gradient_tolerance))
+
+
+def _choose_scaling(
+    bowl: Bowl, suits: Suits, size: int, batch_size: int | None, dtype: np.dtype
+) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
+    """Rescale a convex basin in `size` variables to the distance and the curvature in `suits`.
+
+    Return the matrix of the change of variables, its inverse, and the factor for the objective. Return None if they
+    do not fit in `dtype`.
+    """
+    # Minibatches need shorter steps, because of their noise and their larger curvature.
+    safety_factor = 2 + size / batch_size if batch_size else 1
     length = bowl.distance / suits.distance / safety_factor
+
+    # A power of 2 scales the objective without rounding errors.
     power_of_two = 2 ** np.round(np.log2(suits.curvature / length**2 / safety_factor))
     with np.errstate(over="ignore"):
         matrix = np.asarray(length * bowl.matrix, dtype)
         inverse = np.asarray(np.linalg.inv(bowl.matrix) / length, dtype)
         scale = np.asarray(power_of_two, dtype)
     fits_dtype = np.isfinite(matrix).all() and np.isfinite(inverse).all() and 0 < scale < np.inf
-    if not fits_dtype:
-        return Tuned(solver, Tuning(calls))
-
-    tolerance = np.asarray(_choose_tolerance(bowl, suits, eps), dtype)  # on the gradient's norm
-    return Tuned(solver, kind(calls, origin, matrix, inverse, scale, tolerance))
+    return (matrix, inverse, scale) if fits_dtype else None
 
 
 class _CountingOracle:
